@@ -45,6 +45,8 @@ def parse(text: str, where: str = "the checkpoint") -> Checkpoint:
         raise MalformedCheckpoint("state is not valid") from None
 
     checkpoint: Checkpoint = _from_json(Checkpoint, stored, "state")
+
+    # The annotations cannot express these two conditions.
     for mark in checkpoint.marks:
         for name, ends in mark.ends.items():
             if name not in checkpoint.topics or len(ends) > len(checkpoint.topics[name].partitions):
@@ -77,6 +79,7 @@ def _to_json(value: Any) -> Any:
 
 @cache
 def _stored_fields(kind: type) -> dict[str, Any]:
+    """Return the annotation of each field of a dataclass that is stored, by name."""
     hints = get_type_hints(kind)
     return {field.name: hints[field.name] for field in fields(kind) if field.compare}
 
@@ -92,6 +95,7 @@ def _from_json(kind: Any, value: Any, path: str) -> Any:
         return {
             _from_json(str, key, path): _from_json(arguments[1], item, path) for key, item in value.items()
         }
+
     try:
         if kind is PositionSet:
             return PositionSet.decoded(value)
@@ -103,16 +107,18 @@ def _from_json(kind: Any, value: Any, path: str) -> Any:
                 if name in value:
                     values[name] = _from_json(hint, value[name], f"{path}.{name}")
             return kind(**values)
-    except MalformedCheckpoint:
+    except MalformedCheckpoint:  # it is a ValueError too, and already names the inner field
         raise
     except (ValueError, TypeError, struct.error, zlib.error):
         raise MalformedCheckpoint(f"{path} is not valid") from None
+
     if not _is_valid_scalar(kind, value):
         raise MalformedCheckpoint(f"{path} is not valid")
     return value
 
 
 def _is_valid_scalar(kind: Any, value: Any) -> bool:
+    # isinstance would accept True and False as numbers.
     if kind is float and type(value) in (int, float):
         return bool(0 <= value <= LATEST_TIME)
     if kind is int and type(value) is int:

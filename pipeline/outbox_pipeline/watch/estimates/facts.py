@@ -157,8 +157,8 @@ class Facts:
     @property
     def destination(self) -> DestinationSample:
         """The sample of the relay's destination; empty if it has no source or did not answer."""
-        found = self.sample.destination
-        return found if isinstance(found, DestinationSample) else DestinationSample()
+        answer = self.sample.destination
+        return answer if isinstance(answer, DestinationSample) else DestinationSample()
 
     def unreachable(self, source: str) -> UnreachableSource | None:
         """Return the reason why the server `source` counts as unreachable, or None if it does not.
@@ -263,9 +263,8 @@ def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSa
     if names.shard is None:
         return postgres
     base = names.slot.rpartition("_")[0]
-    return replace(
-        postgres, slots=tuple(one for one in postgres.slots if not CaptureShard.named(one.name, base))
-    )
+    other_slots = tuple(slot for slot in postgres.slots if not CaptureShard.named(slot.name, base))
+    return replace(postgres, slots=other_slots)
 
 
 def retained_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | None:
@@ -369,6 +368,8 @@ def rate(
     known = [(p.at, v) for p in points if (v := value(p)) is not None]
     if len(known) < 2 or known[-1][0] != points[-1].at:
         return None
+
+    # If the samples are further apart than `seconds`, the previous one is used.
     now, last = known[-1]
     older = [(at, v) for at, v in known[:-1] if now - at <= seconds] or [known[-2]]
     at, first = older[0]
@@ -378,9 +379,12 @@ def rate(
 def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
     if slot is None or not slot.active:
         return False
-    now, headroom = rate(points, lambda p: p.wal, NOW_SECONDS), slot.safe_wal_bytes
-    at_present = None if not now else headroom / now if headroom is not None else 0.0
-    return catch_up.gone_in_time(eta, left.earliest if left else None, at_present)
+
+    present_rate = rate(points, lambda p: p.wal, NOW_SECONDS)
+    left_at_present_rate = None
+    if present_rate:
+        left_at_present_rate = (slot.safe_wal_bytes or 0) / present_rate
+    return catch_up.gone_in_time(eta, left.earliest if left else None, left_at_present_rate)
 
 
 def _groups(sample: Sample, points: Sequence[Point]) -> tuple[GroupFacts, ...]:
@@ -395,16 +399,23 @@ def _group(
 ) -> GroupFacts:
     seen = [p for p in points if group.name in p.groups]
     lag = [p.groups[group.name].lag for p in seen]
-    stalls = (_stall(group.name, partition, one, seen) for partition, one in unread.items() if one.records)
-    stuck = max(filter(None, stalls), key=lambda one: one.seconds, default=None)
+
+    stalls = []
+    for partition, backlog in unread.items():
+        if backlog.records and (stall := _stall(group.name, partition, backlog, seen)):
+            stalls.append(stall)
+    stuck = max(stalls, key=lambda stall: stall.seconds, default=None)
+
+    def stands_still(point: Point) -> bool:
+        earlier = point.groups[group.name]
+        return earlier.committed == now.committed and earlier.lag > 0
+
     age = _lag_seconds(group.name, points, now)  # from sums, in which a busy partition hides a quiet one
     return GroupFacts(
         group=group,
         lag=now.lag,
         lag_seconds=age if age is None or stuck is None else max(age, stuck.seconds),
-        still_seconds=lasted(
-            seen, lambda p: (one := p.groups[group.name]).committed == now.committed and one.lag > 0
-        ),
+        still_seconds=lasted(seen, stands_still),
         growing=len(lag) > 2 and lag == sorted(lag) and lag[-1] > lag[0],
         stuck=stuck,
     )
@@ -422,10 +433,12 @@ def _stall(
     same = list(takewhile(lambda p: p.groups[name].waiting.get(key) == unread.offset, reversed(points)))
     if len(same) < 2:
         return None
+
     observed = seconds = present.at - same[-1].at
     if unread.written_at is not None and unread.records < COUNTED:
         elsewhere = points[-len(same) - 1].at if len(same) < len(points) else 0.0
         seconds = max(observed, present.at - max(unread.written_at, elsewhere))
+
     moved = present.groups[name].committed > same[-1].groups[name].committed
     return StuckPartition(*partition, unread, seconds, 2 * observed >= seconds, moved)
 
@@ -434,6 +447,8 @@ def _lag_seconds(name: str, points: Sequence[Point], now: GroupPoint) -> float |
     """Return the age in seconds of the group's next unread record, or None if the history is too short."""
     if now.lag == 0:
         return 0.0
+
+    # The next unread record was written after the last sample whose records the group has all read.
     ends = [(p.at, seen.committed + seen.lag) for p in points if (seen := p.groups.get(name))]
     reached = [at for at, end in ends if end <= now.committed]
     if reached:

@@ -76,12 +76,13 @@ def period_of(steps: tuple[float, ...]) -> int | None:
     smooth = [before + after for before, after in pairwise(steps)]  # a burst may be split between two steps
     mean = sum(smooth) / max(1, len(smooth))
     swings = [value - mean for value in smooth]
+
     best, period, diverged = CORRELATION, None, False
     for lag in range(1, min(len(steps) // 2, len(swings) - SHORTEST_OVERLAP) + 1):
-        found = _correlation(swings[lag:], swings[:-lag])
-        diverged = diverged or found < 0  # ignore the trivially high correlation at small lags
-        if diverged and found > best:
-            best, period = found, lag
+        correlation = _correlation(swings[lag:], swings[:-lag])
+        diverged = diverged or correlation < 0  # ignore the trivially high correlation at small lags
+        if diverged and correlation > best:
+            best, period = correlation, lag
     return period
 
 

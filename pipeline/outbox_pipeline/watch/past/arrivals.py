@@ -370,15 +370,13 @@ def shifted(arrivals: Arrivals, seconds: float) -> Arrivals:
 
 def restored(raw: Mapping[str, Any]) -> Arrivals:
     """Rebuild the evidence from the history file. Raises TypeError or KeyError if it is damaged."""
-
-    def table(raw: Mapping[str, Any]) -> AskedTable:
-        return AskedTable(
-            **{**raw, "oids": tuple(raw.get("oids", ())), "topics": tuple(raw.get("topics", ()))}
-        )
-
-    def entry(raw: Mapping[str, Any]) -> TableArrivals:
-        return TableArrivals(**{**raw, "table": table(raw["table"]), "tally": Tally(*raw["tally"])})
-
-    tables = tuple(map(entry, raw.get("tables", ())))
+    tables = tuple(_restored_table(entry) for entry in raw.get("tables", ()))
     counts = {int(oid): TableStatistics(*values) for oid, values in raw.get("counts", {}).items()}
     return Arrivals(**{**raw, "tables": tables, "counts": counts})
+
+
+def _restored_table(entry: Mapping[str, Any]) -> TableArrivals:
+    values = {**entry["table"]}
+    values["oids"] = tuple(values.get("oids", ()))
+    values["topics"] = tuple(values.get("topics", ()))
+    return TableArrivals(**{**entry, "table": AskedTable(**values), "tally": Tally(*entry["tally"])})

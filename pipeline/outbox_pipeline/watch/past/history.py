@@ -234,15 +234,12 @@ def _expected(raw: Mapping[str, Any]) -> ExpectedChanges:
 
 
 def _point(raw: Mapping[str, Any]) -> Point:
-    groups = {name: GroupPoint(**group) for name, group in raw.get("groups", {}).items()}
-    return Point(
-        **{
-            **{name: value for name, value in raw.items() if name in Point.__slots__},
-            "groups": groups,
-            "topics": tuple(raw.get("topics", ())),
-            "unreachable": tuple(raw.get("unreachable", ())),
-        }
-    )
+    """Rebuild a point from the file, in which tuples are lists and empty fields are left out."""
+    values = {name: value for name, value in raw.items() if name in Point.__slots__}
+    values["groups"] = {name: GroupPoint(**group) for name, group in raw.get("groups", {}).items()}
+    values["topics"] = tuple(raw.get("topics", ()))
+    values["unreachable"] = tuple(raw.get("unreachable", ()))
+    return Point(**values)
 
 
 def save(path: Path, history: History) -> None:

@@ -114,6 +114,7 @@ def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
                 return None
             if isinstance(result, Finding):
                 return replace(result, code=key)
+
             severity = result.severity or _KINDS[key].severity
             if result.stalled is not None:
                 severity = urgency(facts, severity, result.stalled)
@@ -135,6 +136,7 @@ def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
 @cache
 def declared() -> Mapping[str, VerdictKind]:
     """Return the verdicts of this package by key, in the order of their precedence."""
+    # Importing a module runs its decorators, which register its verdicts and rules.
     for module in pkgutil.iter_modules(__path__, f"{__name__}."):
         import_module(module.name)
     return {kind.key: kind for kind in sorted(_KINDS.values(), key=lambda kind: kind.precedence)}
@@ -163,6 +165,7 @@ def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Threshold
     """Return the severity `base`, or a higher severity if little time is left."""
     if left is None or left.earliest is None:
         return base
+
     # A few seconds of history say little about the next hour: checkpoints and vacuum write in bursts.
     sight = left.history_seconds * limits.sight
     if left.earliest < min(limits.critical_left, sight):

@@ -46,7 +46,10 @@ def _of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Diagnosis:
     tables = [entry for entry in facts.arrivals.tables if entry.rows or entry.tally.due][:NAMES_IN_EVIDENCE]
     names = [entry.table.name for entry in tables]
     counted = f"; changes of {some_of(names)} were counted, and have no record" if names else ""
-    scope = [*(gap.scope for gap in gaps), *(scope_of(one, ceil(facts.sample.at * 1000)) for one in tables)]
+
+    shown_at_ms = ceil(facts.sample.at * 1000)
+    scope = [gap.scope for gap in gaps]
+    scope += [scope_of(entry, shown_at_ms) for entry in tables]
     return Diagnosis(
         described(gaps) + counted,
         NextStep(_SNAPSHOT_OR_ACCEPT, (write_off_command(scope, "loss accepted"),)),

@@ -365,9 +365,10 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
     known = [name.strip() for name in topic_list[1].split(",")] if topic_list else []
     topics = known or list(names.topics)
     which = f"topic {topics[0]}" if len(topics) == 1 else f"one of the topics {', '.join(topics)}"
-    options = [
-        word for topic in topics or [shell.ShellVariable("TOPIC", "set it")] for word in ("--topic", topic)
-    ]
+
+    options: list[object] = []
+    for topic in topics or [shell.ShellVariable("TOPIC", "set it")]:
+        options += ["--topic", topic]
     return (
         f"the user of the connector's producer may not write to {which}",
         _grant(context, [*_WRITE.split(), *options]),
