@@ -428,7 +428,7 @@ class Consumer:
             log.info("%s: consuming %s", self.name, ", ".join(self.topics))
             stack.enter_context(self._maintenance.running(database))
             stack.enter_context(
-                self._watchdog.watching(database, loop.backlog, lambda: [bookkeeping.current])
+                self._watchdog.run_in_background(database, loop.backlog, lambda: [bookkeeping.current])
             )
 
             host.started()

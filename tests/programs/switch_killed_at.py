@@ -72,7 +72,7 @@ def main() -> None:
     """Switch, and die at the point."""
     path, to, point = Path(sys.argv[1]), sys.argv[2], sys.argv[3]
     definition = load(path, os.environ)
-    move = switch.to_relay if Publisher(to) is Publisher.RELAY else switch.to_cdc
+    move = switch.move_to_relay if Publisher(to) is Publisher.RELAY else switch.move_to_cdc
     with (
         open_pipeline(definition, "outboxctl switch", print) as pipeline,
         interrupt(to, point, lambda: os.kill(os.getpid(), signal.SIGKILL)),

@@ -108,7 +108,7 @@ class RegisteredWorker(ABC):
             self._ensure_registered()
             running.enter_context(explaining_vanished_tables())
             running.enter_context(
-                self.watchdog.watching(
+                self.watchdog.run_in_background(
                     self._settings.database,
                     self._backlog,
                     lambda: [self._bookkeeping.current, self.renewal.conn],

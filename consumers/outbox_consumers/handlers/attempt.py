@@ -195,7 +195,7 @@ async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) 
     """Call the handler, and return whether it raised Skip. For several events, Skip is an error."""
     skipped = False
     try:
-        with other_connections.watching(arguments.route.event_type, transaction):
+        with other_connections.watch_handler(arguments.route.event_type, transaction):
             arguments.route.prepare(arguments.events)
             await transaction.call(arguments.route, arguments.events)
     except Skip:

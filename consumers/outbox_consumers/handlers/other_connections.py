@@ -33,7 +33,7 @@ _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 
 @contextmanager
-def watching(event_type: str, transaction: HandlerTransaction) -> Iterator[None]:
+def watch_handler(event_type: str, transaction: HandlerTransaction) -> Iterator[None]:
     """Surround the call of a handler."""
     _watch_django()
     if "sqlalchemy.orm" in sys.modules:

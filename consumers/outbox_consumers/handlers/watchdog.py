@@ -215,7 +215,7 @@ class Watchdog:
         self._next_report = 0.0
 
     @contextmanager
-    def watching(
+    def run_in_background(
         self,
         database: Database,
         backlog: Callable[[], Backlog],

@@ -81,9 +81,9 @@ def switch_(
             line = f"publisher now: {'connector' if has_slot else 'relay'}; steps: {_STEPS[publisher]}"
             return CommandResult(document, [line])
         if publisher == "relay":
-            rows = switch.to_relay(pipeline, delivered_until=delivered_until)
+            rows = switch.move_to_relay(pipeline, delivered_until=delivered_until)
         else:
-            rows = switch.to_cdc(pipeline)
+            rows = switch.move_to_cdc(pipeline)
     line = _START_RELAY if publisher == "relay" else "the connector is the publisher now"
     return CommandResult({"publisher": publisher, "rows": rows}, [line])
 

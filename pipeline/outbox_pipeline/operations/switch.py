@@ -62,7 +62,7 @@ WORKERS_EXIT_SECONDS = 180.0
 NO_CUTOVER_YET = -1  # stored instead of a position while a switch has begun but has no cutover yet
 
 
-def to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
+def move_to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> int:
     """Switch the outbox from the connector to the relay. The relay must be started separately.
 
     The relay must not repeat what the connector has published. Rows whose ids are found in Kafka are
@@ -278,7 +278,7 @@ def _archive(pipeline: Pipeline, shape: OutboxShape, ids: list[EventId]) -> int:
         return pipeline.conn.execute(query, {"ids": ids}).rowcount
 
 
-def to_cdc(pipeline: Pipeline) -> int:
+def move_to_cdc(pipeline: Pipeline) -> int:
     """Switch publishing from the relay to the Debezium connector, and verify that delivery works.
 
     Terminates the database sessions of the relay's workers. The relay then refuses to run for as long

@@ -43,7 +43,7 @@ class Site(LoadedPipeline):
 
     def switch(self, to: str) -> None:
         """Switch in this process."""
-        move = switch.to_relay if to == "relay" else switch.to_cdc
+        move = switch.move_to_relay if to == "relay" else switch.move_to_cdc
         with self.pipeline.site.admin() as conn, self.pipeline.client() as client:
             move(handle.Pipeline(conn, self.definition, print, lambda: client))
 
