@@ -30,6 +30,7 @@ from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
 from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, trust, wide_publications
 from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 
 HEARTBEAT, DEDUP, CHECKPOINT = "heartbeat", "dedup", "checkpoint"  # kinds of objects, and suffixes
 KEPT_AT_LEAST: Final = timedelta(days=1)
@@ -255,5 +256,8 @@ def loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
     """Return that line with the command that recovers the events, or nothing."""
     if pipeline.recovering:
         return ()
-    cause = missing_events(pipeline)
+    try:
+        cause = missing_events(pipeline)
+    except UnknownFormat as error:
+        return (str(error),)
     return (f"{cause}; then: {RECOVER}",) if cause else ()

@@ -34,6 +34,7 @@ from outbox_pipeline.servers.postgres import auxiliary_tables, delete_trigger
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.positions import APPLY
 from outbox_pipeline.servers.postgres.shell_commands import psql
+from outbox_pipeline.servers.state.format_number import UnknownFormat
 from outbox_pipeline.servers.state.scope import LossKind, ScopePart
 
 APPLICATION: Final = "outboxctl reconciliation"
@@ -147,7 +148,10 @@ def with_limits(
 
 
 def count_stored_missing(conn: Connection, definition: Definition) -> int:
-    """Return how many events the stored checkpoint calls missing; 0 if it cannot be read or trusted."""
+    """Return how many events the stored checkpoint calls missing; 0 if it cannot be read or trusted.
+
+    Raises UnknownFormat if another release has written it.
+    """
     table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
     name = sql.Identifier(table.schema, table.name)
     try:
@@ -155,7 +159,9 @@ def count_stored_missing(conn: Connection, definition: Definition) -> int:
         with conn.transaction():
             conn.execute("SET LOCAL lock_timeout = '2s'")
             row = conn.execute(query, {"version": None}).fetchone()
-        return stored_form.parse(row[1]).status(0.0).missing if row else 0
+        return stored_form.parse(row[1], f"the row in table {table}").status(0.0).missing if row else 0
+    except UnknownFormat:
+        raise
     except (
         psycopg.errors.UndefinedTable,
         psycopg.errors.InsufficientPrivilege,
@@ -402,7 +408,7 @@ class Reconciler:
         return Rows(conn, definition, shape, state)
 
     def _load(self, rows: Rows) -> None:
-        """Take over the stored checkpoint, unless the one in memory descends from it. Raises UnknownFormat."""
+        """Take over the stored checkpoint, unless the one in memory descends from it."""
         if "checkpoint" not in rows.state.readable:
             self._version = None
             self._saved = {}

@@ -172,6 +172,8 @@ def test_a_checkpoint_of_another_format_is_refused_until_it_is_deleted(by_hand: 
     by_hand.run(FORGE + "%s", Jsonb({"format": 99}))
     with pytest.raises(Refused, match="outbox_checkpoint: it has format 99"):
         pruned(by_hand)
+    with by_hand.relayed.connect() as conn, pytest.raises(Refused, match="it has format 99"):
+        count_stored_missing(conn, by_hand.definition)
 
     with closing(ReconciliationSource(by_hand.definition)) as source:
         for _ in range(2):
