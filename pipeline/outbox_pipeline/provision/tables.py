@@ -300,10 +300,12 @@ def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]
 
     want_key = _primary_key(outbox)
     if list(live.primary_key) != want_key:
-        yield (
-            FieldChange("primary key", ", ".join(live.primary_key) or "none", ", ".join(want_key)),
-            f"ALTER TABLE {_name(outbox)} ADD PRIMARY KEY ({', '.join(want_key)})",
-        )
+        columns = ", ".join(want_key)
+        if live.primary_key:
+            remedy = f"replace the primary key by one on ({columns}), or choose another outbox.table"
+        else:
+            remedy = f"ALTER TABLE {_name(outbox)} ADD PRIMARY KEY ({columns})"
+        yield FieldChange("primary key", ", ".join(live.primary_key) or "none", columns), remedy
 
 
 def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:

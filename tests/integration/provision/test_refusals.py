@@ -106,6 +106,7 @@ def test_a_view_in_the_place_of_the_table(place: Site) -> None:
         ("ADD COLUMN tenant text NOT NULL", "column tenant", "DROP NOT NULL"),
         ("DROP CONSTRAINT payload_fits_a_record", "check payload_fits_a_record", "ADD CONSTRAINT"),
         ("DROP CONSTRAINT outbox_pkey", "primary key", "ADD PRIMARY KEY"),
+        ("DROP CONSTRAINT outbox_pkey, ADD PRIMARY KEY (position)", "primary key", "replace the primary key"),
         ("ALTER COLUMN position DROP IDENTITY", "column position", "ADD GENERATED ALWAYS AS IDENTITY"),
         ("DROP COLUMN event_type", "column event_type", "ADD COLUMN event_type"),
     ],
