@@ -58,7 +58,10 @@ class ComputedDsn(Secret):
 
 
 def secret_of(dsn: Dsn) -> Secret:
-    """Wrap the argument `dsn`, without calling it. Raises UsageError if it is neither text nor a function."""
+    """Wrap the argument `dsn`, without calling it. None becomes the empty connection string.
+
+    Raises UsageError for anything else that is neither text nor a synchronous function.
+    """
     if isinstance(dsn, Secret):
         return dsn
     if isinstance(dsn, str | None):  # None is what os.environ.get() gives

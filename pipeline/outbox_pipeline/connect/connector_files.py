@@ -111,6 +111,10 @@ def _read_expanded(path: Path, name: str | None) -> Sequence[ConnectorFile | Usa
 
 
 def _refuse_variables(path: Path, properties: Iterable[tuple[str, str]]) -> None:
+    """Refuse a file of `register` or `validate` in which a shell variable was left unexpanded.
+
+    Connect's own placeholders, such as `${routedByValue}`, look the same and pass.
+    """
     variables, certain = set(), set()
     placeholders = {"routedByValue", "topic", "timestamp"}
     has_default = False

@@ -57,8 +57,8 @@ class Difference:
 def differences(have: Mapping[str, str], want: Mapping[str, str]) -> tuple[Difference, ...]:
     """Return the properties that differ between two configurations, in alphabetical order.
 
-    Ignores `name`, which Connect adds to a stored configuration. If a secret differs, both values are masked
-    as `***`.
+    Ignores `name`, which Connect adds to a stored configuration. A literal secret is masked as `***`; a
+    reference such as `${env:PASSWORD}` is shown.
     """
     fields = sorted({*have, *want} - {"name"})
     return tuple(

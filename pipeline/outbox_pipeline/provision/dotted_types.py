@@ -36,7 +36,7 @@ def with_check(
     already, so that no type that works is taken from the application. Reads the whole table if the constraint
     has to change.
 
-    An adopted table and an outbox for RabbitMQ get no constraint.
+    An adopted table, an outbox with a single topic and one for RabbitMQ get no constraint.
     """
     if planned.state is State.BLOCKED or not _needs_check(definition):
         return planned
