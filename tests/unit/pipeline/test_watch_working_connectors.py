@@ -23,12 +23,14 @@ from support.watch_samples import (
     MIB,
     NAMES,
     NOW,
+    PARTITION,
     WAL,
     growing,
     history_of,
     later,
     verdict,
     with_connect,
+    with_group,
     with_outbox,
     with_postgres,
     with_reconciliation,
@@ -122,6 +124,32 @@ def test_busy_and_quiet_spells_with_an_offset_flush_every_minute(confirms: bool)
     if confirms:
         assert verdicts_of(samples) == {"unverified"}
     else:
+        assert verdict(*samples).key == "time_running_out"
+
+
+def large_transaction(seconds: int, *, arriving: int = 300_000, wal_rate: int = 8000) -> list[Sample]:
+    """300,000 rows are committed at second 20, and 1,000 arrive each second. The slot then stands."""
+    samples = [HEALTHY]
+    for second in range(20, seconds, 10):
+        records = min(arriving, (second - 20) * 1000)
+        written = 70 * MIB + (second - 20) * wal_rate
+        sample = with_outbox(later(HEALTHY, second, wal=written), inserted=305_000)
+        sample = with_slot(sample, confirmed_lsn=WAL + 70 * MIB, safe_wal_bytes=1024 * MIB - written)
+        sample = with_connect(with_sender(sample, sent_lsn=WAL + written), offset_lsn=WAL + records * 240)
+        samples.append(with_group(sample, 5000 + records, committed={PARTITION: 5000 + records}))
+    return samples
+
+
+def test_a_large_transaction_is_no_alarm_until_the_flush_after_its_last_record() -> None:
+    assert verdicts_of(large_transaction(390)) == {"healthy", "idle"}
+
+
+def test_a_large_transaction_does_not_hide_a_slot_in_danger() -> None:
+    never_confirmed = large_transaction(430)
+    stopped_midway = large_transaction(220, arriving=150_000)
+    too_slow = large_transaction(150, wal_rate=4 * MIB)
+
+    for samples in (never_confirmed, stopped_midway, too_slow):
         assert verdict(*samples).key == "time_running_out"
 
 

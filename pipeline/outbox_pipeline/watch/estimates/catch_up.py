@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from outbox_pipeline.watch.estimates.waiting_rows import report_delay
 from outbox_pipeline.watch.past.points import Point
+from outbox_pipeline.watch.thresholds import Thresholds
 
 ROW_BYTES = 16 * 1024  # the most WAL that one row and its index entries are assumed to take
 SHARE = 10.0  # a backlog that is gone in a tenth of the time left is not a danger
@@ -38,7 +40,7 @@ def by_rows(
     """Estimate how many seconds the connector needs to catch up, based on row counts.
 
     The estimate is the number of outbox rows not yet in Kafka, divided by `produced_rate` (records per
-    second). If all rows are already in Kafka, the result is 0 if the slot advanced recently (`fresh`), and
+    second). If all rows are already in Kafka, the result is 0 if the slot is not yet overdue (`fresh`), and
     None otherwise.
 
     `unconfirmed` is the number of WAL bytes written since the slot's confirmed position. `rows` is the number
@@ -55,6 +57,31 @@ def by_rows(
     if waiting <= 0:
         return 0.0 if fresh else None
     return waiting / produced_rate if produced_rate else None
+
+
+def rows_in_delivery(points: Sequence[Point], stopped_at: float, thresholds: Thresholds) -> int:
+    """Return how many rows had no record yet at `stopped_at`, when the slot's confirmed position last moved.
+
+    If they are one transaction, the slot cannot move again until the offset flush after their last record.
+    Once that flush is overdue, they no longer explain why the slot stands, and the result is 0.
+    """
+    counts = [
+        (p.at, p.expected, p.produced) for p in points if p.expected is not None and p.produced is not None
+    ]
+    counted_by = stopped_at + report_delay(thresholds)
+    earlier = [(expected, produced) for at, expected, produced in counts if at <= counted_by]
+    if not earlier:
+        return 0
+
+    # The two counters have different origins, so their least difference stands for no backlog.
+    missing = [expected - produced for expected, produced in earlier]
+    rows = missing[-1] - min(missing)
+    _, produced_then = earlier[-1]
+
+    overdue = points[-1].at - thresholds.stuck
+    if any(at <= overdue and produced >= produced_then + rows for at, _, produced in counts):
+        return 0
+    return rows
 
 
 def catch_up_seconds(positions: float | None, rows: float | None) -> float | None:

@@ -202,10 +202,12 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     left = left_of(points, slot, kept, reserve, pin, stood, thresholds)
     unconfirmed = unconfirmed_bytes(postgres, slot)
     undelivered = _undelivered(unconfirmed, present)
-    produced, fresh = rate(points, lambda p: p.produced), confirmed_still < thresholds.stuck
+    in_delivery = catch_up.rows_in_delivery(points, sample.at - confirmed_still, thresholds)
+    produced = rate(points, lambda p: p.produced)
+    fresh = confirmed_still < thresholds.stuck or in_delivery > 0
     eta = catch_up.catch_up_seconds(
         catch_up.by_positions(undelivered, drain_rate, wal_rate),
-        catch_up.by_rows(points, unconfirmed, waiting.written, produced, fresh=fresh),
+        catch_up.by_rows(points, unconfirmed, max(waiting.written, in_delivery), produced, fresh=fresh),
     )
     return Facts(
         sample=sample,
