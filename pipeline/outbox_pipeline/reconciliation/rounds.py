@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -225,7 +225,6 @@ class Round:
             checkpoint.topics.setdefault(name, TopicProgress())
 
         described = self._describe()
-        grown: list[Partition] = []
         for name, state in described.items():
             if checkpoint.topics[name].id not in ("", state.id):
                 by_topic = self.rows.by_topic(-MAX_BIGINT, checkpoint.position)
@@ -235,20 +234,12 @@ class Round:
                 del checkpoint.topics[name].partitions[len(state.ends) :]
 
             checkpoint.track_topic(name, state.id, state.starts)
-            for index, progress in enumerate(checkpoint.topics[name].partitions):
-                if progress.offset < state.ends[index]:
-                    grown.append((name, index))
 
-        self._start_over_if_truncated(grown)
+        if rewritten := doubt.rewritten_partition(checkpoint, self.kafka, self.routing.form):
+            self._start_over(rewritten)
+
         self._present_ends = {name: list(state.ends) for name, state in described.items()}
         return dict(self._present_ends)
-
-    def _start_over_if_truncated(self, partitions: Collection[Partition]) -> bool:
-        """Start over if one of the partitions was truncated and has grown again. Returns whether it did."""
-        rewritten = doubt.rewritten_partition(self.checkpoint, self.kafka, self.routing.form, partitions)
-        if rewritten:
-            self._start_over(rewritten)
-        return rewritten is not None
 
     def _start_over(self, truncated: Partition) -> None:
         name, index = truncated
@@ -496,13 +487,6 @@ class Round:
             in_flight_before = len(checkpoint.in_flight)
             due, gone = self._due(part, target)
 
-            # A partition may have grown again to exactly the offset up to which it was read. The only sign
-            # of that is a row that was not found, and a deleted row does not tell its topic.
-            suspects = list(checkpoint.topics if gone and not checkpoint.relayed else due)
-            partitions = [partition for name in suspects for partition in self._partitions(name)]
-            if self._start_over_if_truncated(partitions):
-                return
-
             for name, numbers in due.items():
                 self._decide(name, numbers)
             if checkpoint.relayed:
@@ -533,9 +517,6 @@ class Round:
                 self._decide_compacted(
                     group.topic, group.positions, self._lowest_found[group.topic], first_time=False
                 )
-
-    def _partitions(self, name: str) -> list[Partition]:
-        return [(name, index) for index in range(len(self.checkpoint.topics[name].partitions))]
 
     def _decide(self, name: str, due: PositionSet) -> None:
         """Give an outcome to a topic's rows that are due, trying each harmless explanation first."""

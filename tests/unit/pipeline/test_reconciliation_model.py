@@ -462,6 +462,9 @@ def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expi
         ("write send write lose confirm step prune", [2], []),
         ("write write send step truncate:2 write write write send", [1, 2], []),
         ("write:0 send step truncate:0 truncate:1 write:0 send", [1], []),
+        # The partition grows again to its former end, by the record of a row that no step ever sees.
+        ("write:1 send step toggle_trigger truncate:1 write_and_delete:1", [1], []),
+        ("write:1 send step toggle_trigger write_and_delete:1 step truncate:1", [1], []),
         ("write send step delete_topic", [1], []),
         ("write write send step rewrite_row:0 lose", [1], []),
         ("write:0 send step restart_sequence:1 write:0 lose write:0 send", [1], []),
