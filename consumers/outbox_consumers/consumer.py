@@ -380,7 +380,10 @@ class Consumer:
         return Embedded(self.name, [HostedPart(self._consume, self._state)], self._stop, FINISH_SECONDS)
 
     def _consume_alone(self, stop: StopRequest) -> None:
-        """Consume as the main work of this process, with handlers for its signals."""
+        """Consume as the main work of this process, with handlers for its signals.
+
+        If the consumer does not stop in time after a signal, the whole process is ended.
+        """
         with (
             stopping_within(STOP_SECONDS, stop.set),
             rare_collections(20 * self._batch_size),
@@ -396,6 +399,7 @@ class Consumer:
         )
 
         with outage_as_unreachable(), ExitStack() as stack:
+            # On each new connection, `crashes.join` records in the database that this process is running.
             bookkeeping = stack.enter_context(closing(BookkeepingConnection(database, crashes.join)))
             bookkeeping.open()
             offsets = Offsets(
@@ -413,7 +417,7 @@ class Consumer:
                 )
                 loop = self._build_loop(member, offsets, crashes, executor, transactions)
 
-                if host.waiting is not None:
+                if host.waiting is not None:  # this host waits for an absent broker instead of failing
                     member.check_settings()
                     TopicListing(self._settings, OPEN_SECONDS).wait_for_broker(host.stopping, host.waiting)
                 if topic := self._dead_letter_topic:
@@ -444,6 +448,7 @@ class Consumer:
         executor: Executor,
         transactions: NewTransaction,
     ) -> Loop:
+        """Assemble the loop. This also adds any tracing to the routes, and sets the watchdog's `on_stall`."""
         name = self.name
         bookkeeping = offsets.bookkeeping
         table = bookkeeping.database.table

@@ -314,7 +314,8 @@ def add_many(
     """Write events to the outbox in the given order, and return their ids. Never commits.
 
     All events are loaded into memory and validated before any is sent, so pass no more than a few tens
-    of thousands per call. They are then sent to PostgreSQL in chunks of 1,000.
+    of thousands per call. They are then sent to PostgreSQL in chunks of up to 1,000, or one by one if `table`
+    is an OutboxTable.
 
     Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
     """
@@ -434,7 +435,8 @@ def _with_known_schema(table: Table) -> Table:
 def _build_insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
     """Validate an event, and return its INSERT with the parameters.
 
-    With `once`, the statement needs the further parameter `key_hash`, and skips a dedup key that is known.
+    With `once`, the statement needs the further parameter `key_hash`, which it stores in the table of dedup
+    keys. If the key is there already, it inserts no event and returns no row.
     """
     if isinstance(table, OutboxTable):
         values = parameters(event, table)
@@ -491,6 +493,7 @@ def _steps_for_one(
         return event.id
 
     if memory_outbox.is_started():
+        # A test collects the event. The steps still run on PostgreSQL, but not on SQLite.
         return memory_outbox.collect_one(conn, event, values.get("key_hash"), steps())
     return steps()
 
@@ -531,6 +534,7 @@ def _steps_for_many(
         return ids
 
     if memory_outbox.is_started():
+        # A test collects the events. The steps still run on PostgreSQL, but not on SQLite.
         return memory_outbox.collect_many(conn, events, steps())
     return steps()
 

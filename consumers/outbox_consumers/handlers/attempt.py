@@ -156,7 +156,7 @@ class Attempts:
                 transaction.stopwatch = running.stopwatch
             transaction.verify()
 
-            running.begin_commit()
+            running.begin_commit()  # raises after a time-out; otherwise the limit no longer applies
             if arguments.mark_done is not None:
                 await arguments.mark_done(transaction)
             await transaction.commit()
@@ -196,6 +196,7 @@ async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) 
     skipped = False
     try:
         with other_connections.watch_handler(arguments.route.event_type, transaction):
+            # This raises if a payload does not fit the handler's class.
             arguments.route.prepare(arguments.events)
             await transaction.call(arguments.route, arguments.events)
     except Skip:

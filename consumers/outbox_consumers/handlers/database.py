@@ -333,7 +333,10 @@ def conninfo_of(dsn: Secret) -> dict[str, Any]:
 
 
 def _set_up_session(conn: psycopg.Connection[Any], database: Database) -> None:
-    """Check that the server is writable and the inbox usable, then apply the session's settings."""
+    """Check that the server is writable and the inbox usable, then apply the session's settings.
+
+    Behind a pooler nothing is set here, because each transaction applies its own settings.
+    """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     tables = {kind: name.as_string(None) for kind, name in sql.tables(database.table).items()}
     names = {"inbox": tables["inbox"], "tables": [*tables.values()], "journal": tables["journal"]}

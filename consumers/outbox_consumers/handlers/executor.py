@@ -133,7 +133,10 @@ class Executor:
         return call
 
     def collect(self, timeout: float) -> list[Call]:
-        """Return the calls that have ended, waiting up to `timeout` seconds for the first."""
+        """Return the calls that have ended, waiting up to `timeout` seconds for the first.
+
+        If `cancelling()` is true, it first cancels all calls.
+        """
         if self._must_cancel():
             for call in self.calls:
                 call.cancel()

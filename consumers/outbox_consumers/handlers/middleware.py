@@ -90,7 +90,8 @@ class MiddlewareStack:
     async def leave(self, error: BaseException | None, *, skipped: bool = False) -> BaseException | None:
         """Show the outcome to each entered middleware, the last one first, and return the attempt's error.
 
-        That is `error`, or a Reject that a middleware has raised for it. Their other errors are logged.
+        That is `error`, or a Reject that a middleware has raised for it. Their other errors are logged,
+        except a KeyboardInterrupt, which is returned instead, even after a commit.
         """
         interrupt = None
         for middleware, running in reversed(self._entered):

@@ -34,7 +34,7 @@ _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 @contextmanager
 def watch_handler(event_type: str, transaction: HandlerTransaction) -> Iterator[None]:
-    """Surround the call of a handler."""
+    """Watch for writes outside `transaction` during the block. The hooks in the ORMs stay installed."""
     _watch_django()
     if "sqlalchemy.orm" in sys.modules:
         _watch_sqlalchemy()
@@ -107,6 +107,11 @@ def _watch(connection: Any, **_: object) -> None:
 
 
 def _inspect(execute: Callable[..., Any], statement: object, values: object, many: bool, context: Any) -> Any:
+    """Execute a statement of Django, after checking whether it writes outside a handler's transaction.
+
+    If that transaction is Django's, such a write is refused and fails the attempt. Otherwise, or if the
+    thread is only suspected of working for a handler, there is just a warning.
+    """
     running = RUNNING.get()
     connection = context["connection"]
 

@@ -141,7 +141,11 @@ class PsycopgTransaction(HandlerTransaction):
                 raise used_afterwards("connection")
 
     async def begin(self, level: psycopg.IsolationLevel | None = None) -> None:
-        """Borrow the connection, and begin and guard the transaction in one round trip."""
+        """Borrow the connection, and begin and guard the transaction in one round trip.
+
+        It is called before every statement, and sends only what is still missing. Raises if the handler has
+        ended the transaction.
+        """
         await self.borrow()
         self._note_activity()
         if self._begun and self._status() == Status.IDLE:
@@ -196,6 +200,7 @@ class PsycopgTransaction(HandlerTransaction):
     # -- The call
 
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
+        """Call the handler with a new connection object, which refuses statements once it has returned."""
         if self._pool.empty:  # so that no handler is called during an outage, and a task has one to choose
             await self.borrow()
             self._give_back()
@@ -206,7 +211,7 @@ class PsycopgTransaction(HandlerTransaction):
             await self._invoke(route, conn, events)
         finally:
             if self.asynchronous:
-                await self._take_from_tasks(conn)
+                await self._fail_if_unfinished(conn)
             self._running = self._next_is_setting = False
 
     async def has_failed(self) -> bool:
@@ -227,8 +232,11 @@ class PsycopgTransaction(HandlerTransaction):
     def _unexpected_awaitable(self) -> BaseException:
         return FoundAsynchronous()
 
-    async def _take_from_tasks(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
-        """Fail the attempt if the handler has left a statement unfinished, and end one that is running."""
+    async def _fail_if_unfinished(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
+        """Fail the attempt if the handler has left a statement unfinished, and end one that is running.
+
+        This sets `refusal`, which `verify` raises later. Ending a statement closes the pooled connection.
+        """
         await _sleep(0)  # a task that was just created gets to its first statement
         self._running = False
 

@@ -39,7 +39,10 @@ class SilentConnections:
         self._next_question = 0.0
 
     def check(self, now: float) -> None:
-        """Note which connections wait, and ask about those that have waited for long. Does not block."""
+        """Note which connections wait, and ask about those that have waited for long. Does not block.
+
+        A background thread asks, and shuts down the connections that have gone silent.
+        """
         waiting = [conn for conn in self._connections() if conn is not None and _awaits_answer(conn)]
         self._waiting_since = {conn: self._waiting_since.get(conn, now) for conn in waiting}
         suspects = [conn for conn, since in self._waiting_since.items() if now - since >= SILENT_SECONDS]
@@ -48,6 +51,10 @@ class SilentConnections:
             background_thread.start(partial(self._give_up_if_silent, suspects))
 
     def _give_up_if_silent(self, suspects: list[Connection]) -> None:
+        """Shut down the suspects that still wait, although their session is gone or has long been idle.
+
+        Behind a pooler the sessions cannot be identified, so none is given up.
+        """
         try:
             with self._database.connect_briefly() as asking:
                 common = {"own_pid": asking.info.backend_pid, "seconds": SILENT_SECONDS / 2}

@@ -65,7 +65,7 @@ def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[
     ) as span:
         try:
             yield
-        except Exception as error:
+        except Exception as error:  # the attempt still fails: no middleware can hide its error
             span.record_exception(error)
             span.set_status(StatusCode.ERROR, type(error).__name__)
         finally:

@@ -120,7 +120,11 @@ class HandlerTransaction(ABC):
             )
 
     async def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
-        """Execute one of our own statements, and return its rows. `prepare` lets its plan be kept."""
+        """Execute one of our own statements, and return its rows. `prepare` lets its plan be kept.
+
+        The first one after the handler is preceded by `closing`, which runs the deferred triggers and
+        restores the role.
+        """
         if self.begun and not self._role_restored:
             await self._send(self._settings.closing)
         self._role_restored = True

@@ -94,7 +94,11 @@ class RunningAttempt:
             raise self.timeout from error
 
     def enforce_limit(self, database: Database, now: float) -> None:
-        """Take the next step against an attempt that is over its limit. Does not block."""
+        """Take the next step against an attempt that is over its limit. Does not block.
+
+        The first step asks the server whether the handler waits for a lock. The second fails the attempt, and
+        cancels its task or statement. If it still runs, later ones end its session and its socket.
+        """
         with _COMMIT_OR_TIME_OUT:
             if self.limit is None or self.committing:
                 return
@@ -250,7 +254,7 @@ class Watchdog:
             self._progress = backlog.progress
             self._progress_at = now
         if attempts or not backlog.unstarted or self._progress_at == now:
-            self._started_at = now
+            self._started_at = now  # it falls behind only while nothing takes up the submitted work
 
         stalled = {attempt for attempt in attempts if self._is_stalled(attempt, now)}
         for attempt in stalled - self._stalled:
@@ -272,6 +276,7 @@ class Watchdog:
     def _judge(
         self, attempts: list[RunningAttempt], backlog: Backlog, now: float
     ) -> tuple[Stall, Event | None]:
+        """Return the present state, which has a `problem` only in a stall, and the event to blame, if any."""
         waited = max(now - self._progress_at, backlog.failing_seconds)
         seconds = max(waited, attempts[0].stopwatch.seconds(now)) if attempts else waited
 

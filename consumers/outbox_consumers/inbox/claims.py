@@ -234,7 +234,10 @@ def claim_steps(
 def _insert_ids(
     consumer: str, wanted: Mapping[bytes, object], table: str, stale: OnStale
 ) -> Steps[set[bytes]]:
-    """Insert the packed ids, apply the policy `stale`, and return the ids that count as new."""
+    """Insert the packed ids, apply the policy `stale`, and return the ids that count as new.
+
+    The insert waits for any open transaction that has claimed one of the ids.
+    """
     if not wanted:
         return set()
 
@@ -366,7 +369,8 @@ class Inbox:
     def renew(self, statements: Statements, duplicates: Iterable[bytes]) -> None:
         """Count ids as received now, because Kafka may hold a newer copy of their events.
 
-        A UUIDv7 is left alone: once it is forgotten, its event is recognised as stale.
+        A UUIDv7 is left alone: once it is forgotten, its event is recognised as stale. The statement also
+        passes over rows that are locked or less than 12 hours old.
         """
         now = first_id(datetime.now(UTC)).bytes
         if ids := [packed for packed in duplicates if not is_stale(packed, now)]:

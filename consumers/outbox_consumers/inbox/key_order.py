@@ -114,7 +114,8 @@ class KeyQueues:
     def sort_new(self, conn: psycopg.Connection[Any]) -> int:
         """Place new jobs in their per-key queues and return the number of jobs examined.
 
-        Returns 0 if another worker is already doing this.
+        Returns 0 if another worker is already doing this. The advisory lock for sorting, and the locks on the
+        new jobs and their queues' heads, are held until the transaction ends.
         """
         new = execute_together(conn, [self._read_new_statement(conn)]).fetchall()
         if statements := self._lock_and_plan(conn, new):
@@ -138,7 +139,10 @@ class KeyQueues:
         return self._bound(conn, "durable_read_new", lock=self._lock_name, limit=SORT_AT_ONCE)
 
     def _lock_and_plan(self, conn: psycopg.Connection[Any], new: Sequence[tuple[int, bytes]]) -> list[str]:
-        """Lock the heads of the new jobs' queues, and return the statements that place the jobs."""
+        """Lock the heads of the new jobs' queues, and return the statements that place the jobs.
+
+        A head that another transaction has locked is not waited for, and the jobs of its queue stay `new`.
+        """
         if not new:
             return []
 

@@ -162,7 +162,11 @@ def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]
 
 
 def create_day_statement(table: str, day: date) -> bytes:
-    """Return the statement that creates the partition of a day, whatever the default partition holds."""
+    """Return the statement that creates the partition of a day, whatever the default partition holds.
+
+    If the partition exists, the statement does nothing. Otherwise it locks the inbox in ACCESS EXCLUSIVE mode
+    until the transaction ends, and moves that day's rows out of the default partition.
+    """
     first, behind = _ids_of(day)
     partition = sql.table(f"{table}_p{day:%Y%m%d}")
     return sql.compose(
@@ -183,6 +187,8 @@ def _ids_of(day: date) -> tuple[UUID, UUID]:
 
 def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> int:
     """Carry out the plan, each step in its own transaction, and return how many rows were deleted.
+
+    The rows of dropped partitions are not counted.
 
     Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Raises
     TableBusy if the lock is not granted (see `table_locks`). It is then safe to run the maintenance again.
@@ -225,8 +231,9 @@ def _read_kept(
 def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
     """Drop a day, and move its rows that have not expired to the default partition.
 
-    Runs in the caller's transaction. Only claims of that day wait while it is read. Does nothing if another
-    session has dropped it.
+    Runs in the caller's transaction. Only claims of that day wait while it is read. From then until the
+    transaction ends, the whole inbox is locked in ACCESS EXCLUSIVE mode. The journal records that ids up to
+    that day are stale for the plan's consumers. Does nothing if another session has dropped the day.
     """
     assert partition.day is not None
     try:
@@ -260,6 +267,8 @@ def prune(conn: psycopg.Connection[Any], table: str, consumer: str, before: date
 
     Runs in the caller's transaction, and needs no more rights than a consumer has. Repeat it until it returns
     0. UUIDv7 ids from the day of `before` on stay, so that the rows of those days need not be read.
+
+    The journal records the newest expired UUIDv7, so that it and all older ones count as stale.
     """
     first = _ids_of(before.date())[0]
     behind = _ids_of(datetime.now(UTC).date())[1]
@@ -287,6 +296,7 @@ def forget(
     Pass either `ids`, or a time range from `since` (inclusive) to `until` (exclusive). The range refers to
     the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged with `reason` in the
     inbox's journal table. The ids of dead letters, parked events and unfinished jobs are kept.
+    With no ids and no range, all of the consumer's other UUIDv7 ids are deleted.
 
     Runs in the caller's transaction. Returns the number of ids deleted.
     """

@@ -163,7 +163,7 @@ def build_indexes(
         if valid == (True,):
             continue
 
-        if valid:
+        if valid:  # the row is (False,): the index exists, but is invalid
             conn.execute(sql.compose("drop_invalid_index", table, index=index))
         on_progress(f"index {step.name}: building it, which may wait for open transactions")
         concurrent = step.statement.replace("INDEX IF NOT", "INDEX CONCURRENTLY IF NOT", 1)

@@ -126,7 +126,8 @@ def handler_transactions(
 def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
     """Check the ORM's connection, and return its role.
 
-    Advisory locks belong to one database of one server, so a held lock proves that both are the same.
+    Our connection takes an advisory lock, and the ORM's tries to take it too. Such a lock belongs to one
+    database of one server, so the ORM's gets it only if it is connected elsewhere.
     """
     lock = {"lock": random.getrandbits(63)}
     rows: Rows = []

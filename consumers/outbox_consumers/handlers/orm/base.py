@@ -118,6 +118,7 @@ class OrmTransaction(HandlerTransaction):
         return not (is_overridden(self._raw, base, "commit") or self._has_commit_hook())
 
     def _begin(self) -> None:
+        """Connect, begin and guard the transaction unless that is done. Raises if it cannot go on."""
         if self.refusal is not None:
             raise self.refusal
         if not self._guarded:

@@ -144,7 +144,7 @@ class DjangoTransaction(OrmTransaction):
     async def close(self) -> None:
         connection = self.django_connection
         try:
-            self._leave(Exception)
+            self._leave(Exception)  # rolls back, unless the commit has left the block already
         except Error as error:
             log.warning("closing the database connection: %s", error)
             connection.close()
@@ -184,6 +184,7 @@ class DjangoTransaction(OrmTransaction):
         return _asynchronous_handler("the handler")
 
     def _enter(self) -> None:
+        """Enter the attempt's `atomic()` block unless that is done."""
         if self._block is not None:
             return
         if self.django_connection.in_atomic_block and not self._in_test:
@@ -237,7 +238,7 @@ class DjangoTransaction(OrmTransaction):
 
     def _commit_in_orm(self) -> None:
         try:
-            self._leave(None)
+            self._leave(None)  # commits, and runs the callbacks of on_commit, `_note_commit` first
         except (Exception, SystemExit):
             if not self._committed:
                 raise

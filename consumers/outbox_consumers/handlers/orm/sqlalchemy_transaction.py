@@ -96,6 +96,7 @@ class SqlalchemyTransaction(OrmTransaction):
     # -- For the session
 
     def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
+        """Return our connection, after beginning its transaction if necessary, or a foreign `bind` as is."""
         if not self._running:
             raise used_afterwards("session")
         if self._beginning:
@@ -162,8 +163,9 @@ class SqlalchemyTransaction(OrmTransaction):
             if self._holds_work or self._in_test:
                 self._connection.begin_nested()
         except Exception:
-            raise
+            raise  # keeps ordinary errors out of the next clause
         except BaseException:
+            # After a cancellation, nobody knows whether BEGIN and the guard have reached the server.
             self._abandoned = True
             self.refusal = HandlerInterrupted(
                 "a handler went on after one of its statements was cancelled, which ends the transaction",
@@ -185,6 +187,7 @@ class SqlalchemyTransaction(OrmTransaction):
     # -- The call
 
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
+        """Call the handler, and flush its session if it returns or raises Skip."""
         self._scope.enter_context(self._sessions.scope_of(self._given))
         self._holds_work = self.begun
         self._running = self._given_out = True
@@ -200,12 +203,16 @@ class SqlalchemyTransaction(OrmTransaction):
             self._running = False
             for coroutine in self.coroutines:
                 if inspect.getcoroutinestate(coroutine) == inspect.CORO_SUSPENDED:
-                    self._abandoned = True
+                    self._abandoned = True  # a task may still use the connection, so `_close` discards it
                 else:
                     coroutine.close()
 
     async def _flush(self, *, skipped: bool) -> None:
-        """Flush the session as its commit would, unless the handler has just done that."""
+        """Flush the session as its commit would, unless the handler has just done that.
+
+        After Skip, a session that has failed is rolled back instead. An overridden `commit` is called, but
+        leaves the event's transaction open. Raises any `refusal`, and UsageError for a missing `await`.
+        """
         session = self._session
 
         def work() -> bool:
@@ -316,6 +323,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return connection
 
     def _connect_within_limit(self) -> Connection:
+        """Wait for permission, and connect. After a failure, wait again if other handlers could connect."""
         while True:
             request = self._request = self._limit.request()
             if self.asynchronous and not request.done():
@@ -381,6 +389,7 @@ class SqlalchemyTransaction(OrmTransaction):
                         self._limit.give_back(self._request)
 
     def _close(self) -> None:
+        """Close the session, roll back, and give the connection back, or discard it if it is in doubt."""
         with suppress(Exception):  # it fails if a task of the handler still uses the session
             self._session.close_for_good()
 
