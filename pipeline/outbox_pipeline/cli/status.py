@@ -111,6 +111,11 @@ def assess(definition: Definition) -> Assessment:
 
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
+    """Assess all shards at once, and return the combined result.
+
+    It also writes where it may: the history file, the checkpoint, gaps and heartbeats. `turns` is given if
+    several pipelines are assessed.
+    """
     file = None if options.no_history else history.file_of(os.environ, definition.pipeline, definition.source)
     store = not definition.observed
 

@@ -182,7 +182,7 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
         _retry(partial(change_offset, name), f"the task of connector {name} to end", shard.on_progress)
 
 
-def stop_for_failover(shard: Pipeline) -> None:
+def stop_if_slot_lacks_failover(shard: Pipeline) -> None:
     """Stop a connector whose slot should be a failover slot and is none, so that it can become one.
 
     A slot that Debezium has created anew is like that. Does nothing if a restart could lose rows.

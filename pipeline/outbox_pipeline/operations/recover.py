@@ -8,8 +8,9 @@ Typical causes are a lost or dropped slot, a failover and a database restore. Th
    becomes a dead letter.
 4. Start the connector, which publishes the rows committed since step 2.
 
-In a sharded pipeline, only the broken shards are stopped. The others keep delivering, and so does a
-publisher that has merely skipped rows: those are published beside it.
+In a sharded pipeline, only the broken shards go through these steps. The others keep delivering, and so does
+a publisher that has merely skipped rows: those are published beside it. A working publisher is interrupted,
+though, if its slot has to become a failover slot, and while such rows go to a compacted topic.
 """
 
 from __future__ import annotations
@@ -298,7 +299,7 @@ def _needs_new_config(definition: Definition, config: Mapping[str, str] | None) 
 
 
 def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
-    """Check what the recovery needs before anything is changed, apart from what it repairs itself."""
+    """Raise if the recovery lacks something that it needs and does not repair itself. Changes nothing."""
     conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
     rights = {
@@ -311,12 +312,11 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
             return moved and broken and debezium_connector.differs_in_database(planned)
         return planned.kind == slots.KIND and broken and slots.is_lost(conn, planned.name)
 
-    # Without the table nothing else can be checked.
     provision.check(pipeline, repaired_before=recovery_repairs, error=Refused)
-    if tables.read(conn, outbox) is None:
+    if tables.read(conn, outbox) is None:  # without the table nothing else can be checked
         return
 
-    row_format.read(conn, definition)
+    row_format.read(conn, definition)  # only for its refusal, if records cannot be made of the rows
     outbox_shape.read_planned(conn, definition.outbox).require("outboxctl recover", "position")
     preflight.check_before_cutover(
         pipeline,
@@ -376,6 +376,7 @@ class _MissingRowPublisher:
         )
 
     def publish(self, pipeline: Pipeline, cause: str, rows: list[OutboxRow]) -> int:
+        """Publish the rows, except those that could overwrite a newer record, and return how many were."""
         dead = None if self.relayed else self.dead_letters
         count = missing_rows.publish(pipeline, cause, rows, rate=self.rate, dead=dead)
         self.published += count
@@ -399,7 +400,8 @@ def recover(
 
     `since` leaves out the events before that time, and `delivered_until` the rows up to that position. With
     `moved`, this database becomes the pipeline's. Raises Failed, Refused or Unreachable. After
-    TransactionStaysOpen, the connector and its offset are as they were.
+    TransactionStaysOpen, the connectors and their offsets are as they were, except that a shard whose slot
+    was already advanced stays stopped.
 
     It holds the pipeline's lock, publishes up to `rate` events per second, and gives a running publisher
     `settle_seconds` to confirm its rows. `include_unknown` also publishes rows that may have been delivered.
@@ -435,6 +437,7 @@ def recover(
 
         if len(recovery.broken_shards) < len(definition.shards):
             _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
+        # The audit also writes: it stores what is still missing, and may close the gaps.
         report = audit.audit(
             pipeline, since=since, after=delivered_until, settle_seconds=settle_seconds, by="recover"
         )
@@ -499,7 +502,7 @@ def preview(
 
 
 def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> list[tuple[Pipeline, int]]:
-    """Stop the broken shards and advance their slots. Return each with the last row that it has passed."""
+    """Stop the broken shards and advance their slots. Return each with the position from `_skip_slot`."""
     shards = [pipeline.of(shard) for shard in recovery.broken_shards]
     before = [_stop(shard) for shard in shards]
 
@@ -516,7 +519,10 @@ def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> list[tuple[Pipeli
 
 
 def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool) -> None:
-    """Undo `_stop`, and drop the slot if this recovery has made it."""
+    """Undo `_stop`, and drop the slot if this recovery has made it.
+
+    `before` is None if the connector did not exist. The gap that `_stop` has then recorded stays open.
+    """
     if drop_slot:
         slots.drop(shard.conn, shard.slot)
     if before is None:
@@ -535,10 +541,11 @@ def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool
 
 
 def _skip_slot(shard: Pipeline, recovery: RecoveryPlan) -> int:
-    """Advance the slot of a stopped connector, and return the position of the last row that it has passed.
+    """Advance the slot of a stopped connector, and return a position that no skipped row exceeds.
 
     It first replaces a lost or missing slot, updates the connector's configuration if necessary, and waits
-    for open transactions.
+    for open transactions. If a readable slot may hold an event without a row, it resumes the connector
+    instead of advancing the slot, and raises Refused.
     """
 
     def check() -> None:
@@ -557,8 +564,9 @@ def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
     """Start the connectors, wait for a canary, and record that the pipeline is repaired."""
     if len(recovery.broken_shards) < len(pipeline.definition.shards):
         for shard in pipeline.shards:
-            cutover.stop_for_failover(shard)
-        # Resuming the connector would not recreate a missing object, such as the heartbeat table.
+            cutover.stop_if_slot_lacks_failover(shard)
+        # `_repair` has provisioned only the broken shards. The others may need the failover flag on their
+        # slot, or lack an object, such as the heartbeat table, that resuming a connector would not recreate.
         provision.apply_postgres(pipeline)
 
     if pipeline.definition.connect.has_api:
@@ -572,6 +580,7 @@ def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
 
 
 def _start_connectors(pipeline: Pipeline) -> None:
+    """Resume the halted connectors, run `apply` if any was missing or not halted, and wait for a canary."""
     for shard in pipeline.shards:
         config = shard.client.config(shard.connector)
         if config is not None and identity.is_readdressed(shard.definition, config):
@@ -614,7 +623,7 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
     """Stop the connector, record that a recovery is in progress, and return how the connector was.
 
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
-    position. If the connector does not exist, it records a gap instead.
+    position. If the connector does not exist, it records a gap instead, and returns None.
     """
     client, name = shard.client, shard.connector
     if client.config(name) is None:

@@ -175,7 +175,7 @@ class Checkpoint:
         return [name for name, topic in self.topics.items() if topic.former_template and topic.id]
 
     def start_over(self, why: str) -> None:
-        """Compare all rows and records again. What is missing or written off stays so."""
+        """Forget the progress, so that everything is compared again. See `survives_start_over`."""
         self.groups = [
             group
             for group in self.groups

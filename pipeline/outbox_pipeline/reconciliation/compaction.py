@@ -101,6 +101,7 @@ def _read_rows(conn: Connection, definition: Definition) -> Rows:
 
 
 def _read_ranks(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRow, Rank | None]]:
+    """Return each row with its rank, which is None if the row is gone or nothing tells its order."""
     ranks = session.ranks([str(row.id).encode() for row in rows])
     return [(row, ranks.get(index)) for index, row in enumerate(rows)]
 
@@ -108,7 +109,10 @@ def _read_ranks(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRo
 def _read_newest_ranks(
     kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], ranks: Ranks
 ) -> dict[bytes, Rank]:
-    """Return for each key with a record the highest rank that the row of its last record can have had."""
+    """Return for each key with a record the highest rank that the row of its last record can have had.
+
+    That rank is infinite if neither this record nor a later one of its partition has a row.
+    """
     state = kafka.describe([name])[name]
     spans = enumerate(map(range, state.starts, state.ends))
     unread = {(name, index): offsets for index, offsets in spans if offsets}

@@ -81,7 +81,10 @@ class Comparison:
         return self._rows if conn is None else self._rows.unchanged_in(conn)
 
     def write_off(self, conn: Connection, numbers: PositionSet, reason: str) -> None:
-        """Give up these rows, in one statement of the session `conn`."""
+        """Give up these rows, in one INSERT into the write-off table on the session `conn`.
+
+        A row that has changed since the snapshot is not stored. `checkpoint` follows, but `status` does not.
+        """
         self.session(conn).write_off(numbers, reason)
 
         for group in list(self.checkpoint.groups):
@@ -231,7 +234,11 @@ class ComparisonRun:
         *,
         final: bool,
     ) -> Comparison:
-        """Take rounds until no row is in flight, or `wait` seconds after the first."""
+        """Take rounds until no row is in flight, or `wait` seconds after the first.
+
+        Rows that the stored checkpoint calls missing are not waited for. `final` says that the publisher is
+        stopped, so the slots count as having passed every row.
+        """
         rows, checkpoint = self._rows, self._checkpoint
         sequence = rows.state.sequence
         round_ = Round(
@@ -290,6 +297,7 @@ class ComparisonRun:
         self._take_round(round_, mark, first=False)
 
     def _take_round(self, round_: Round, mark: Mark, *, first: bool) -> None:
+        """Read and judge up to `mark`. Raises Failed if a partition was truncated during the comparison."""
         checkpoint = self._checkpoint
         if first and not self._on_records:
             self._read_recent_first(round_, mark)

@@ -40,7 +40,8 @@ def without_older(
     """Return the pairs whose record is not older than its row, and the rows of which that is not known.
 
     A row's clock may be `skew` seconds ahead. A record from before `restarted_at` gets no such allowance: if
-    it is older, it is that of an earlier row.
+    it is older, it is that of an earlier row, and the pair is in neither result. An infinite `skew` says that
+    the times cannot be compared, so such a record leaves its row undecided.
     """
     proving, undecided = [], []
     for pair, (index, occurred) in enumerate(zip(matches.record_indexes, matches.occurred, strict=True)):

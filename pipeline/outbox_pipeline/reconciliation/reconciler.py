@@ -215,6 +215,8 @@ class Reconciler:
         With `wait`, it goes on until every row committed before the call is decided. It then calls
         `send_heartbeat` once a second while rows wait for a slot's confirmation, which an idle slot gives
         only after a heartbeat.
+
+        With a `Blocker` it compares nothing and does not raise: the status has the cause in `unavailable`.
         """
         deadline = time.monotonic() + seconds
 
@@ -348,7 +350,11 @@ class Reconciler:
 
     @contextmanager
     def _connect_and_load(self) -> Iterator[Rows]:
-        """Connect, read the stored checkpoint, and check that it still applies to this server and table."""
+        """Connect, read the stored checkpoint, and check that it still applies to this server and table.
+
+        What no longer applies is dropped in memory, and nothing is stored. It sets `_blocker`, and yields
+        even if there is one. The session stays open afterwards, unless a psycopg error is raised.
+        """
         try:
             rows = self._connect()
             state = rows.state
@@ -379,7 +385,10 @@ class Reconciler:
         return Blocker(why, remedy, (psql(statement),))
 
     def _connect(self) -> Rows:
-        """Read the server's state on the open session, or else on a new one."""
+        """Read the server's state on the open session, or else on a new one.
+
+        If a new session finds that the server has restarted or changed, the checkpoint in memory is dropped.
+        """
         definition = self._definition
         if self._database:
             conn, shape = self._database.conn, self._database.shape
@@ -408,7 +417,11 @@ class Reconciler:
         return Rows(conn, definition, shape, state)
 
     def _load(self, rows: Rows) -> None:
-        """Take over the stored checkpoint, unless the one in memory descends from it."""
+        """Take over the stored checkpoint, unless the one in memory descends from it.
+
+        If the table cannot be used, the one in memory stays. A malformed or deleted checkpoint gives an empty
+        one. Raises UnknownFormat if it has another format number.
+        """
         if "checkpoint" not in rows.state.readable:
             self._version = None
             self._saved = {}
@@ -485,6 +498,10 @@ class Reconciler:
         return str(self._checkpoint.scope_of(kind, losses)) if losses else ""
 
     def _status(self, rows: Rows) -> ReconciliationStatus:
+        """Return the checkpoint's status, with what is known about its missing rows and its limits.
+
+        It takes `started_over` out of the checkpoint, and reports it for NOTED_SECONDS.
+        """
         checkpoint, state = self._checkpoint, rows.state
         status = checkpoint.status(state.at)
 

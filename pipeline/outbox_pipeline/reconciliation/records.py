@@ -225,7 +225,8 @@ class KafkaClients(Topics):
     ) -> Generator[Batches, None, None]:
         """Yield the committed records in these ranges of offsets, until `deadline` (time.monotonic).
 
-        It ends early at records that retention has just removed, and at a transaction that stays open.
+        It ends early at records that retention has just removed, and at a transaction that stays open. That
+        raises nothing: only the `next_offset` of the batches tells how far it has come.
         """
         consumer = self._consumer = self._consumer or self._open_consumer()
         consumer.assign([TopicPartition(*partition, offsets.start) for partition, offsets in ranges.items()])
@@ -262,6 +263,7 @@ class KafkaClients(Topics):
             del self._reasons[:-20]
 
     def _check(self, failures: Sequence[tuple[KafkaError, str]], reading: _Reading) -> None:
+        """Raise for the errors that are fatal, and end the whole reading if records or a topic are gone."""
         for error, topic in failures:
             if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 raise missing_acl("READ", f"topic {topic}", self.servers)
@@ -307,7 +309,7 @@ class _Reading:
         self.count, self.started = 0, False
 
     def take(self, messages: Sequence[Message]) -> list[tuple[KafkaError, str]]:
-        """Add the records to the batches, and return the errors among them."""
+        """Add the records to the batches, and return the errors among them, each with its topic."""
         failures, without_error = [], messages
         if any(map(Message.error, messages)):
             without_error = [message for message in messages if message.error() is None]

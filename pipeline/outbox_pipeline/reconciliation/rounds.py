@@ -219,7 +219,11 @@ class Round:
         return confirmed(own_slots(state, self.definition), self.definition.postgres.shards)
 
     def read_ends(self) -> dict[str, list[int]]:
-        """Read where the partitions end, and notice those that have lost records."""
+        """Read where the partitions end, and notice those that have lost records.
+
+        This changes the checkpoint: the delivered rows of a deleted topic become missing, and a truncated
+        partition makes it start over.
+        """
         checkpoint = self.checkpoint
         for name in self.routing.declared:
             checkpoint.topics.setdefault(name, TopicProgress())
@@ -273,6 +277,7 @@ class Round:
                 break
 
     def _add_next_rows(self, limit: int) -> None:
+        """Add the rows of the next WINDOW positions as in flight, but none beyond the position `limit`."""
         checkpoint = self.checkpoint
         after = checkpoint.position
         last = min(after + WINDOW, limit)
@@ -387,6 +392,10 @@ class Round:
                 self._progress(partition).last_record = batch.last_record
 
     def _match_topic(self, name: str, batch: RecordIds) -> None:
+        """Note as delivered the rows that a topic's records prove, and pass the records to `on_batch`.
+
+        A row in flight becomes unknown if its only record may be that of an earlier row with the same id.
+        """
         checkpoint, now = self.checkpoint, self.rows.state.at
         unresolved = checkpoint.unresolved
         if not batch.ids or not (unresolved or self.on_batch):
@@ -556,7 +565,10 @@ class Round:
         return PositionSet.union(by_reason.values())
 
     def _due(self, numbers: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
-        """Return those of these rows that are due, by topic, and those that no longer exist."""
+        """Return those of these rows that are due, by topic, and those that no longer exist.
+
+        Without Kafka, a row that the relay has archived counts as gone, which `judge` takes for delivered.
+        """
         due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         gone = numbers
         for group in self.rows.groups(numbers.first, numbers.last, only=numbers, archived_before=target.at):
@@ -574,7 +586,11 @@ class Round:
     def _decide_compacted(
         self, name: str, numbers: PositionSet, after: int, *, first_time: bool
     ) -> PositionSet:
-        """Decide those of these rows whose records compaction may have removed, and return the others."""
+        """Decide those of these rows whose records compaction may have removed, and return the others.
+
+        Delivered rows that supersede them are looked for among their own range and from position `after` on.
+        An old tombstone explains a row only the `first_time` that it is judged, not once it is missing.
+        """
         checkpoint, now = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id
         # Without the right to ask, the loss must still be named; `recover` asks before it publishes.

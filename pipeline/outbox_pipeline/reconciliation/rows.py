@@ -274,6 +274,7 @@ class Rows:
         """Yield the rows with numbers from `first` to `last`, in groups of bounded size.
 
         `before` selects the rows that occurred, or in the history were relayed, before that time.
+        `archived_before` selects nothing: a group is `archived` if its rows were relayed before that time.
         """
         values = {
             "first": first,
@@ -368,6 +369,7 @@ class Rows:
             "last": span[1],
         }
 
+        # OFFSET 0 forces one lookup for each id. Without an index, each of those would scan the table.
         if self.state.ids_indexed:
             columns = self._fetch_one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
         else:
@@ -395,7 +397,8 @@ class Rows:
         """Return those of these rows whose records compaction may have removed.
 
         The first set has a later row with the same key, among the numbers in `later` and not `unfound`. The
-        second is followed by a tombstone older than `tombstones_ms`, which Kafka may have removed as well.
+        second has the other rows that are, or precede, a tombstone of their key that is itself in `numbers`
+        and older than `tombstones_ms`, so that Kafka may have removed it as well. With None it is empty.
         """
         values = {
             "template": self._template,
@@ -461,7 +464,11 @@ def _among(numbers: PositionSet) -> dict[str, Any]:
 
 
 def open_session(conn: Connection, definition: Definition, statement_seconds: float) -> OutboxShape:
-    """Prepare a new session for these queries, and read the outbox's columns. Raises psycopg.Error."""
+    """Prepare a new session for these queries, and read the outbox's columns. Raises psycopg.Error.
+
+    A statement may then take `statement_seconds`, and wait for a lock a sixtieth of that; 0 sets no limit.
+    Commits do not wait for a standby, and row-level security fails a query instead of hiding rows.
+    """
     conn.execute(statements.get("reconcile_set_session"), {"milliseconds": f"{statement_seconds * 1000:.0f}"})
     return outbox_shape.read(conn, definition.outbox)
 

@@ -158,7 +158,10 @@ def _why_unknown(table: AskedTable, topics: _Topics) -> str:
 
 
 def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
-    """Return the tables to compare. An outbox is one of them unless its rows are compared by their ids."""
+    """Return the tables to compare. An outbox is one of them unless its rows are compared by their ids.
+
+    None means that the outbox is not compared here, or, without an outbox, that no tables were listed.
+    """
     if postgres.outbox is None:
         return postgres.listing
     if sample.reconciliation is None or sample.reconciliation.covers_every_event or sample.kafka is None:
@@ -231,7 +234,10 @@ def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics 
 def _counted(
     entry: TableArrivals, before: Arrivals, postgres: PostgresSample, topics: _Topics, at: float
 ) -> TableArrivals:
-    """Add the rows and the records that are new since the previous sample."""
+    """Add the rows and the records that are new since the previous sample.
+
+    Any new record ends the wait for all earlier rows; from then on only the tally can show a shortfall.
+    """
     table = entry.table
     records = 0
     for topic in table.topics:

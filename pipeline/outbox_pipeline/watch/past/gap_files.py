@@ -101,6 +101,7 @@ class GapFiles:
 
 
 def _read(path: Path) -> Gap | None:
+    """Return a file's gap, or None if the file is gone. One that cannot be read gives a gap that says so."""
     try:
         document = json.loads(path.read_text("utf-8"))
         format_number.check(document, FORMAT, str(path))

@@ -97,8 +97,8 @@ def shifted(history: History, seconds: float) -> History:
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
     """Downsample the history of measurements.
 
-    Recent measurements are all kept. Older ones are reduced to one per ten seconds, and dropped after
-    KEPT_SECONDS.
+    Those older than RECENT_SECONDS are reduced to one per ten seconds, and dropped after KEPT_SECONDS. Of
+    the rest, only the newest POINTS are kept.
     """
     now = points[-1].at
     kept: list[Point] = []
