@@ -198,6 +198,7 @@ def _slot_failure(seen: PathState, definition: Definition) -> tuple[str, str] | 
 
 
 def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
+    """Return (problem, remedy) if Connect or the connector is visibly at fault, and otherwise None."""
     if seen.connect_problem:
         return f"Kafka Connect does not answer: {seen.connect_problem}", "check connect.url and the worker"
     if seen.connector is None:
@@ -219,6 +220,7 @@ def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
 def _delivery_failure(
     slot: Slot, topic_exists: bool, definition: Definition, position: int
 ) -> tuple[str, str]:
+    """Return (problem, remedy) for a RUNNING connector that has not delivered the canary at `position`."""
     name, topic = definition.postgres.slot, definition.heartbeat_topic
     if not slot.active:
         return (

@@ -193,10 +193,10 @@ class ConnectClient:
 
     def _post(self, name: str, config: Mapping[str, str], **options: str) -> None:
         body = {"name": name, "config": dict(config), **options}
-        self._accepted(
+        self._raise_if_refused(
             name, self._http.send("POST", "/connectors", body=body, timeout=time_limits.CONNECT_CHANGE)
         )
-        self._until_visible(name)
+        self._wait_until_visible(name)
 
     def put_config(self, name: str, config: Mapping[str, str]) -> None:
         """Create a connector or replace its whole configuration.
@@ -207,8 +207,8 @@ class ConnectClient:
         answer = self._http.send(
             "PUT", f"{_path(name)}/config", body=dict(config), timeout=time_limits.CONNECT_CHANGE
         )
-        self._accepted(name, answer)
-        self._until_visible(name)
+        self._raise_if_refused(name, answer)
+        self._wait_until_visible(name)
 
     def validate(self, config: Mapping[str, str]) -> tuple[FieldError, ...]:
         """Ask Connect to validate a configuration, and return the errors.
@@ -241,7 +241,8 @@ class ConnectClient:
     def status(self, name: str) -> ConnectorStatus | None:
         """Return the state of a connector and its tasks, or None if the connector does not exist.
 
-        A connector that was just created has no status yet. In that case, waits for the status to appear.
+        A connector that was just created has no status yet. In that case, waits for the status to appear,
+        and returns UNASSIGNED without tasks if it does not.
         """
         for _ in self._http.pace_attempts(time_limits.CONNECT_VISIBLE):
             answer = self._http.send("GET", f"{_path(name)}/status")
@@ -255,7 +256,7 @@ class ConnectClient:
     def pause(self, name: str) -> None:
         """Pause a connector and wait until it is PAUSED. Its replication connection stays open."""
         self._send_to_existing(name, "PUT", "/pause")
-        self._until_state(name, lambda status: status.state == "PAUSED", "PAUSED")
+        self._wait_until_state(name, lambda status: status.state == "PAUSED", "PAUSED")
 
     def resume(self, name: str) -> None:
         """Resume a paused or stopped connector and wait until Connect reports the new state.
@@ -263,13 +264,13 @@ class ConnectClient:
         Does not wait for the connector's task to start.
         """
         self._send_to_existing(name, "PUT", "/resume")
-        self._until_state(name, lambda status: status.state not in ("PAUSED", "STOPPED"), "RUNNING")
+        self._wait_until_state(name, lambda status: status.state not in ("PAUSED", "STOPPED"), "RUNNING")
 
     def stop(self, name: str) -> None:
         """Stop a connector and wait until it has no task. The slot becomes inactive and keeps WAL."""
         self._require(versions.STOPS_CONNECTORS, "stop a connector", "pause or delete it instead")
         self._send_to_existing(name, "PUT", "/stop")
-        self._until_state(name, lambda status: status.stopped, "STOPPED")
+        self._wait_until_state(name, lambda status: status.stopped, "STOPPED")
 
     def restart(self, name: str, only_failed: bool = False) -> None:
         """Restart the connector and its tasks, or only those that have FAILED.
@@ -283,7 +284,9 @@ class ConnectClient:
         """Delete a connector and wait until it is deleted. Its slot, topics and offsets remain."""
         self._send_to_existing(name, "DELETE", "")
         # Connect deletes the configuration first; the status may still be UNASSIGNED for a moment.
-        self._until(lambda: self.status(name) is None, f"connector {name} was deleted but is still visible")
+        self._wait_until(
+            lambda: self.status(name) is None, f"connector {name} was deleted but is still visible"
+        )
 
     def absent(self, name: str) -> Failed:
         """Build a "no such connector" error that lists the existing connectors."""
@@ -386,23 +389,25 @@ class ConnectClient:
                 break
         raise self.absent(name)
 
-    def _accepted(self, name: str, answer: HttpAnswer) -> None:
+    def _raise_if_refused(self, name: str, answer: HttpAnswer) -> None:
         if answer.status >= 400:
             problem = f"connector {name} is refused: {_error_text(answer)}"
             raise Failed(problem, where=self.where, remedy="nothing was changed")
 
-    def _until_state(self, name: str, reached: Callable[[ConnectorStatus], bool], state: str) -> None:
+    def _wait_until_state(self, name: str, reached: Callable[[ConnectorStatus], bool], state: str) -> None:
         def there() -> bool:
             status = self.status(name)
             return status is not None and reached(status)
 
-        self._until(there, f"connector {name} should be {state} but is not", time_limits.CONNECT_REBALANCE)
+        self._wait_until(
+            there, f"connector {name} should be {state} but is not", time_limits.CONNECT_REBALANCE
+        )
 
-    def _until_visible(self, name: str) -> None:
+    def _wait_until_visible(self, name: str) -> None:
         problem = f"connector {name} {DELETED_BY_ANOTHER}, or is still not visible"
-        self._until(lambda: self.config(name) is not None, problem, remedy=OWNED_BY_ANOTHER)
+        self._wait_until(lambda: self.config(name) is not None, problem, remedy=OWNED_BY_ANOTHER)
 
-    def _until(
+    def _wait_until(
         self,
         reached: Callable[[], bool],
         problem: str,

@@ -54,7 +54,7 @@ def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[
     """
     entries: list[ConnectorFile | UsageError] = []
     for path in dict.fromkeys(paths):
-        entries += _read_folder(path, name, warn) if os.path.isdir(path) else _read_expanded(path, name)
+        entries += _read_folder(path, name, warn) if os.path.isdir(path) else _connectors_or_error(path, name)
 
     if name and len(entries) > 1:
         raise UsageError(f"NAME is for one connector, and there are {len(entries)}", remedy="leave it out")
@@ -84,7 +84,7 @@ def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[Conne
     skipped = []
     for path in paths:
         # Another suffix often marks a file that must not be deployed, as in orders.json.disabled.
-        of_file = _read_expanded(path, name) if path.suffix.lower() in _SUFFIXES else []
+        of_file = _connectors_or_error(path, name) if path.suffix.lower() in _SUFFIXES else []
         if of_file and not isinstance(of_file[0], _NoConnector):
             entries += of_file
         else:
@@ -98,7 +98,8 @@ def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[Conne
     return entries
 
 
-def _read_expanded(path: Path, name: str | None) -> Sequence[ConnectorFile | UsageError]:
+def _connectors_or_error(path: Path, name: str | None) -> Sequence[ConnectorFile | UsageError]:
+    """Return a file's connectors, or else its one error. An unexpanded shell variable is an error too."""
     try:
         connectors = _read(path, name)
         properties = []
@@ -143,6 +144,7 @@ def _refuse_variables(path: Path, properties: Iterable[tuple[str, str]]) -> None
 
 
 def _read(path: Path, name: str | None) -> list[ConnectorFile]:
+    """Read a file's connectors. `name` selects one of several, or renames the only one."""
     documents = _parse(_read_text(path), path)
     if name and len(documents) > 1:
         documents = [document for document in documents if document["name"] == name]

@@ -100,7 +100,11 @@ def check_end(target: Target, before: ConnectorStatus, action: str, *, force: bo
 def restart(
     target: Target, before: ConnectorStatus, *, only_failed: bool, dry_run: bool, force: bool
 ) -> bool:
-    """Restart a connector and wait until its previous failure is gone. Return False if nothing has failed."""
+    """Restart a connector, and wait a few seconds at most for its previous failure to go.
+
+    Returns False if `only_failed` is set and nothing has failed, and otherwise True, also in a dry run.
+    Unless `force` is set, raises Refused if the restart is not known to be safe.
+    """
     if before.state == "STOPPED":
         problem = f"connector {target.name} is STOPPED: a restart does nothing"
         raise Failed(problem, remedy="outboxctl connectors resume")
@@ -130,6 +134,7 @@ def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
 
 
 def _check_start(target: Target, action: str) -> None:
+    """Raise Refused if starting the task would fail or could lose rows, or if that cannot be checked."""
     config = target.config()
     try:
         target.protect(action)
@@ -159,6 +164,7 @@ def reset_offset(target: Target, positions: Positions | None, warn: OnProgress) 
 
 
 def _record_gap(target: Target, positions: Positions, change: str, warn: OnProgress) -> None:
+    """Record a gap, but only if the slot is the definition's. A failure to do so is only a warning."""
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:
         return

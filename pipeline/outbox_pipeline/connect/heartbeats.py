@@ -94,7 +94,7 @@ class HeartbeatCheck:
 
         Pass `only_ours=True` to allow it only if `outboxctl apply` created the connector.
         """
-        self._look()
+        self._ask_servers()
         if not self._seen:
             name = self._definition.connect.connector
             return f"cannot determine which tables connector {name} captures: {self._connect_error}"
@@ -107,13 +107,14 @@ class HeartbeatCheck:
         Returns None if `outboxctl apply` created the connector, or if the connector does not
         exist.
         """
-        self._look()
+        self._ask_servers()
         if not self._seen:
             name = self._definition.connect.connector
             return f"it is not known whether outboxctl apply created connector {name}: {self._connect_error}"
         return None if self._live is None else ownership.why_foreign(self._definition, self._live)
 
-    def _look(self) -> None:
+    def _ask_servers(self) -> None:
+        """Read the connector's configuration, and whether its topic exists unless that was seen recently."""
         try:
             self._live = registration.expected_config(self._definition, self._client)
             self._seen = True

@@ -183,6 +183,11 @@ def probe_config(conn: Connection, client: ConnectClient, stored: Mapping[str, s
 
 
 def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str, str]) -> LoginPlace:
+    """Have Connect validate `config`, and watch for its delayed login in the database of `conn`.
+
+    An ordinary login is over too soon to be seen for half of the delay. The validation's result is its
+    errors.
+    """
     began = time.monotonic()
     validation = background_thread.start(partial(client.validate, config))
     first_seen: dict[int, float] = {}
@@ -197,6 +202,7 @@ def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str,
 
 
 def _live_config(client: ConnectClient | None, shard: Definition) -> Mapping[str, str] | None:
+    """Return the connector's configuration; None without an API or a Debezium connector of that name."""
     if client is None or not shard.connect.has_api:
         return None
     try:

@@ -81,7 +81,7 @@ class HeldTransaction:
     """A committed transaction that the replication slot still retains and can send to the connector."""
 
     commit_at: int  # start of its COMMIT record
-    rows: int
+    rows: int  # inserted rows, without heartbeats
     rows_up_to_position: int  # rows at or before the requested position
     meets_position: bool  # one of its rows, except the first, is exactly at that position
     rows_delivered: int = 0  # rows already delivered, if the transaction was partly delivered
@@ -108,7 +108,7 @@ def read(
     they are read in that order. In another order, a healthy slot could appear to be ahead of the offset.
 
     `diverged` lists offsets that a restore or failover is known to have made invalid (see
-    `gap_table.diverged_offsets`). Runs three queries and takes no locks.
+    `gap_table.diverged_offsets`). Runs up to three queries and takes no locks.
     """
     name = config.get("slot.name", "debezium")
     slot = catalog.read_slot(conn, name)
@@ -237,6 +237,7 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
 def state_of(positions: Positions) -> SlotAndOffset:
     """Convert `positions` to the input of `positions.judge`, which compares offset and slot."""
     slot, offset, config = positions.slot, positions.offset, positions.config
+    # An offset that cannot be read must not look like a first start, with a snapshot and no slot yet.
     return SlotAndOffset(
         positions.slot_name,
         positions.database,
@@ -290,6 +291,7 @@ def plan_set(
     Raises Refused in these cases:
 
     - The connector is not STOPPED.
+    - The slot is missing or lost.
     - `wanted` is before the slot's restart_lsn or beyond the end of the WAL.
     - Rows would be skipped or cannot be counted, and `accept_loss` is False.
     """

@@ -118,7 +118,11 @@ def protect_slot(client: ConnectClient, name: str, action: str) -> None:
 def protect_offset(
     client: ConnectClient, name: str, action: str, database: Callable[[str], psycopg.Connection[Any]]
 ) -> None:
-    """Raise Refused if the connector could skip rows when it restarts from its stored offset."""
+    """Raise Refused if the connector could skip rows when it restarts from its stored offset.
+
+    If the worker does not show offsets, any open transaction that has written to a published table is a
+    reason to refuse, and so is `provide.transaction.metadata`.
+    """
     try:
         offset = client.offsets(name)
     except NotOffered:

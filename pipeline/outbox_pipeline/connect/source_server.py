@@ -143,7 +143,7 @@ def slot_doubt(positions: Positions) -> str | None:
 
 
 def _ask_connect_for_doubt(conn: Connection, connect: Connect, view: View) -> str | None:
-
+    """Return why the slot of `conn` may not be the connector's; None if Connect shows that it is."""
     with ConnectClient(
         connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
     ) as client:

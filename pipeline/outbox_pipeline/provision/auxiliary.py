@@ -174,7 +174,10 @@ def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> 
 
 
 def _read_dedup(conn: Connection, table: TableName, roles: list[str]) -> tuple[list[str], bool | None]:
-    """Read which of `roles` lack INSERT, and whether this role may prune."""
+    """Read which of `roles` lack INSERT, and whether this role may prune.
+
+    Roles that do not exist are left out. The second value is None if the table does not exist.
+    """
     values = {"schema": table.schema, "table": table.name, "roles": roles}
     ((lacking, may_prune),) = conn.execute(statements.get("dedup_read"), values)
     return lacking, may_prune

@@ -168,6 +168,7 @@ def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
 
 
 def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTables]:
+    """Return the findings about filters and publication; none if only the worker can resolve these."""
     if not understands_filters(live.config) or any(key.startswith("publication.") for key in view.references):
         return []
 

@@ -133,7 +133,10 @@ def _has_run(target: Target) -> bool:
 def _find_login(
     config: Mapping[str, str], client: ConnectClient | None, definition: Definition | None
 ) -> Secret | None:
-    """Return a login that is shown to lead to the connector's database, or None."""
+    """Return a login that leads to the connector's database, or None.
+
+    One that the user has given for this very server is taken on trust. The others are tried by connecting.
+    """
     view = View({"database.port": "5432", **config})
     if not view.reads_postgres or not view.get("database.dbname"):
         return None

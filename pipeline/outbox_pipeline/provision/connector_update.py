@@ -26,7 +26,11 @@ from outbox_pipeline.servers.state import local_state
 
 
 def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
-    """Return the configuration of the pipeline's own connector; of any other, what Kafka Connect has."""
+    """Return the configuration of the pipeline's own connector; of any other, what Kafka Connect has.
+
+    For the pipeline's own, raises if Debezium is missing, if it or Connect is too old, or if PostgreSQL has
+    other shards than the definition.
+    """
     definition = target.definition
     if definition is None or target.name != definition.shards[0].connect.connector:
         return target.config()
@@ -147,7 +151,8 @@ def create(target: Target, plan: Registration, options: Sequence[str]) -> Findin
     """Create the connector, and return a finding if it inherits the offset of a deleted namesake.
 
     Connect shows an offset only for a connector that exists, so it is created STOPPED. It stays so if the
-    finding is critical.
+    finding is critical. If an offset does not matter or cannot be checked, the connector starts at once; in
+    the latter case the finding says so.
     """
     client, view = target.client, View(plan.config)
     if not view.reads_postgres or view.get("snapshot.mode") == "always":

@@ -251,7 +251,8 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
     Without `start`, a new connector is created in the state STOPPED.
 
     Does not wait for the task to start. Raises Failed, without changing anything, if Kafka Connect rejects
-    the configuration. Raises Refused if the update would trigger a restart that could lose rows.
+    the configuration. Raises Refused if the connector exists and a restart could lose rows now, even if its
+    configuration is unchanged.
     """
     client, definition = pipeline.client, pipeline.definition
     name, wanted = pipeline.connector, wanted_config(pipeline)

@@ -76,7 +76,11 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
 
 
 def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
-    """Raise Refused if this role lacks the privileges to remove an object of `removals`. Changes nothing."""
+    """Raise Refused if an object of `removals` cannot be removed. Changes nothing.
+
+    This role may lack the privileges, an operator may manage the connector, or an external connector may
+    still read the slot.
+    """
     conn, definition = pipeline.conn, pipeline.definition
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     goes = {removal.kind for removal in removals if removal.removes}
@@ -118,7 +122,7 @@ def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tu
 
     The function holds the pipeline's lock, runs all checks before removing anything, and is safe to rerun
     after an interruption. Raises Refused if privileges are missing, and Failed at the first object that
-    cannot be removed.
+    cannot be removed. One that turns out to be in use elsewhere is no error: it is returned as kept.
     """
     with pipeline.hold_lock():
         check(pipeline, plan(pipeline, data=data, skip=skip))
@@ -257,6 +261,7 @@ def _plan_slot(shard: Pipeline) -> Removal:
 
 
 def _remove_slot(shard: Pipeline) -> None:
+    # This writes only if the database still names the relay as the publisher.
     publisher.store_connector(shard.conn, shard.definition, publisher.Why.DESTROYED)
     slots.drop(shard.conn, shard.slot)
 
@@ -312,6 +317,7 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
+    """Yield a step for the outbox and each table beside it. One reason to keep them holds for them all."""
     outbox = definition.outbox.table
     names = [outbox]
     for suffix, column in _AUXILIARY.items():
@@ -353,6 +359,10 @@ def _plan_table(conn: Connection, definition: Definition, name: TableName, keep:
 
 
 def _remove_table(conn: Connection, definition: Definition, name: TableName) -> None:
+    """Drop one table with its rows, and with the outbox also the functions of its triggers.
+
+    Tries again while another session holds a lock on the table, and in the end raises TableBusy.
+    """
     table, names = tables.identifier(name), relay_names(definition)
 
     def drop() -> None:

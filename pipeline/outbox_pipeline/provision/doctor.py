@@ -324,6 +324,7 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
 def _heartbeat_findings(
     conn: Connection, client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
+    """Warn if the watch should send heartbeats and none does. `client` is None if Connect is unreachable."""
     if definition.watch.heartbeat_interval is None or slots.has_heartbeat_sender(conn):
         return
 

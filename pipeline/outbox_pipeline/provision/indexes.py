@@ -99,11 +99,12 @@ def is_concurrent(statement: sql.Composed) -> bool:
 
 
 def _completion(part: IndexPart, parts: Sequence[IndexPart], key: sql.Composable) -> Iterator[sql.Composed]:
+    """Yield the statements that make the index valid on `part` and on the partitions below it."""
     if part.valid:
         return
 
     if not part.partitioned:
-        if part.valid is not None:
+        if part.valid is not None:  # an interrupted build has left an invalid index
             yield _statement("drop_index_concurrently", part, key, index=_qualified(part))
         yield _statement("create_index_concurrently", part, key)
         return

@@ -113,6 +113,7 @@ def _lacking(
 
     written = _tables(definition, _WRITTEN)
     for table, have in (dict.fromkeys(_planned(live, definition), ()) | dict(live.privileges)).items():
+        # monitoring_read_role in sql/roles.sql must ask for each of these privileges, or it seems missing.
         wanted: LiteralString = "SELECT, INSERT, UPDATE" if table in written else "SELECT"
         if not set(wanted.split(", ")) <= set(have):
             grant = sql.SQL(wanted + " ON {}").format(sql.Identifier(schema, table))
@@ -131,7 +132,10 @@ def _tables(definition: Definition, suffixes: Sequence[str]) -> list[str]:
 
 
 def drop_role(conn: Connection, definition: Definition, name: str) -> None:
-    """Revoke what `apply` has granted and drop the role, or change nothing if it is in use elsewhere."""
+    """Revoke what `apply` has granted and drop the role, or change nothing if it is in use elsewhere.
+
+    In that case psycopg's DependentObjectsStillExist is raised.
+    """
     live, schema, role = read(conn, definition, name), definition.outbox.table.schema, sql.Identifier(name)
     objects = [sql.Composed([sql.Identifier(schema, table)]) for table in live.privileges]
     if live.uses_schema:

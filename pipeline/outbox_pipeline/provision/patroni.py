@@ -30,6 +30,7 @@ def findings(conn: Connection, slot: Slot) -> Iterator[Finding]:
 
 
 def _read_configuration(conn: Connection) -> Mapping[str, Any] | None:
+    """Read Patroni's dynamic configuration from its file on the server; None if that is not possible."""
     ((may_read,),) = conn.execute(statements.get("may_read_files"))
     if not may_read:
         return None

@@ -122,7 +122,7 @@ def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     if definition.outbox.writers or (definition.ownership.our_table and definition.ownership.our_connector):
         yield step(auxiliary.DEDUP, f"{definition.outbox.table}_dedup", auxiliary.plan_dedup)
 
-    if definition.ownership.our_connector:  # its plan lists only what loses events
+    if definition.ownership.our_connector:  # the plan of an adopted one lists only what loses events
         for index in indexes.outbox_indexes(definition.outbox):
             yield index_step(pipeline, index)
         yield step(auxiliary.CHECKPOINT, f"{definition.outbox.table}_checkpoint", auxiliary.plan_checkpoint)
@@ -173,6 +173,7 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     Warnings about missing events and heartbeats are attached to the first slot, and those about versions to
     the first connector.
 
+    If the pipeline was set up on another database, the plan has only one blocked object, which says so.
     Raises Unsupported if `apply` would.
     """
     if difference := origin.read(pipeline.conn, pipeline.definition).difference:
@@ -397,7 +398,11 @@ def check(
 
 
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
-    """Raise a single error that lists all blocked objects, or do nothing if none is blocked."""
+    """Raise a single error that lists all blocked objects, or do nothing if none is blocked.
+
+    The first of them decides the class: Unreachable if it could not be read, Refused if a safeguard blocks
+    it, and otherwise `error`.
+    """
     blocked_objects = [planned for planned in objects if planned.state is State.BLOCKED]
     if not blocked_objects:
         return
@@ -474,8 +479,9 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
 
 
 def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
-    """Execute an object's planned SQL statements in one transaction, behind which writers wait only briefly.
+    """Execute an object's planned SQL statements in one transaction.
 
+    The transaction waits only briefly for a lock, because writers queue behind it, and is then tried again.
     Raises TableBusy if the outbox table stays locked, and psycopg.Error.
     """
 
@@ -548,6 +554,7 @@ def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
+    """Plan the outbox table. Changes nothing, but scans it if its check of dotted types has to change."""
     policy = trust.TrustPolicy(definition.outbox.owner)
     if untrusted := trust.find_untrusted_of_outbox(conn, definition.outbox.table, policy):
         return tables.block_untrusted(definition.outbox, untrusted[0])
@@ -579,6 +586,7 @@ def _plan_slot(shard: Pipeline) -> ObjectPlan:
     conn, definition = shard.conn, shard.definition
     live = catalog.read_slot(conn, shard.slot)
     published = catalog.read_publication(conn, definition.postgres.publication) is not None
+    # The probe occupies an idle slot for a moment, and consumes nothing.
     obstacle = slots.probe_decoding(conn, live, definition) if published else ""
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     return slots.plan(live, definition, rights, obstacle=obstacle)

@@ -131,7 +131,8 @@ def check_event_topics(definition: Definition, types: Iterable[str] = (), *, cre
     """Check that all event topics are readable and that the topics for the aggregate `types` are writable.
 
     A missing topic is accepted only if the caller `creates` it or the broker does, or if it cannot exist: the
-    rows of such a type are refused one by one. Raises Refused and Unreachable.
+    rows of such a type are refused one by one. Raises Refused for any other missing topic, AccessDenied for
+    a missing ACL, and Unreachable.
     """
     admin, defaults = open_administrator(definition.kafka), definition.kafka.defaults
     names = TopicNames(admin)

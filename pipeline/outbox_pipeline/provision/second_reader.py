@@ -37,6 +37,7 @@ def block(shard: Pipeline, planned: ObjectPlan) -> ObjectPlan:
 
 
 def _find(shard: Pipeline) -> str | None:
+    """Say why a new connector would or could publish every event twice; None if nothing suggests that."""
     definition, table = shard.definition, shard.definition.outbox.table
     slots = [
         name

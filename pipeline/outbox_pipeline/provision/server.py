@@ -104,6 +104,7 @@ def _set_wal_level(managed_by: str) -> str:
 
 
 def _wrong_settings(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:
+    """Yield each setting that keeps a connector from reading this server, with its remedy."""
     if live.in_recovery:
         yield FieldChange("role", "standby", "primary"), "point postgres.admin at the primary"
 

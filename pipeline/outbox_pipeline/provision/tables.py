@@ -8,7 +8,7 @@ A change is safe if it does not affect applications that write to the table:
 - adding a partition.
 
 If any other change is needed, the plan marks the table as blocked and shows the SQL statement to
-run by hand.
+run by hand. The exceptions are what `outbox.add_position` and `outbox.add_constraints` ask for.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class LiveTable:
 
     kind: str
     owner: str
-    ours: bool
+    ours: bool  # the current role has the privileges of its owner
     options: Sequence[str]
     partition_key: str | None
     columns: Sequence[Mapping[str, Any]]
@@ -382,7 +382,11 @@ def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset
 
 
 def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
-    """Yield what `outbox.add_position` and `outbox.add_constraints` add to an adopted table."""
+    """Yield what `outbox.add_position` and `outbox.add_constraints` add to an adopted table.
+
+    Adding `position` rewrites the table, and readers and writers wait until that is done. The constraints do
+    not check existing rows.
+    """
     table = outbox.table
     if outbox.add_position and all(column["name"] != "position" for column in live.columns):
         yield (
@@ -428,6 +432,7 @@ def _missing_column(name: str, sql_type: str) -> FieldChange:
 
 
 def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
+    """Yield the change that gives the outbox an enabled BEFORE INSERT row trigger. Any one will do."""
     if any(live.row_triggers.values()):
         return
 
