@@ -346,11 +346,12 @@ def plan_reset(
             "log, and rows written since the stored offset are never sent",
             remedy=f"{verdicts(positions)[0].next_step}; or accept the loss with --accept-loss",
         )
+
     start = lsn.text(positions.confirmed) if positions.confirmed is not None else "the end of the log"
+    text = f"delete the stored offset ({_have(positions) or 'none'}): the connector then starts at {start}"
     mode = positions.config.get("snapshot.mode", "initial")
-    snapshot = "" if mode == "no_data" else f"; snapshot.mode {mode} sends every row of the table again"
-    text = f"delete the stored offset ({_have(positions) or 'none'}): "
-    text += f"the connector then starts at {start}{snapshot}"
+    if mode not in ("no_data", "never"):
+        text += f"; snapshot.mode {mode} sends every row of the table again"
     return OffsetChange("reset", _have(positions), None, None, None, text)
 
 

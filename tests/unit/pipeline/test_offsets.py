@@ -136,6 +136,8 @@ def test_a_reset_names_where_the_connector_starts_then() -> None:
     assert "then starts at 0/200" in change.text
     initial = positions(stored(0x300), config=SNAPSHOT)
     assert "sends every row of the table again" in plan_reset(STOPPED, initial, False).text
+    never = positions(stored(0x300), config={**SNAPSHOT, "snapshot.mode": "never"})
+    assert plan_reset(STOPPED, never, False).text == change.text
 
 
 def test_a_reset_without_a_slot_needs_permission() -> None:
