@@ -120,14 +120,20 @@ def _check(
 
 def _has_run(target: Target) -> bool:
     """Return False only for a connector that has failed before it stored an offset or wrote a record."""
-    if not target.status().failed or target.client.used_topics(target.name):
+    if not target.status().failed:
         return True
+    topics = target.client.tracked_topics(target.name)
+    if topics:
+        return True
+
     try:
         return target.client.offsets(target.name) is not None
     except NotOffered:
         return True
     except OutboxError:
-        return False  # what has failed the task, such as a wrong login for Kafka, fails this request too
+        # What has failed the task, such as a wrong login for Kafka, fails this request too. If the worker
+        # does not track topics either, nothing shows that the connector is new.
+        return topics is None
 
 
 def _find_login(
