@@ -63,7 +63,7 @@ def has_lost_slot(shard: Pipeline) -> bool:
     if catalog.read_slot(conn, shard.slot) is not None:
         return False
     if catalog.read_publication(conn, definition.postgres.publication) is None:
-        return False
+        return False  # not set up yet, or removed by `destroy`, which may keep the tables
     return gap_table.exists(conn, definition) or not definition.ownership.our_connector
 
 

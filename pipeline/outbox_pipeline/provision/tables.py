@@ -412,6 +412,7 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
 
 
 def _header_columns(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
+    """Yield what the header columns lack. A declared column is added to the relay's tables too."""
     defaults = {column["name"]: column["default"] for column in live.columns}
     declared = header_columns.declared(outbox)
     for column in (*header_columns.STANDARD, *declared):
