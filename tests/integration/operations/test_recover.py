@@ -296,6 +296,7 @@ def test_status_tells_a_running_recovery_from_an_interrupted_one(pipeline: Pipel
             running = until(lambda: status("recovery_running"))
         finally:
             slow.kill()
+    assert running["severity"] == "critical"
     assert not {"offset_behind_slot", "connector_stopped"} & {one["code"] for one in running["findings"]}
     assert "a recovery has not finished" in until(lambda: status("offset_behind_slot"))["cause"]
     done = pipeline.run("recover")

@@ -12,6 +12,7 @@ import pytest
 from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.transport import NotKafkaConnect
+from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.run.one_shot import look
@@ -30,6 +31,7 @@ from support.watch_samples import (
     later,
     verdict,
     with_connect,
+    with_postgres,
     with_slot,
 )
 
@@ -166,3 +168,20 @@ def test_an_end_in_a_year_is_not_spoken_of() -> None:
     assert answer.seconds_left is not None
     assert answer.seconds_left.expected is not None
     assert "invalidated" not in answer.cause
+
+
+@pytest.mark.parametrize(
+    ("offset", "stopped_seconds", "severity"),
+    [
+        ({}, 5, Severity.WARNING),
+        ({}, 3600, Severity.CRITICAL),
+        ({"offset_lsn": UNFINISHED_OFFSET}, 5, Severity.CRITICAL),
+        ({"offset_lsn": None}, 5, Severity.CRITICAL),
+    ],
+)
+def test_a_recovery_that_only_resumes_the_connector_is_no_worse_than_its_stop(
+    offset: dict[str, Any], stopped_seconds: float, severity: Severity
+) -> None:
+    stopped = with_connect(down(HEALTHY), state="STOPPED", tasks=(), **offset)
+    answer = verdict(with_postgres(with_slot(stopped, inactive_seconds=stopped_seconds), recovering_pid=7))
+    assert (answer.key, answer.severity) == ("recovery_running", severity)

@@ -10,10 +10,13 @@ from typing import Final
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.provision.tables import DAYS_AHEAD
+from outbox_pipeline.servers.postgres.positions import judge
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.history import DAY_SECONDS
 from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind, time_left
+from outbox_pipeline.watch.rules.connector import down_seconds
 from outbox_pipeline.watch.rules.relay import relayed
+from outbox_pipeline.watch.rules.slot_and_offset import state_of
 from outbox_pipeline.watch.sources.sample import OutboxSample, PostgresSample
 
 _DAY_OF_PARTITION: Final = re.compile(r"_(\d{8})$")
@@ -34,21 +37,31 @@ _REPAIRED: Final = {"slot_lost", "slot_missing", "slot_taken", "history_diverged
     hides=frozenset({"offset_behind_slot", "connector_stopped", "connector_down", "catching_up"}),
 )
 def recovery_running(facts: Facts) -> Diagnosis | None:
-    """Report a running recovery. It stays critical until events flow again, in case the command hangs."""
+    """Report a running recovery. A repair stays critical until events flow again, in case it hangs."""
     pid = facts.postgres.recovering_pid if facts.postgres else None
     if pid is None:
         return None
+
     status = facts.sample.reconciliation
     delivers = relayed(facts) or (facts.slot is not None and facts.slot.active)
-    repaired = delivers and not (status and status.missing)
+    sound = (delivers or _can_resume(facts)) and not (status and status.missing)
     return Diagnosis(
         f"outboxctl recover is running (pid {pid} on the database server)"
         + ("" if delivers else ", and new events wait until the connector starts again"),
         NextStep("wait until it has finished, and leave the connector alone meanwhile"),
         evidence={"pid": pid},
-        severity=Severity.WARNING if repaired else Severity.CRITICAL,
+        severity=Severity.WARNING if sound else Severity.CRITICAL,
+        stalled=None if delivers else down_seconds(facts),  # never below connector_stopped, which it hides
         suffixes=(time_left(facts),),
     )
+
+
+def _can_resume(facts: Facts) -> bool:
+    """Return whether the stored offset is known to fit the slot. During a repair it does not."""
+    if facts.postgres is None or facts.connect is None or facts.connect.offset_lsn is None:
+        return False
+    findings = judge(state_of(facts, facts.postgres))
+    return all(finding.severity is not Severity.CRITICAL for finding in findings)
 
 
 @VerdictKind(
