@@ -59,7 +59,8 @@ def test_a_working_connector_gets_advice_that_fits_and_its_losses_are_seen(
             ConnectClient(server_access(stack.connect_url, stack.kafka, None).connect)
         )
         tutorial = TutorialConnector(pipeline_name, new_database(stack), client)
-        tutorial.start()
+        # Only a table that is asked for by name has to be in the publication.
+        tutorial.start({"table.include.list": "inventory.customers,inventory.orders"})
         opened.callback(client.delete, pipeline_name)
         report = tutorial.run("doctor")
         codes = [finding["code"] for finding in report["findings"]]
