@@ -347,7 +347,10 @@ def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> s
 
 
 def _check_acls(definition: Definition) -> tuple[str, ...]:
-    """Return a warning if Kafka's ACLs do not cover the task's transactional id, or cannot be read."""
+    """Return a warning if Kafka's ACLs do not cover the task's transactional id, or cannot be read.
+
+    Workers whose leader has no ACL either count as super users, and get no warning.
+    """
     anything: Any = None  # as documented; the library's annotation allows only text
     allowed = AclBindingFilter(
         *(ResourceType.TRANSACTIONAL_ID, anything, ResourcePatternType.ANY, anything, anything),
@@ -386,7 +389,7 @@ def forbidden_id(writable: Collection[str], connector: str) -> str:
     An entry that ends with * is a prefix. Only the leader's ACL shows the group. Workers that run without
     one are super users.
     """
-    prefixes = tuple(name[:-1] for name in writable if name.endswith("*"))
+    prefixes = tuple({name[:-1] for name in writable if name.endswith("*")})
     groups = [name.removeprefix(_LEADER).rstrip("*") for name in writable if name.startswith(_LEADER)]
     if any(name.endswith(f"-{connector}-0") for name in writable):
         return ""

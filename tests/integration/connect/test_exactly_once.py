@@ -37,6 +37,7 @@ def transactional() -> Iterator[Stack]:
         (["connect-cluster-a", "a-*"], ""),
         (["connect-cluster-a", "relay-*", "a-other-0"], "a-shop-0"),
         (["connect-cluster-*"], "GROUP-shop-0"),
+        (["connect-cluster-*", "connect-cluster-*"], "GROUP-shop-0"),  # for two principals
     ],
 )
 def test_the_transactional_id_that_no_acl_covers(writable: list[str], forbidden: str) -> None:
