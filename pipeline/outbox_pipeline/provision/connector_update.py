@@ -219,6 +219,7 @@ def _doubt_offset(target: Target, plan: Registration) -> str | None:
 
 
 def _start_afresh(target: Target, plan: Registration, options: Sequence[str]) -> NextStep:
+    """Return the step for a connector that is left stopped because its stored offset may skip changes."""
     if target.pipeline is not None:
         recover = shell.command("outboxctl {} recover", target.pipeline.selected_by)
         return NextStep("publish the missing events", (recover,))
