@@ -182,6 +182,7 @@ class Executor:
         return self._cancelling is not None and self._cancelling()
 
     def _start_waiting(self) -> None:
+        """Start waiting calls up to the concurrency, with a new thread if all are busy. Needs the lock."""
         while self._waiting and self._running < self.concurrency:
             call, function = self._waiting.popleft()
             self._running += 1
@@ -205,6 +206,7 @@ class Executor:
         self._ended.put(call)
 
     def _work(self) -> None:
+        """Run calls in this thread until it is given None. Pause after one that got no connection."""
         try:
             while submitted := self._for_threads.get():
                 call, function = submitted
@@ -218,6 +220,8 @@ class Executor:
                 self.on_thread_end()
 
     def _start_task(self, call: Call, function: CallFunction, on_end: Callable[[], None]) -> None:
+        """Schedule the call on the event loop. `on_end` is called even if the loop is already closed."""
+
         def start() -> None:
             call.task = asyncio.create_task(_run(call, function), name="outbox handlers")
             call.task.add_done_callback(lambda _: on_end())

@@ -118,6 +118,7 @@ class Pool:
             background_thread.start(self._grow)
 
     def _grow(self) -> None:
+        """Open the connection that `_serve` has counted in `_connecting`, and offer it to the requests."""
         try:
             conn = self._connect()
             if conn.closed:

@@ -126,6 +126,7 @@ class RunningAttempt:
         )
 
     def _time_out(self, database: Database, now: float, *, waits_for_lock: bool) -> None:
+        """Note the error, and cancel the handler's task. Of a thread, only the statement is cancelled."""
         if waits_for_lock:  # as if Timeouts.lock had come first, which uses up no attempt
             self.timeout = LockNotAvailable(f"the handler still waited for a lock after {self.limit:g} s")
         else:

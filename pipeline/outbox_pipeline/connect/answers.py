@@ -143,6 +143,7 @@ def exceptions(trace: str) -> tuple[str, ...]:
 
 
 def _causes(lines: Iterable[str]) -> Iterable[str]:
+    """Yield the message of each exception in a Java stack trace, the outermost first."""
     cause: list[str] = []
     for line in lines:
         if line.startswith("Caused by: "):

@@ -176,6 +176,7 @@ def explain_failure(seen: PathState, definition: Definition, position: int) -> t
 
 
 def _external_failure(slot: Slot | None, definition: Definition) -> tuple[str, str]:
+    """Return the slot's state and a remedy, for a canary that an external connector has not delivered."""
     name = definition.postgres.slot
     if slot is None or slot.lost:
         return f"slot {name} is missing or lost", "run outboxctl recover"

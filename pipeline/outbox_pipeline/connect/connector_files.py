@@ -75,6 +75,7 @@ def is_resource(path: Path) -> bool:
 
 
 def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[ConnectorFile | UsageError]:
+    """Return the connectors in a folder's files. The error of a faulty file is returned in its place."""
     try:
         paths = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
     except OSError as error:

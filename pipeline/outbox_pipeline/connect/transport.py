@@ -214,6 +214,7 @@ class Transport:
     def _once(
         self, method: str, path: str, body: object, params: Mapping[str, str] | None, timeout: float
     ) -> HttpAnswer:
+        """Send a request without retrying it. Raises Unreachable if no answer comes; see also `_read`."""
         try:
             response = self._session.request(
                 method,
@@ -243,6 +244,7 @@ class Transport:
         return self._read(method, path, response, content)
 
     def _read(self, method: str, path: str, response: requests.Response, content: bytes | None) -> HttpAnswer:
+        """Parse an answer. A denial, a redirect or a foreign body raises; other statuses are returned."""
         if self._by_operator and method != "GET" and response.status_code in (401, 403, 405):
             raise ReadOnlyConnect(
                 f"is read-only ({response.status_code}), and a Kubernetes operator manages the connector",
@@ -383,6 +385,7 @@ def _reason(error: BaseException) -> str:
 
 
 def _layers(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error and all those that it wraps, each once."""
     pending, seen = [error], set[int]()
     while pending:
         inner = pending.pop()

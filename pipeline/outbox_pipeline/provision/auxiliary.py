@@ -157,6 +157,7 @@ def _heartbeat_senders(definition: Definition) -> tuple[str, ...]:
 
 
 def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> Iterator[Change]:
+    """Yield the missing grants on the heartbeat table: its senders write it, and the connector reads it."""
     connector, heartbeat_senders = definition.postgres.connector.user, _heartbeat_senders(definition)
     for role in dict.fromkeys((connector, *heartbeat_senders)):
         if role not in (connector, *definition.watch.roles, *privileges):

@@ -259,6 +259,7 @@ def _toast(live: CapturedTables) -> Iterator[Finding]:
 
 
 def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
+    """Report the entries of table.include.list that match no table."""
     names = {table.name.lower() for table in (*live.tables, *live.unlogged)}
     for entry in view.names("table.include.list"):
         if is_plain_name(entry) and entry.replace("\\.", ".").lower() in names:
@@ -283,6 +284,7 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | Skippe
 
 
 def _publication(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
+    """Report what the connector wants and its publication does not send, and the reverse."""
     if not live.sends_inserts and "c" not in view.names("skipped.operations"):
         cause = f"publication {live.publication} does not publish inserts: no new row arrives"
         operations = "insert, update, delete, truncate" if live.sends_old_rows else "insert"
@@ -364,6 +366,7 @@ def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
 
 
 def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
+    """Report the partitioned tables whose changes are sent under the names of their partitions."""
     if live.via_root:
         return
 
@@ -395,6 +398,7 @@ def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
 
 
 def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:
+    """Warn unless a heartbeat query emits a message or seems to have written to a published table."""
     query = view.get("heartbeat.action.query").lower().replace('"', "")
     words = {word.rpartition(".")[2] for word in query.replace("(", " ").split()}
     sent = [table for table in live.tables if live.is_sent(table)]

@@ -107,6 +107,7 @@ def review_without_connect(
 def _check(
     config: Mapping[str, str], database: _Database, debezium: Version | None, pipeline: Definition | None
 ) -> CheckedConfig:
+    """Check a configuration. One that does not read PostgreSQL is only searched for literal secrets."""
     view = View(config)
     if not view.reads_postgres:
         return CheckedConfig(config, tuple(value_rules.literal_secrets(view)))

@@ -175,6 +175,7 @@ def create(target: Target, plan: Registration, options: Sequence[str]) -> Findin
 
 
 def _judge_inherited_offset(target: Target, plan: Registration, options: Sequence[str]) -> Finding:
+    """Judge the offset that a deleted connector has left. A critical finding keeps the new one stopped."""
     cause = "it inherits the stored offset of a deleted connector of this name, and so takes no snapshot"
     if doubt := _doubt_offset(target, plan):
         step = _start_afresh(target, plan, options)

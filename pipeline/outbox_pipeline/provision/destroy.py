@@ -151,6 +151,7 @@ def remove_shard(shard: Pipeline) -> None:
 
 
 def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
+    """Plan a step afresh and carry it out. An object that something else still uses is kept."""
     planned = step.plan()
     title = f"{planned.kind} {planned.name}"
     if not planned.removes:
@@ -172,6 +173,10 @@ def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
 
 
 def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[RemovalStep]:
+    """Yield the steps in the order of removal, without running them.
+
+    Raises Refused if the definition has no Kafka although a slot reads its outbox.
+    """
     conn, definition = pipeline.conn, pipeline.definition
     shards = _all_shards(conn, definition)
     if definition.has_kafka:

@@ -223,6 +223,7 @@ def examine_without_outbox(definition: Definition) -> Report:
 
 
 def _inspect_tables(definition: Definition) -> Iterator[Finding]:
+    """Connect to Connect and PostgreSQL, and check the definition's connector and the tables it captures."""
     config, name = definition.connect.config, definition.connect.connector
     with ConnectClient(definition.connect) as client:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
@@ -272,6 +273,7 @@ def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
 
 
 def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
+    """Report an object's warnings and how it differs, except for an absence that `status` reports."""
     title = f"{planned.kind} {planned.name}"
     for warning in planned.warnings:
         yield Finding(f"{planned.kind}_warning", Severity.WARNING, warning, NextStep(), _PLAN_SOURCE)
@@ -366,6 +368,7 @@ def _with_heartbeat_query(
 
 
 def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
+    """Check the connector's definition and, if it is registered, its live configuration and its offset."""
     conn, client, definition = shard.conn, shard.client, shard.definition
     name, major, version = definition.connect.connector, server_major(conn), client.debezium_version()
     if version is not None:

@@ -176,6 +176,7 @@ def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange 
 
 
 def _safe_changes(live: Publication, definition: Definition) -> Iterator[Change]:
+    """Yield the changes that `apply` makes to an existing publication. None removes a table or operation."""
     publication = sql.Identifier(definition.postgres.publication)
     if not contains(live, definition):
         yield (

@@ -80,6 +80,7 @@ def _names(word: str, name: str) -> bool:
 
 
 def _covers(earlier: HbaRule, later: HbaRule) -> bool:
+    """Return whether an earlier rule takes all connections of a later one, going by type and address."""
     if earlier.type not in ("host", later.type):
         return False
     if not (earlier.address and earlier.netmask and later.address and later.netmask):

@@ -235,6 +235,10 @@ def grant_places(definition: Definition, role: str) -> dict[str, object]:
 def _plan_grants(
     conn: Connection, definition: Definition, role: str, live: LiveGrants | None, privilege: str
 ) -> ObjectPlan:
+    """Plan what a role lacks in order to use the outbox with `privilege`, which is SELECT or INSERT.
+
+    Without `live`, all three grants are planned, and the right to grant them is not checked.
+    """
     table, database = definition.outbox.table, definition.postgres.database
     rights = catalog.read_rights(conn, table.schema)
     names = grant_places(definition, role)

@@ -175,6 +175,7 @@ def _warning(code: str, cause: str, remedy: str) -> Finding:
 
 
 def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[tuple[FieldChange, str]]:
+    """Yield each setting that leaves no room for the new slots or WAL senders, with its remedy."""
     for setting, used, needed in (
         ("max_replication_slots", len(live.slots), new_slots),
         ("max_wal_senders", live.senders, new_senders),

@@ -235,6 +235,7 @@ def _coming_days(outbox: Outbox) -> sql.Composed:
 
 
 def _create(outbox: Outbox) -> sql.Composed:
+    """Return the CREATE TABLE statement of the outbox."""
     daily = outbox.partition is Partitioning.DAILY
     binary = outbox.payload is Payload.BYTEA
     return statements.compose(
@@ -285,6 +286,7 @@ def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> Obj
 
 
 def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
+    """Yield how the table's kind and keys differ, each with a remedy. Any of these blocks `apply`."""
     want_kind = {Partitioning.NONE: "r", Partitioning.DAILY: "p"}[outbox.partition]
     if live.kind != want_kind:
         kinds = {"r": "table", "p": "partitioned table", "v": "view", "m": "materialized view"}
@@ -309,6 +311,10 @@ def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]
 
 
 def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
+    """Yield the differences in columns that block `apply`, each with a remedy.
+
+    A missing nullable column other than the payload is not among them.
+    """
     remaining = {column["name"]: column for column in live.columns}
     table = _name(outbox)
 
@@ -345,6 +351,7 @@ def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str
 
 
 def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
+    """Yield the missing or different CHECK constraints, with remedies. Any of these blocks `apply`."""
     have = {_normalized(definition) for definition in live.checks.values()}
     columns = {column["name"] for column in live.columns}
     for name, definition in expected_checks(outbox).items():
@@ -362,6 +369,7 @@ def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]
 
 
 def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset[str]) -> Iterator[Change]:
+    """Yield the changes that `apply` makes to an existing table. The days in `taken` get no partition."""
     yield from _header_columns(live, outbox)
     yield from _trigger(live, outbox)
     yield from _delete_trigger(live, outbox)
@@ -448,6 +456,7 @@ def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
 
 
 def _delete_trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
+    """Yield the changes that enable the delete trigger if rows are kept, and disable it otherwise."""
     field, wanted = f"trigger {delete_trigger.NAME}", outbox.rows is RowPolicy.KEPT
     enabled = live.keep_rows is not None and live.keep_rows.enabled
     if wanted and live.keep_rows is None:

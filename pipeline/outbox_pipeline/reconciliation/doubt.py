@@ -39,6 +39,7 @@ def _older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSe
 
 
 def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
+    """Return why positions that were compared may now belong to other rows, or None. May query the table."""
     state = rows.state
     known = checkpoint.last_known
     if not known:

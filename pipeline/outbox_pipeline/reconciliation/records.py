@@ -340,6 +340,7 @@ class _Reading:
         return failures
 
     def _add(self, partition: Partition, messages: Sequence[Message]) -> None:
+        """Add records to the partition's batch, except those without an id or from before `form.since`."""
         if not messages:
             return
 

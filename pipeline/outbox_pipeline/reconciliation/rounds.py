@@ -314,6 +314,7 @@ class Round:
                 self._progress(partition).awaits_record = False
 
     def _read_and_match(self, unread: dict[Partition, range]) -> None:
+        """Match the records at these offsets with rows while any is needed. The reading may end early."""
         if not unread:
             return
 

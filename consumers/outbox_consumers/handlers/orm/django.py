@@ -152,6 +152,7 @@ class DjangoTransaction(OrmTransaction):
             raise OuterTransactionLost
 
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
+        """Call the handler. Set `refusal` if it leaves an atomic() block open or closes the connection."""
         self._enter()
         connection = self.django_connection
         self._threads.add(connection)

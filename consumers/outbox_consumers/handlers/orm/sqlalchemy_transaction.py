@@ -293,6 +293,10 @@ class SqlalchemyTransaction(OrmTransaction):
         return _await(coroutine) if self.asynchronous else super()._complete(coroutine)
 
     def _connect(self) -> Any:
+        """Take a connection if needed, begin SQLAlchemy's transaction, and return the driver's connection.
+
+        In a test, it begins a savepoint instead.
+        """
         if self._connection is None:
             self._connection = self._source if isinstance(self._source, Connection) else self._check_out()
             event.listen(self._connection, "before_cursor_execute", self._before_statement)
