@@ -285,7 +285,10 @@ def _unreachable(error: Exception) -> Unreachable:
 
 
 def connect(database: Database, purpose: str) -> psycopg.Connection[Any]:
-    """Open a connection in autocommit mode, check the server and the inbox, and set up the session."""
+    """Open a connection in autocommit mode, check the server and the inbox, and set up the session.
+
+    The check for an undeclared pooler may open a second connection for a moment.
+    """
     settings = database.connection_settings(purpose)
     conn = psycopg.connect("", autocommit=True, **settings)
     if database.pooler:

@@ -34,7 +34,11 @@ _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 @contextmanager
 def watch_handler(event_type: str, transaction: HandlerTransaction) -> Iterator[None]:
-    """Watch for writes outside `transaction` during the block. The hooks in the ORMs stay installed."""
+    """Watch for writes outside `transaction` during the block. The hooks in the ORMs stay installed.
+
+    If `transaction` is Django's, a write on another Django connection fails the attempt. Other such writes
+    cause a warning.
+    """
     _watch_django()
     if "sqlalchemy.orm" in sys.modules:
         _watch_sqlalchemy()
