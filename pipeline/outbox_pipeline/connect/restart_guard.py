@@ -26,7 +26,7 @@ import psycopg
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, Version
-from outbox_connectors.errors import Refused
+from outbox_connectors.errors import Failed, Refused
 from outbox_connectors.shared.text import shell
 from outbox_pipeline.connect.client import ConnectClient, SourceOffset
 from outbox_pipeline.connect.transport import NotOffered
@@ -120,12 +120,13 @@ def protect_offset(
 ) -> None:
     """Raise Refused if the connector could skip rows when it restarts from its stored offset.
 
-    If the worker does not show offsets, any open transaction that has written to a published table is a
+    If the worker cannot show the offset, any open transaction that has written to a published table is a
     reason to refuse, and so is `provide.transaction.metadata`.
     """
     try:
         offset = client.offsets(name)
-    except NotOffered:
+    except (NotOffered, Failed):
+        # A wrong login for Kafka can fail this request, and must not prevent the update that corrects it.
         _protect_unknown_offset(client.config(name) or {}, f"{action} of connector {name}", database)
         return
 

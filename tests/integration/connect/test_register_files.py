@@ -10,7 +10,8 @@ import pytest
 
 from fixtures.existing_outbox import DEBEZIUM_DEFAULT, ExistingOutbox, tables_connector
 from fixtures.stack import Stack
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, OutboxError
+from support.waiting import until
 
 REGISTER = ("connectors", "register", "--wait", "0")
 
@@ -113,3 +114,28 @@ def test_each_risk_has_its_own_option(
     assert "--accept-change" in refusal
     assert "--force" in existing.run(*update, "--accept-change", exits=ExitCode.REFUSED).err
     existing.run(*update, "--accept-change", "--force")
+
+
+@pytest.mark.slow
+def test_a_connector_that_has_never_worked_is_corrected_without_an_option(existing: ExistingOutbox) -> None:
+    existing.sql("CREATE TABLE orders (id int PRIMARY KEY)")
+    existing.sql("CREATE PUBLICATION dbz_publication FOR TABLE orders")
+    config = existing.config(tables_connector(**{"offsets.storage.topic": f"{existing.name}.offsets"}))
+    # A connector's own topic for offsets is read with its own clients, so that request fails with them.
+    without_login = {
+        f"{client}.override.security.protocol": "SASL_PLAINTEXT" for client in ("producer", "admin")
+    }
+    existing.client.put_config(existing.name, config | without_login)
+    until(lambda: (status := existing.client.status(existing.name)) and status.failed, "its failure")
+    with pytest.raises(OutboxError):
+        existing.client.offsets(existing.name)
+
+    corrected = config | {"topic.prefix": f"{existing.name}b"}
+    update = ("connectors", "register", *save(existing.name, corrected))
+    with existing.database.connect() as conn, conn.transaction():
+        conn.execute("INSERT INTO orders VALUES (1)")
+        assert "a transaction is still open" in existing.run(*update, exits=ExitCode.REFUSED).err
+
+    existing.run(*update)
+    topic = f"{existing.name}b.public.orders"
+    until(lambda: topic in (existing.client.tracked_topics(existing.name) or ()), "the row's record")
