@@ -244,6 +244,7 @@ def row_record(row: Row, topic: str, header_columns: Sequence[str] = ()) -> Reco
     if header_columns:
         for name, text in zip(header_columns, row.header_values, strict=True):
             headers.append((name, (text or "").encode()))
+
     value = row.payload
     if isinstance(value, str):
         value = value.encode()
@@ -276,10 +277,17 @@ def wire_time(printed: str) -> str:
     match = _TIMESTAMP.fullmatch(printed)
     if match is None:
         raise ValueError(f"not a timestamptz in UTC and ISO style: {printed!r}")
+
     year = int(match["year"])
     if match["bc"]:
         year = 1 - year
-    sign = "-" if year < 0 else "+" if year > 9999 else ""
+    if year < 0:
+        sign = "-"
+    elif year > 9999:
+        sign = "+"
+    else:
+        sign = ""
+
     fraction = (match["fraction"] or "").ljust(6, "0")
     return f"{sign}{abs(year):04d}-{match['day']}T{match['time']}.{fraction}Z"
 

@@ -376,6 +376,7 @@ class Consumer:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
 
     def _embedded(self) -> Embedded:
+        """Check the consumer, and return a run for the current event loop. Nothing is started yet."""
         self._check()
         return Embedded(self.name, [HostedPart(self._consume, self._state)], self._stop, FINISH_SECONDS)
 
@@ -430,7 +431,7 @@ class Consumer:
                 raise
 
             log.info("%s: consuming %s", self.name, ", ".join(self.topics))
-            stack.enter_context(self._maintenance.running(database))
+            stack.enter_context(self._maintenance.run_in_background(database))
             stack.enter_context(
                 self._watchdog.run_in_background(database, loop.backlog, lambda: [bookkeeping.current])
             )
@@ -504,7 +505,7 @@ class Consumer:
         limit = 3 * poll_budget(self._settings)
         return MonitoredConsumer(self.name, self.counters, self._state, limit)
 
-    def _id_window(self, requested: timedelta | None = None) -> timedelta | None:
+    def _read_id_window(self, requested: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
         An id is needed for as long as Kafka can redeliver its event, so the retention of the topics sets a

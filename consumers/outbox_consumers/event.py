@@ -138,6 +138,7 @@ class Event(Generic[Data]):
             **header_texts(header_columns or {}),
         }
         record += [(name, text.encode()) for name, text in optional.items() if text]
+
         if aggregate_id is not None:
             key = str(aggregate_id)
         if isinstance(data, JsonText):
@@ -280,14 +281,21 @@ class Event(Generic[Data]):
             raise UnreadablePayload(f"the payload of {self!r} is not JSON: {error}") from None
 
     def _json(self) -> str | bytes | None:
+        """Return the payload as JSON text, before any upcast; None for a tombstone."""
         return self.message.value()
 
     def _instance(self, route: Any) -> Any:
+        """Upcast the payload, and return it as an instance of the route's payload class.
+
+        Raises UnreadablePayload if it does not fit the class, which a tombstone never does.
+        """
         text = self._json()
         if text is not None and (route.version is not None or route.upcasts):
             upcast = self._upcast(parsed := self._parse())
-            if upcast is not parsed or self.version in route.upcasts:  # else its numbers keep every digit
+            # Without an upcast the original text is read, so that its numbers keep every digit.
+            if upcast is not parsed or self.version in route.upcasts:
                 text = to_json(upcast)
+
         try:
             if text is None:
                 raise InvalidPayload("it is a tombstone")
@@ -375,14 +383,19 @@ class Event(Generic[Data]):
         return message.topic() or "", message.partition() or 0, message.offset() or 0
 
     def _header(self, name: str, expected_at: int) -> bytes | None:
+        """Return a header's value, or None. `expected_at` is its usual index, which only saves a search."""
         return header_value(self.record_headers, name, expected_at)
 
     def _text(self, name: str, expected_at: int) -> str | None:
+        """Return `_header` as text; None if it is missing or empty. Raises UnreadablePayload unless UTF-8."""
         return decoded_text(f"header {name}", self._header(name, expected_at)) or None
 
 
 def type_and_data(type: object, data: object) -> tuple[str, Any]:
-    """Return the arguments `("OrderPlaced", data)` as they are, and name `(OrderPlaced(...), None)`."""
+    """Return the event type and the payload, given a name and data, or only a payload object.
+
+    The type of a payload object is the name of its class. Raises UsageError for anything else.
+    """
     if isinstance(type, str):
         return type, data
     if data is None and is_payload_class(type.__class__):

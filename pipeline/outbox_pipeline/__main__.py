@@ -33,14 +33,14 @@ def main() -> None:
         if not interruption.received:
             raise
         interruption.ignore_from_now()
-        code = _interrupted()
+        code = _report_interruption()
     sys.exit(code)
 
 
-def _interrupted() -> int:
+def _report_interruption() -> int:
     from outbox_pipeline import cli
 
-    return cli.interrupted(as_json="--json" in sys.argv)
+    return cli.report_interruption(as_json="--json" in sys.argv)
 
 
 if __name__ == "__main__":

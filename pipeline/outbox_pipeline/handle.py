@@ -69,13 +69,17 @@ class Pipeline:
         """Return a handle on the same connections for a shard, or for another number of shards."""
         return replace(self, definition=definition)
 
-    def positions(self, config: Mapping[str, str] | None) -> offsets.Positions:
-        """Read the slot and the stored offset of the connector that has `config`; None if it is absent."""
+    def read_positions(self, config: Mapping[str, str] | None) -> offsets.Positions:
+        """Read the connector's slot and stored offset, and the end of the WAL.
+
+        `config` is the live connector's configuration. Pass None if it is not registered: Kafka Connect is
+        then not asked, the result has no offset, and the slot is that of the definition.
+        """
         return offsets.read(
             self.conn,
             offsets.config_of(self.definition) if config is None else config,
             lambda: None if config is None else self.client.offsets(self.connector),
-            diverged=gap_table.diverged_offsets(self.conn, self.definition),
+            diverged=gap_table.read_diverged_offsets(self.conn, self.definition),
         )
 
     @contextmanager

@@ -49,7 +49,7 @@ def written(conn: ConnectionOrSession, *, table: str = DEFAULT_TABLE) -> list[Ou
     """
     if hasattr(conn, "in_nested_transaction") and hasattr(conn, "flush") and not hasattr(conn, "run_sync"):
         _begin(conn)
-    return run(join_transaction(conn, "written()", allow_autocommit=True), _reading(table))
+    return run(join_transaction(conn, "written()", allow_autocommit=True), _read_events(table))
 
 
 @must_be_awaited
@@ -58,7 +58,7 @@ async def written_async(conn: AsyncConnectionOrSession, *, table: str = DEFAULT_
     if hasattr(conn, "sync_session"):
         _begin(conn.sync_session)
     transaction = await join_transaction_async(conn, "written_async()", allow_autocommit=True)
-    return await run_async(transaction, _reading(table))
+    return await run_async(transaction, _read_events(table))
 
 
 def _begin(session: Any) -> None:
@@ -67,7 +67,7 @@ def _begin(session: Any) -> None:
         session.begin()
 
 
-def _reading(table: str) -> Steps[list[OutboxEvent]]:
+def _read_events(table: str) -> Steps[list[OutboxEvent]]:
     statement = statements.compose("written_events", table=sql.Identifier(*name_parts(table)))
     try:
         rows = yield statement.as_string(None), {}

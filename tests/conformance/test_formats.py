@@ -15,7 +15,7 @@ import pytest
 
 from fixtures.provision import Pipeline
 from outbox_connectors.connector.router_records import RUN_ID
-from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader, arrivals
+from outbox_pipeline.servers.kafka.topic_reader import Arrival, Reader, read_arrivals
 from support.run_length import SEED
 from support.waiting import PATIENCE_SECONDS
 
@@ -103,7 +103,7 @@ def test_the_same_bytes(own_pipeline: Pipeline, name: str) -> None:
     topic = re.compile(kafka.topic_of("order"))
 
     def read(reader: Reader) -> list[Arrival]:
-        found = arrivals(reader, topic, limit=len(rows), timeout_seconds=PATIENCE_SECONDS)
+        found = read_arrivals(reader, topic, limit=len(rows), timeout_seconds=PATIENCE_SECONDS)
         ordered = zip(rows, sorted(found, key=lambda one: int(one.header("id") or "")), strict=True)
         return [_comparable(one, timed="timestamp" in record and row["n"] != 3) for row, one in ordered]
 

@@ -74,7 +74,7 @@ def check_header_changes(stack: Stack, database: Database, pipeline_name: str, p
         pipeline = Pipeline(conn, replace(made.definition, captured=table), print, lambda: made.client)
         assert deviations(made.client.config(name) or {}, pipeline.definition) == ()
         provision.apply_postgres(pipeline)
-        made.client.put_config(name, debezium_connector.wanted_config(pipeline))
+        made.client.put_config(name, debezium_connector.fetch_wanted_config(pipeline))
         made.client.resume(name)
         conn.execute(WRITE_NULLS, ("WithoutTenant",))
         with conn.transaction():
@@ -97,7 +97,7 @@ def check_header_changes(stack: Stack, database: Database, pipeline_name: str, p
             b"WithoutTenant": (*empty, order, ("tenant_id", b""), content_type),
             b"New": (*empty, order, ("tenant_id", b"acme"), content_type),
         }
-        sample = record_sample.newest(made.definition.kafka, [made.definition.kafka.topic_of("order")])
+        sample = record_sample.read_newest(made.definition.kafka, [made.definition.kafka.topic_of("order")])
         rows = row_format.read(conn, pipeline.definition)
         comparison = record_sample.compare(conn, rows, sample, [sql.Identifier("outbox")])
         assert comparison == record_sample.SampleComparison(equal=5)

@@ -116,7 +116,7 @@ def offset_from_before_a_restore(scene: Scene) -> Iterator[None]:
         try:
             yield
         finally:
-            gap_table.close(conn, scene.definition, gap_table.open_gaps(conn, scene.definition), "test")
+            gap_table.close(conn, scene.definition, gap_table.read_open_gaps(conn, scene.definition), "test")
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from support.waiting import PATIENCE_SECONDS, until
 def ends(kafka: Kafka, topic: str) -> dict[int, int]:
     """Return the end offset of each partition."""
     reader = OffsetReader(kafka, "tests")
-    found = reader.offsets([(topic, number) for number in reader.partitions()[topic]], OFFSET_END)
+    found = reader.read_offsets([(topic, number) for number in reader.read_partitions()[topic]], OFFSET_END)
     return {number: end for (_, number), end in found.items()}
 
 

@@ -142,26 +142,26 @@ class ModelRows(Rows):
     def is_relayed(self) -> bool:
         return False
 
-    def last_position(self) -> int:
+    def read_last_position(self) -> int:
         return self.servers.sequence
 
-    def writers(self) -> list[str]:
+    def read_writers(self) -> list[str]:
         return [f"{event.occurred_at}" for event in (*self.servers.open, *self.servers.hidden)]
 
-    def log_end(self) -> int:
+    def read_log_end(self) -> int:
         return len(self.servers.wal)
 
-    def first_after(self, number: int) -> int | None:
+    def read_first_after(self, number: int) -> int | None:
         return min((position for position in self.servers.rows if position > number), default=None)
 
-    def fingerprint(self, number: int) -> str | None:
+    def read_fingerprint(self, number: int) -> str | None:
         row = self.servers.rows.get(number)
         return None if row is None else f"{row.id!r} {row.occurred_at}"
 
-    def first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
+    def read_first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
         return ()
 
-    def groups(
+    def read_groups(
         self,
         first: int,
         last: int,
@@ -181,11 +181,11 @@ class ModelRows(Rows):
             numbers = PositionSet.of(row.position for row in rows)
             yield RowGroup(TOPIC, 0, False, numbers, len(rows), min(row.occurred_at for row in rows))
 
-    def keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
+    def read_keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
         rows = (row for position, row in self.servers.rows.items() if position in numbers)
         return (RowKeyAndTime(row.position, row.key, row.occurred_at) for row in rows)
 
-    def written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
+    def read_written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
         given_up = PositionSet.of(position for position, row in self.servers.rows.items() if row.written_off)
         return {"not needed": given_up & numbers}
 
@@ -219,7 +219,7 @@ class ModelTopics(Topics):
         starts, ends = [log.start for log in logs], [len(log.records) for log in logs]
         return dict.fromkeys(names, TopicOffsets(str(self._servers.topic_id), starts, ends))
 
-    def offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
+    def read_offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
         offsets: dict[Partition, int] = {}
         for at in partitions:
             log = self._servers.logs[at[1]]
@@ -228,7 +228,7 @@ class ModelTopics(Topics):
                     offsets.setdefault(at, offset)
         return offsets
 
-    def retention(self, name: str, *, required: bool = False) -> Retention:
+    def read_retention(self, name: str, *, required: bool = False) -> Retention:
         return Retention(RETENTION, may_compact=False, by_size=self._servers.by_size)
 
     def read(

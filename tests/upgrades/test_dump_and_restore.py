@@ -55,7 +55,9 @@ def test_an_old_dump_is_restored_in_place(
 
     with site.database.connect() as conn:
         later = datetime.now(UTC) + timedelta(days=20)
-        todo = retention.plan(retention.partitions(conn, "inbox"), later, timedelta(days=15), ["billing"])
+        todo = retention.plan(
+            retention.read_partitions(conn, "inbox"), later, timedelta(days=15), ["billing"]
+        )
         retention.maintain(conn, "inbox", todo)
     write_and_claim(site.database)
 

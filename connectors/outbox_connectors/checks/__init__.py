@@ -63,9 +63,7 @@ def check(
     """
     view = View(config, debezium, postgres_major, table)
     findings = [finding for rule in _RULES for finding in rule(view)]
-    findings = [
-        finding for finding in findings if all(has_property(debezium, key) for key in finding.assumes)
-    ]
+    findings = [finding for finding in findings if _applies_to_version(finding, debezium)]
 
     if not view.is_for_outbox:
         findings = [
@@ -124,6 +122,11 @@ _OF_THE_ROUTER: Final = frozenset(
 _OF_MESSAGES: Final = frozenset(("excluded_heartbeats", "no_heartbeat", "foreign_messages", "bare_heartbeat"))
 
 
+def _applies_to_version(finding: Finding, debezium: Version | None) -> bool:
+    """Return whether this version of Debezium has every property that the finding is based on."""
+    return all(has_property(debezium, key) for key in finding.assumes)
+
+
 def _about_a_reference(finding: Finding, view: View) -> bool:
     """Return whether a finding concerns a property whose value is a `${provider:...}` reference.
 
@@ -142,6 +145,7 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
 
 
 def _references(view: View) -> Iterator[Finding]:
+    """Yield a note of how many values are references, unless only secrets are."""
     if view.references:
         count = sum(holds_reference(text) for text in view.config.values())
         words = "values are references and were" if count > 1 else "value is a reference and was"

@@ -306,6 +306,7 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
 
 
 def _only_differs(finding: Finding, view: View) -> bool:
+    """Return whether a finding is a harmless difference on a connector with a record format of its own."""
     if finding.code == "no_row_trigger":
         return view.debezium is not None and not view.older_than(FIXES_COPY_PAGES)
     if finding.kind is FindingKind.LOSES_EVENTS:

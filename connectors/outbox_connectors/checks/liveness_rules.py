@@ -25,6 +25,7 @@ _TABLE: Final = (
 
 
 def _bare_heartbeat(view: View) -> Iterator[Finding]:
+    """Report Debezium's own heartbeats if they have no query."""
     if not view.heartbeats or view.get(_QUERY):
         return
     if view.older_than(FIXES_COMMIT_OFFSETS):
@@ -46,6 +47,7 @@ def _unused_query(view: View) -> Iterator[Finding]:
 
 
 def _query(view: View) -> Iterator[Finding]:
+    """Report a heartbeat query that sends transactional messages, or may write to an uncaptured table."""
     query = view.get(_QUERY)
     if not query:
         return
@@ -78,6 +80,7 @@ def _often(view: View) -> Iterator[Finding]:
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
+    """Report a connector that has nothing to advance its slot while no events are written."""
     if view.heartbeats or view.names_heartbeat_table:
         return
 
@@ -97,6 +100,7 @@ def _nothing_moves(view: View) -> Iterator[Finding]:
 
 
 def _prefixes(view: View) -> Iterator[Finding]:
+    """Report a connector that has both lists of prefixes for logical messages, or neither."""
     include = view.get("message.prefix.include.list")
     exclude = view.get("message.prefix.exclude.list")
     if include and exclude:

@@ -84,6 +84,7 @@ def _values(view: View) -> Iterator[Finding]:
 
 
 def _classes(view: View) -> Iterator[Finding]:
+    """Report converters and transformations whose class Debezium has removed."""
     for key in ("key.converter", "value.converter", "header.converter"):
         if view.get(key) == CONVERTER and _has_happened(view, "2.0"):
             cause = f"{key}={CONVERTER} was removed in Debezium 2.0, and Connect refuses a missing class"
@@ -97,6 +98,7 @@ def _classes(view: View) -> Iterator[Finding]:
 
 
 def _finding(view: View, key: str, release: str, new: str) -> Finding:
+    """Build the finding for a property that is ignored since `release`. `new` replaces it, or is empty."""
     cause = f"{key} is ignored since Debezium {release}"
     if not new or new in view.config:
         remedy = f"remove it: its replacement {new} is already set" if new else "remove it"

@@ -73,14 +73,16 @@ def _no_router(view: View) -> Iterator[Finding]:
             "no EventRouter in transforms: rows go to a topic named after the table, while the connector "
             "stays RUNNING"
         )
-        kind = FindingKind.DIFFERS if view.names("transforms") else FindingKind.STOPS
-        kind = FindingKind.STOPS if ROUTER in view.config.values() else kind
+        # Other transformations may do the routing, unless a router is configured but not listed.
+        may_be_intended = view.names("transforms") and ROUTER not in view.config.values()
+        kind = FindingKind.DIFFERS if may_be_intended else FindingKind.STOPS
         yield mistake(
             "no_router", C, cause, f"add a transformation of type {ROUTER} to transforms", kind=kind
         )
 
 
 def _undefined_aliases(view: View) -> Iterator[Finding]:
+    """Report transformations and predicates that have options but are not listed, or have no type."""
     for kind in ("transforms", "predicates"):
         listed = view.names(kind)
         used = {key.split(".")[1] for key in view.config if key.startswith(f"{kind}.")}
@@ -105,6 +107,7 @@ def _unknown_keys(view: View) -> Iterator[Finding]:
 
 
 def _predicate(view: View) -> Iterator[Finding]:
+    """Report a router whose predicate is missing, is not listed, or selects the wrong tables."""
     for alias in view.routers:
         name = view.option(alias, "predicate")
         if not name:
@@ -128,7 +131,10 @@ def _named_as_outbox(view: View) -> list[str]:
 
 
 def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
-    """Report a predicate that only excludes some tables, as that of `adopt` does, and misses another."""
+    """Report a predicate that excludes only some tables, and lets one through that is not an outbox.
+
+    The predicate that `adopt` writes is of this kind. `alias` names the router, and `name` its predicate.
+    """
     if router_of(view, "any.table") != alias:
         return
 
@@ -141,6 +147,7 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
 
 
 def _no_predicate(view: View, alias: str) -> Finding:
+    """Build the finding for a router without a predicate; critical if other tables are captured too."""
     entries = view.names("table.include.list")
     outboxes = _named_as_outbox(view)
     has_others = len(entries) > max(len(outboxes), 1) or view.get("signal.data.collection")
@@ -155,6 +162,7 @@ def _no_predicate(view: View, alias: str) -> Finding:
 
 
 def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
+    """Report it if the predicate `name` keeps the only captured table from the router `alias`."""
     negated = view.get(f"transforms.{alias}.negate").lower() == "true"
     pattern = view.get(f"predicates.{name}.pattern")
     tables = view.tables
@@ -178,6 +186,7 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
 
 
 def _placements(view: View) -> Iterator[Finding]:
+    """Report extra columns that are placed wrongly, and standard headers that are missing or misordered."""
     for alias in view.routers:
         placed = []
         for entry in view.names(f"transforms.{alias}.table.fields.additional.placement"):
@@ -218,6 +227,7 @@ def _other_place(entry: str, place: str) -> Iterator[Finding]:
 
 
 def _enums(view: View) -> Iterator[Finding]:
+    """Report router options with an unknown keyword, and a router that only logs an UPDATE."""
     for alias in view.routers:
         for key, words in _ENUMS.items():
             value = view.option(alias, key)
@@ -232,13 +242,14 @@ def _enums(view: View) -> Iterator[Finding]:
 
 
 def _routing(view: View) -> Iterator[Finding]:
+    """Report a faulty pattern or replacement for topics, and columns other than the standard ones."""
     for alias in view.routers:
         regex = view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)"
-        known = matches(regex, "order")
-        if known is None:
+        matches_example = matches(regex, "order")
+        if matches_example is None:
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
             yield mistake("route_regex", C, cause, "remove it", any_format=True)
-        elif not known:
+        elif not matches_example:
             cause = (
                 f"route.topic.regex={regex} does not match every aggregate type: rows that it misses go to a "
                 "topic named after their type"
@@ -264,6 +275,7 @@ def _routing(view: View) -> Iterator[Finding]:
 
 
 def _shapes(view: View) -> Iterator[Finding]:
+    """Report the expansion of JSON payloads, and a timestamp column whose type fails the task."""
     for alias in view.routers:
         if view.option(alias, "table.expand.json.payload").lower() == "true":
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
@@ -302,6 +314,7 @@ _ASK_TYPE: Final = (
 
 
 def _payload_type(view: View) -> str:
+    """Return the SQL type of the live payload column, without its length; empty if it is not known."""
     if view.table is None or not view.routers:
         return ""
     live = view.table.column(view.option(view.routers[0], "table.field.event.payload") or "payload")
@@ -309,6 +322,7 @@ def _payload_type(view: View) -> str:
 
 
 def _value_converter(view: View) -> Iterator[Finding]:
+    """Report a value converter or binary mode that does not suit the payload or the heartbeats."""
     converter = view.get("value.converter")
     kind = _payload_type(view)
     shown = f"value.converter={converter or '(absent)'}"
@@ -349,6 +363,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
 
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
+    """Report a converter that alters a bytea payload. `shown` is the setting as the finding quotes it."""
     if converter == STRING_CONVERTER:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS
@@ -363,6 +378,7 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
 
 
 def _sets_contract(view: View) -> bool:
+    """Return whether a router chooses the topic by the standard table's column, `aggregate_type`."""
     return any(view.option(alias, "route.by.field") == "aggregate_type" for alias in view.routers)
 
 

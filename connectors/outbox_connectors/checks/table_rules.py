@@ -79,6 +79,7 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
 
 
 def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
+    """Report a table that is published by partition, if the connector would miss a partition."""
     if not table.partitioned or table.publishes_via_root:
         return
 
@@ -155,12 +156,16 @@ def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[st
 
 
 def _is_other_type(column: TableColumn, types: tuple[str, ...]) -> bool:
-    """A domain, an enum or the type of an extension is given the benefit of the doubt."""
+    """Return whether a column is known to have none of these types.
+
+    A domain, an enum or the type of an extension is given the benefit of the doubt.
+    """
     is_known = column.base_type in (*_STRINGS, *_NO_STRINGS) or column.base_type.endswith("[]")
     return is_known and column.base_type not in types
 
 
 def _other_column(key: str, missing: str, table: CapturedTable) -> str:
+    """Advise what to do about a `missing` column that the property `key` names."""
     names = [column.name for column in table.columns]
     alike = [name for name in names if name.replace("_", "").lower() == missing.replace("_", "").lower()]
     if not alike:

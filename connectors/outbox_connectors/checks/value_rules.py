@@ -16,6 +16,7 @@ from outbox_connectors.connector.config_view import View, is_plain_name
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
 from outbox_connectors.connector.versions import (
     FIXES_FILTERED_PUBLICATION,
+    MODES_WITHOUT_SNAPSHOT,
     mode_without_snapshot,
     topic_prefix,
 )
@@ -134,6 +135,10 @@ EXPECTATIONS: Final = (
 
 
 def _expectations(view: View) -> Iterator[Finding]:
+    """Report each property of EXPECTATIONS whose value, or else default, is not one of the good ones.
+
+    A value that Debezium has removed is left to `renamed_rules`.
+    """
     for wanted in EXPECTATIONS:
         value = view.get(wanted.key) or wanted.default
         if value.lower() in {good.lower() for good in wanted.good}:
@@ -147,6 +152,7 @@ def _expectations(view: View) -> Iterator[Finding]:
 
 
 def _identity(view: View) -> Iterator[Finding]:
+    """Report a missing topic prefix, slot name or publication name, and an invalid slot name."""
     for code, key, default in (
         ("topic_prefix", "topic.prefix", ""),
         ("slot_name", "slot.name", "debezium"),
@@ -225,7 +231,7 @@ def _snapshot(view: View) -> Iterator[Finding]:
         cause = f"snapshot.mode={mode} {cause}"
         yield mistake("snapshot_mode", severity, cause, remedy, kind=kind, assumes=("snapshot.mode",))
 
-    if mode not in ("no_data", "never") and view.number("snapshot.max.threads", 1) > 1:
+    if mode not in MODES_WITHOUT_SNAPSHOT and view.number("snapshot.max.threads", 1) > 1:
         cause = "snapshot.max.threads above 1 breaks the order of the rows"
         yield mistake("snapshot_threads", W, cause, "remove it", "Debezium documentation")
 
@@ -252,6 +258,7 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
 
 
 def _limits(view: View) -> Iterator[Finding]:
+    """Report unsuitable delays, intervals, and limits of retries, queues and captured tables."""
     key = "slot.retry.delay.ms"
     if (delay := view.number(key, 10_000)) > 2000:
         cause = (
@@ -303,6 +310,7 @@ def _slow(value: int, default: int) -> FindingKind:
 
 
 def _record_limits(view: View) -> Iterator[Finding]:
+    """Report size limits below the largest valid event, and a limit on how long the producer blocks."""
     if view.number("producer.override.max.request.size", 1_048_576) < 1_048_576:
         cause = (
             "producer.override.max.request.size is too small for the largest event that the outbox accepts"
@@ -353,6 +361,7 @@ def _tls(view: View) -> Iterator[Finding]:
 
 
 def _overridden_streams(view: View) -> Iterator[Finding]:
+    """Report options that change what the router receives in ways that these checks cannot judge."""
     for key, cause in (
         (
             "slot.stream.params",
@@ -367,6 +376,7 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
 
 
 def _misspelt(view: View) -> Iterator[Finding]:
+    """Report an invalid `read.only`, and properties that look like a misspelling of one of ours."""
     if (value := view.get("read.only")).lower() not in ("", "true", "false"):
         cause = f"read.only={value} is neither true nor false; Connect's validation does not report this"
         yield mistake("misspelt_value", W, cause, "set read.only=false")

@@ -65,10 +65,11 @@ def server_of(config: Mapping[str, str]) -> str:
 
 def source_changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> list[str]:
     """List the changed properties that give the stored offset its meaning, apart from the server."""
-    return _differing(_source(live), _source(wanted))
+    return _differing_keys(_source_properties(live), _source_properties(wanted))
 
 
-def _source(config: Mapping[str, str]) -> dict[str, str]:
+def _source_properties(config: Mapping[str, str]) -> dict[str, str]:
+    """Return the properties that give the stored offset its meaning, with their defaults filled in."""
     return {
         "connector.class": config.get("connector.class", "").rpartition(".")[2].removesuffix("Connector"),
         "database.dbname": config.get("database.dbname", ""),
@@ -95,7 +96,7 @@ def format_changes(
     `tables` are those of the database, as `schema.table`. If neither they nor the include list tell which
     tables are captured, every change of a transformation counts.
     """
-    changed = _differing(_format(live, wanted), _format(wanted, live))
+    changed = _differing_keys(_format_properties(live, wanted), _format_properties(wanted, live))
 
     before, after = _transform_properties(live), _transform_properties(wanted)
     if before == after:
@@ -103,7 +104,7 @@ def format_changes(
 
     tables = tables or named_tables(live)
     if tables is None:
-        return changed + _differing(before, after)
+        return changed + _differing_keys(before, after)
 
     for table in tables:
         if passes_filters(live, table) and passes_filters(wanted, table):
@@ -111,7 +112,12 @@ def format_changes(
     return list(dict.fromkeys(changed))
 
 
-def _format(config: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
+def _format_properties(config: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
+    """Return the properties of `config` that shape its records, in a form that can be compared.
+
+    Transformations are not among them. `other` is the configuration that this one will be compared with:
+    lists of columns lose the entries for tables that it does not capture.
+    """
     properties = {key: config.get(key, default).lower() for key, default in _FORMAT_DEFAULTS.items()}
     if View(config).routers or View(other).routers:
         del properties["tombstones.on.delete"]  # the Event Router drops them
@@ -142,7 +148,11 @@ def _transform_properties(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def _transform_changes(live: View, wanted: View, table: str) -> list[str]:
-    """Compare what the transformations do to one table, whatever their aliases are."""
+    """List the changed options of the transformations that one table's records go through.
+
+    The transformations are paired by their order, whatever their aliases are. The result is just
+    `["transforms"]` if their number or one of their types differs.
+    """
     changed = []
     for old, new in zip_longest(transforms_of(live, table), transforms_of(wanted, table)):
         if old is None or new is None or live.option(old.alias, "type") != wanted.option(new.alias, "type"):
@@ -150,7 +160,7 @@ def _transform_changes(live: View, wanted: View, table: str) -> list[str]:
 
         before = _options(live, old)
         after = _options(wanted, new)
-        changed += [f"transforms.{new.alias}.{option}" for option in _differing(before, after)]
+        changed += [f"transforms.{new.alias}.{option}" for option in _differing_keys(before, after)]
     return changed
 
 
@@ -175,5 +185,6 @@ def _with_prefix(config: Mapping[str, str], prefix: str) -> dict[str, str]:
     return {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)}
 
 
-def _differing(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+def _differing_keys(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+    """List the keys whose values differ. Surrounding whitespace is ignored, and absent equals empty."""
     return [key for key in {**before, **after} if before.get(key, "").strip() != after.get(key, "").strip()]

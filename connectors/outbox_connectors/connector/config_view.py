@@ -97,9 +97,11 @@ class View:
             return default
 
     def true(self, key: str, *, default: bool = False) -> bool:
+        """Return whether a property is `true`, in any case. A reference counts as false."""
         return self.get(key, str(default)).lower() == "true"
 
     def names(self, key: str) -> tuple[str, ...]:
+        """Split a comma-separated property into its entries; none if it is absent or holds a reference."""
         return _entries(self.config.get(key, ""))
 
     def older_than(self, version: Version) -> bool:
@@ -124,6 +126,7 @@ class View:
 
     @property
     def heartbeats(self) -> bool:
+        """Whether Debezium sends heartbeats of its own."""
         return self.number("heartbeat.interval.ms", 0) > 0
 
     @property
@@ -149,9 +152,9 @@ def passes_filters(config: Mapping[str, str], table: str) -> bool:
     An entry must match the whole name, ignoring case (Debezium documentation).
     """
     for kind, name in (("schema", table.partition(".")[0]), ("table", table)):
-        for key, wanted in ((f"{kind}.include.list", True), (f"{kind}.exclude.list", False)):
+        for key, must_be_listed in ((f"{kind}.include.list", True), (f"{kind}.exclude.list", False)):
             text = config.get(key, "")
-            if _entries(text) and _is_listed(text, name) != wanted:
+            if _entries(text) and _is_listed(text, name) != must_be_listed:
                 return False
     return True
 
@@ -162,11 +165,16 @@ def is_plain_name(entry: str) -> bool:
 
 
 def _is_listed(text: str, name: str) -> bool:
-    plain, patterns = _split_list(text)
+    """Return whether an entry of the comma-separated list `text` matches all of `name`, ignoring case.
+
+    An entry that `matches` cannot evaluate counts as not matching.
+    """
+    plain_by_ending, patterns = _split_list(text)
+
     # A dot matches any character, so only the entries that end as the name does need to be tried.
     lower = name.lower()
     for ending in (lower[start:] for start in range(len(lower) + 1)):
-        for entry in plain.get(ending, ()):
+        for entry in plain_by_ending.get(ending, ()):
             if entry.replace("\\.", ".").lower() == lower or matches(f"(?i){entry}", name):
                 return True
     return any(matches(f"(?i){entry}", name) for entry in patterns)
@@ -174,7 +182,10 @@ def _is_listed(text: str, name: str) -> bool:
 
 @lru_cache(maxsize=16)
 def _split_list(text: str) -> tuple[Mapping[str, list[str]], list[str]]:
-    """Return a list's plain names, which may be thousands, by what follows their last dot; and the rest."""
+    """Split a comma-separated list into its plain names and its regular expressions.
+
+    The plain names, which may be thousands, are grouped by what follows their last dot, in lower case.
+    """
     plain: dict[str, list[str]] = {}
     for entry in filter(is_plain_name, _entries(text)):
         plain.setdefault(entry.rpartition(".")[2].lower(), []).append(entry)
@@ -194,7 +205,9 @@ def unevaluated_filter(config: Mapping[str, str]) -> str:
     for key in FILTER_LISTS:
         if holds_reference(config.get(key, "")):
             return key
-        for entry in _split_list(config.get(key, ""))[1]:
+
+        _, patterns = _split_list(config.get(key, ""))
+        for entry in patterns:
             if "&&" in entry or entry.count("{") != entry.count("}") or matches(f"(?i){entry}", "") is None:
                 return f"{entry} in {key}"
     return ""
@@ -235,6 +248,8 @@ def replaced(pattern: str, replacement: str, text: str) -> str | None:
     pattern = _in_python(pattern)
     if "\\" in replacement or not _is_cheap(pattern, len(text)):
         return None
+
+    # Java's `$1` and `${name}` become Python's `\g<1>` and `\g<name>`.
     template = re.sub(r"\$(?:(\d)|\{(\w+)\})", lambda group: rf"\g<{group[1] or group[2]}>", replacement)
     try:
         match = re.fullmatch(pattern, text)
@@ -244,6 +259,7 @@ def replaced(pattern: str, replacement: str, text: str) -> str | None:
 
 
 def _in_python(pattern: str) -> str:
+    """Translate the quoted text and the named groups of a Java regular expression into Python's syntax."""
     pattern = _QUOTED.sub(lambda quoted: re.escape(quoted[1]), pattern)
     # Java writes named groups without the P.
     return re.sub(r"\(\?<(?![=!])", "(?P<", pattern)
@@ -255,11 +271,14 @@ def _is_cheap(pattern: str, length: int) -> bool:
     choices = sum(map(pattern.count, "?|"))
     if repeats > 20 or _UNUSUAL.search(pattern):
         return False
+
+    # The ways to divide the text among the repeats, doubled for each choice.
     return math.comb(length + repeats, repeats) << choices <= _MAX_STEPS
 
 
 @lru_cache(maxsize=256)
 def _run_match_in_child(pattern: str, text: str) -> bool | None:
+    """Match in a child process and wait for it. Return None if the pattern is invalid or takes too long."""
     command = [sys.executable, "-I", "-S", "-c", _LIMITED_MATCH]
     done = subprocess.run(
         command, input=json.dumps([pattern, text]), capture_output=True, text=True, check=False

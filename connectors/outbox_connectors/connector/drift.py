@@ -70,21 +70,28 @@ def drift(definition: Definition, live: Mapping[str, str], postgres_major: int) 
         for version in (PROVISIONING.debezium, _NEWEST)
     ]
     wanted = renderings[0]
-    protecting = _protecting(definition, wanted)
+    protecting = _protected_properties(definition, wanted)
+
     if any(live.get(key) != wanted.get(key) for key in _IDENTITY):
         return ()
     if all(live.get(key) != wanted.get(key) for key in _NAMES):
         return ()
-    differing = [
-        key for key in protecting if all(live.get(key) != rendered.get(key) for rendered in renderings)
-    ]
+
+    differing = []
+    for key in protecting:
+        if all(live.get(key) != rendered.get(key) for rendered in renderings):
+            differing.append(key)
     if len(differing) > (1 - OURS) * len(protecting):
         return ()
-    differences = [*_changed(definition, live, wanted, differing, protecting), *_filters(live, wanted)]
+
+    differences = [
+        *_property_drifts(definition, live, wanted, differing, protecting),
+        *_filter_drifts(live, wanted),
+    ]
     return tuple(sorted(differences, key=lambda difference: not difference.routes))
 
 
-def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
+def _protected_properties(definition: Definition, wanted: Mapping[str, str]) -> dict[str, Property]:
     """Return the connector properties to check for drift, keyed by name.
 
     Only properties that have a `protects` entry in `event_router.yaml` are checked. Normally, a
@@ -92,23 +99,30 @@ def _protecting(definition: Definition, wanted: Mapping[str, str]) -> dict[str, 
     apply to an adopted connector or a custom record format, which may rely on a property being unset.
     """
     router = f"transforms.{router_alias(wanted)}."
-    known = {p.key.replace("transforms.outbox.", router): p for p in profile.properties() if p.protects}
-    defaults = not definition.ownership.all_ours
-    return {key: protection for key, protection in known.items() if defaults or key in wanted}
+    by_key = {
+        prop.key.replace("transforms.outbox.", router): prop for prop in profile.properties() if prop.protects
+    }
+    includes_unset = not definition.ownership.all_ours
+    return {key: prop for key, prop in by_key.items() if includes_unset or key in wanted}
 
 
-def _changed(
+def _property_drifts(
     definition: Definition,
     live: Mapping[str, str],
     wanted: Mapping[str, str],
     differing: list[str],
     protecting: Mapping[str, Property],
 ) -> Iterator[Drift]:
+    """Yield a Drift for each key in `differing`, unless its live value is a reference.
+
+    `routes` is taken from the profile, but is False where the live value is known to let the events through.
+    """
     harmless = () if definition.ownership.our_connector else _corrected_by_adoption(differing, live)
     for key in differing:
         have = live.get(key)
         if have is not None and holds_reference(have):
             continue
+
         routes = protecting[key].routes
         if key == _INCLUDED and have and _includes(have, str(definition.outbox.table)):
             routes = False  # the list still includes the outbox, along with other tables
@@ -118,17 +132,21 @@ def _changed(
 
 
 def _corrected_by_adoption(keys: list[str], live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the properties with which an adopted connector may have run for years; `apply` corrects them.
+    """Return the properties whose drift does not count as misrouting on an adopted connector.
 
-    Without any predicate every event is routed; `apply` adds the predicate along with the heartbeats.
+    It may have run with them for years, and `apply` corrects them. They are the modes of error handling and,
+    if the connector has no predicate at all, the predicate's properties among `keys`. Without any predicate
+    every event is routed; `apply` adds the predicate along with the heartbeats.
     """
     routes_all = not any("predicate" in key for key in live)
     return (*_ERROR_HANDLING, *(key for key in keys if routes_all and "predicate" in key))
 
 
-def _filters(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:
+def _filter_drifts(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:
+    """Yield a Drift for skipped inserts, and for each include or exclude list that `apply` does not set."""
     if "c" in (skipped := live.get(_SKIPPED, "")).lower().replace(" ", "").split(","):
         yield Drift(_SKIPPED, skipped, wanted.get(_SKIPPED), True, "Every event is an insert.")
+
     for key, value in live.items():
         if _LIST.fullmatch(key) and key not in wanted and value.strip():
             yield Drift(
@@ -137,6 +155,7 @@ def _filters(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Dri
 
 
 def _includes(patterns: str, table: str) -> bool:
+    """Return whether one of the comma-separated Java `patterns` is known to match `table`."""
     return any(matches(f"(?i){entry.strip()}", table) for entry in patterns.split(",") if entry.strip())
 
 

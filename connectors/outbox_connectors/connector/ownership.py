@@ -58,6 +58,7 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str | None:
     differing = foreign_properties(definition, live)
     if not differing:
         return None
+
     key = differing[0]
     wanted = render_for_oldest(definition).get(key, "")
     value = shown(key, live[key]) if live.get(key) else "absent"
@@ -86,6 +87,7 @@ def why_no_heartbeat(
         return f"there is no connector {name}"
     if reason := next(_reasons_against(definition, View(live)), None):
         return reason
+
     if topic_exists is None:
         return f"cannot determine whether topic {topic} exists"
     if not topic_exists:
@@ -96,7 +98,8 @@ def why_no_heartbeat(
 def heartbeat_topics(definition: Definition) -> list[str]:
     """List the topics that `apply` creates for the heartbeat table and for Debezium's own heartbeats.
 
-    An adopted connector keeps its own settings, which may leave the table out or fail on its rows.
+    An adopted connector keeps its own settings. The list is empty if these leave the table out or may fail on
+    its rows, or if the connector's own heartbeat query names the table.
     """
     topics = []
     if definition.ownership.our_connector:
@@ -105,9 +108,10 @@ def heartbeat_topics(definition: Definition) -> list[str]:
             if shard.watch.heartbeat_interval is None:  # with the default topic.heartbeat.prefix
                 topics.append(debezium_heartbeat_topic(shard.connect.topic_prefix))
         return topics
+
     config = render_for_oldest(definition)
-    theirs = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")
-    if theirs or why_no_heartbeat(definition, config, topic_exists=True):
+    query_writes_table = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")
+    if query_writes_table or why_no_heartbeat(definition, config, topic_exists=True):
         return []
     return [definition.heartbeat_topic]
 
@@ -121,23 +125,31 @@ def has_heartbeat_table(definition: Definition) -> bool:
 
 
 def _reasons_against(definition: Definition, view: View) -> Iterator[str]:
+    """Yield each reason why the connector might ignore a row of the heartbeat table, or fail on it."""
     name = definition.connect.connector
     wanted = render_for_oldest(definition)
     table = definition.heartbeat_table
+
     for key in ("connector.class", "database.dbname", "slot.name", "topic.prefix"):
         value = view.config.get(key, "")
         if value != wanted[key]:
             yield f"{key} of connector {name} is {value or 'absent'}, but should be {wanted[key]}"
+
     if unknown := [key for key in view.references if key.startswith(("table.", "schema."))]:
         yield f"cannot determine which tables connector {name} captures: {unknown[0]} is a reference"
     if not passes_filters(view.config, str(table)):
         yield f"connector {name} does not capture table {table}"
+
     for key in ("topic.naming.strategy", "topic.delimiter", "column.include.list"):
         if view.config.get(key):
             yield f"{key} of connector {name} is set, which may change the topic or the record of a heartbeat"
+
     for alias in view.names("transforms"):
-        if not adds_content_type(view.config, alias) and _transforms(view, alias, definition.heartbeat_topic):
+        if not adds_content_type(view.config, alias) and _may_transform(
+            view, alias, definition.heartbeat_topic
+        ):
             yield f"transformation {alias} of connector {name} may fail on the rows of table {table}"
+
     for part in ("key", "value"):
         converter = view.get(f"{part}.converter")
         undelegated = not view.get(f"{part}.converter.delegate.converter.type")
@@ -145,8 +157,11 @@ def _reasons_against(definition: Definition, view: View) -> Iterator[str]:
             yield f"{part}.converter of connector {name} cannot write a heartbeat, which would fail its task"
 
 
-def _transforms(view: View, alias: str, topic: str) -> bool:
-    """Return False only if the transformation's predicate is known to leave out the records of `topic`."""
+def _may_transform(view: View, alias: str, topic: str) -> bool:
+    """Return whether the transformation `alias` may get the records of `topic`.
+
+    The result is False only if its predicate is known to leave them out.
+    """
     predicate = view.get(f"transforms.{alias}.predicate")
     pattern = view.get(f"predicates.{predicate}.pattern")
     if view.get(f"predicates.{predicate}.type") != TOPIC_MATCHES or not pattern:

@@ -99,6 +99,7 @@ def render(definition: Definition, *, debezium: Version, postgres_major: int) ->
     """
     parts = _parts(definition, debezium, postgres_major)
     chosen = {prop.key: value for prop, value in parts.chosen} | dict(parts.of_format)
+    # An empty value from the record format removes the property, which leaves it at its default.
     chosen = {key: value for key, value in chosen.items() if value}
     return chosen | dict(parts.topic_creation) | dict(definition.connect.config)
 
@@ -115,19 +116,21 @@ def render_for_oldest(definition: Definition) -> dict[str, str]:
 class _Parts:
     """What a connector's configuration consists of, before `connect.config`. Later parts win."""
 
-    chosen: Sequence[tuple[Property, str]]
-    of_format: Mapping[str, str]
+    chosen: Sequence[tuple[Property, str]]  # entries of event_router.yaml, each with its value filled in
+    of_format: Mapping[str, str]  # derived from `outbox.columns`, `record` and `kafka.topic`
     topic_creation: Mapping[str, str]
     guarded: Sequence[tuple[Property, str]]  # those of `chosen` whose override is reported
 
 
 def _parts(definition: Definition, debezium: Version, postgres_major: int) -> _Parts:
+    """Collect the generated properties. An adopted connector gets only those of its source and format."""
     ownership = definition.ownership
     table = definition.outbox.table
     if ownership.our_connector:
         chosen = _chosen(definition, debezium, postgres_major, (table, definition.heartbeat_table))
         of_format = {} if ownership.our_format else format_properties(definition)
         return _Parts(chosen, of_format, _topic_creation(definition), guarded=chosen)
+
     # connect.config holds the rest of an adopted connector's configuration, which `checks` examines. It also
     # adds the heartbeat table, together with the router's predicate.
     chosen = _chosen(definition, debezium, postgres_major, (table,))
@@ -135,27 +138,39 @@ def _parts(definition: Definition, debezium: Version, postgres_major: int) -> _P
     of_format = {"transforms": alias, f"transforms.{alias}.type": ROUTER} | format_properties(definition)
     if of_format[route := f"transforms.{alias}.route.topic.replacement"] == DEFAULT_ROUTE:
         del of_format[route]
-    return _Parts([pair for pair in chosen if pair[0].key.startswith(_SOURCE)], of_format, {}, guarded=())
+
+    of_source = [(prop, value) for prop, value in chosen if prop.key.startswith(_SOURCE)]
+    return _Parts(of_source, of_format, {}, guarded=())
 
 
 def _chosen(
     definition: Definition, debezium: Version, postgres_major: int, captured: Sequence[TableName]
 ) -> list[tuple[Property, str]]:
-    values = _values(definition, postgres_major, captured)
+    """Return the entries of `event_router.yaml` that apply, each with its value filled in.
+
+    `captured` are the tables for `table.include.list`.
+    """
+    values = _placeholder_values(definition, postgres_major, captured)
     form = "connector" if definition.watch.heartbeat_interval is None else "watch"
     applying = (prop for prop in properties() if prop.applies(form, definition.outbox.payload, debezium))
-    has = {
+
+    is_need_met = {
         "": True,
         "content_type": _has_content_type(definition),
         "header_columns": bool(definition.outbox.header_columns),
     }
-    applying = (prop for prop in applying if has[prop.needs])
+    applying = (prop for prop in applying if is_need_met[prop.needs])
+
     # An empty value means that the definition does not have this optional setting.
     return [(prop, value) for prop in applying if (value := _filled(prop.value, values))]
 
 
 def _has_content_type(definition: Definition) -> bool:
-    """Return False for a format of one's own, and if `connect.config` leaves out the transformation."""
+    """Return whether the connector gets the transformation that adds the content type to each record.
+
+    It does not if connector, table or format is adopted, or if `connect.config` overrides `transforms` or
+    `predicates` with a list that leaves out the transformation or its predicate.
+    """
     overrides = definition.connect.config
     return (
         definition.ownership.all_ours
@@ -165,10 +180,14 @@ def _has_content_type(definition: Definition) -> bool:
 
 
 def _filled(value: str, values: Mapping[str, str]) -> str:
+    """Replace each `{name}` in `value` with `values[name]`."""
     return re.sub(r"\{(\w+)\}", lambda match: values[match[1]], value)
 
 
-def _values(definition: Definition, postgres_major: int, captured: Sequence[TableName]) -> dict[str, str]:
+def _placeholder_values(
+    definition: Definition, postgres_major: int, captured: Sequence[TableName]
+) -> dict[str, str]:
+    """Return the text for each `{name}` placeholder of `event_router.yaml`."""
     login = definition.postgres.connector
     table = definition.outbox.table
     heartbeat = definition.heartbeat_table
@@ -215,18 +234,26 @@ def pattern(name: str) -> str:
 
 
 def _topic_creation(definition: Definition) -> dict[str, str]:
+    """Return the `topic.creation.*` properties, with which Connect creates a missing topic.
+
+    The heartbeat topics form one group, with one partition and a short retention. An aggregate type has a
+    group of its own only if its settings differ from `kafka.defaults`.
+    """
     defaults = definition.kafka.defaults
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}
+
     heartbeats = [pattern(definition.heartbeat_topic)]
     if definition.watch.heartbeat_interval is None:
         heartbeats.append(pattern(debezium_heartbeat_topic(definition.connect.topic_prefix)))
     retention = {"retention.ms": str(HEARTBEAT_TOPIC_RETENTION_MS)}
     spec = TopicSpec("", 1, defaults.replication_factor, retention)
     groups = {"heartbeats": _group("heartbeats", ",".join(heartbeats), spec)}
-    for name, own in definition.kafka.aggregates.items():
-        if own != TopicSpec(own.name, defaults.partitions, defaults.replication_factor, defaults.config):
+
+    for name, topic in definition.kafka.aggregates.items():
+        if topic != TopicSpec(topic.name, defaults.partitions, defaults.replication_factor, defaults.config):
             alias = "aggregate_" + name.replace(".", "_")
-            groups[alias] = _group(alias, pattern(own.name), own)
+            groups[alias] = _group(alias, pattern(topic.name), topic)
+
     config["topic.creation.groups"] = ",".join(groups)
     for group in groups.values():
         config |= group
@@ -234,6 +261,7 @@ def _topic_creation(definition: Definition) -> dict[str, str]:
 
 
 def _group(alias: str, include: str, spec: TopicSpec) -> dict[str, str]:
+    """Return the properties of one group of `topic.creation`. `include` holds its topics' patterns."""
     settings = {
         "include": include,
         "partitions": str(spec.partitions),
@@ -251,11 +279,12 @@ def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -
     parts = _parts(definition, debezium, postgres_major)
     chosen = {prop.key: prop for prop, _ in parts.chosen}
     creation = parts.topic_creation
-    own = definition.connect.config
+    overrides = definition.connect.config
+
     explained = []
     for key, value in render(definition, debezium=debezium, postgres_major=postgres_major).items():
         prop = chosen.get(key)
-        overridden = key in own
+        overridden = key in overrides
         if overridden:
             why = "Set by connect.config."
         elif key in creation:
@@ -267,6 +296,7 @@ def reasons(definition: Definition, *, debezium: Version, postgres_major: int) -
             why = "Derived from the definition's outbox.columns, record and kafka.topic."
         else:
             why = prop.why
+
         protects = prop.protects if prop else key in creation
         set_by = prop.set_by if prop else ""
         explained.append(Reason(key, shown(key, value), why, protects, overridden, set_by))
@@ -277,23 +307,24 @@ def protected_overrides(
     definition: Definition, *, debezium: Version, postgres_major: int
 ) -> tuple[Finding, ...]:
     """Return a warning for each `connect.config` override that is unsafe or contradicts the definition."""
-    overrides = []
-    own = definition.connect.config
+    warnings = []
+    overrides = definition.connect.config
     for prop, value in _parts(definition, debezium, postgres_major).guarded:
-        if prop.key not in own or own[prop.key] == value:
+        if prop.key not in overrides or overrides[prop.key] == value:
             continue
+
         if prop.set_by:
             cause = f"connect.config sets {prop.key}, which is derived from {prop.set_by}"
             remedy = f"set {prop.set_by} instead: other settings are derived from it too"
         elif prop.protects:
-            cause = f"connect.config sets {prop.key}={shown(prop.key, own[prop.key])}. {prop.why}"
+            cause = f"connect.config sets {prop.key}={shown(prop.key, overrides[prop.key])}. {prop.why}"
             remedy = f"remove it: outboxctl then sets {value}"
         else:
             continue
-        overrides.append(
+        warnings.append(
             Finding("protected_override", Severity.WARNING, cause, NextStep(remedy), "event_router.yaml")
         )
-    return tuple(overrides)
+    return tuple(warnings)
 
 
 def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding, ...]:
@@ -305,6 +336,7 @@ def known_losses(definition: Definition, *, debezium: Version) -> tuple[Finding,
     sent_by_watch = definition.watch.heartbeat_interval is not None
     if sent_by_watch or "heartbeat.interval.ms" not in render_for_oldest(definition):
         return ()
+
     remedy = (
         "set watch.heartbeat_interval (10s) and run `outboxctl watch`: that setup is not known to lose events"
     )

@@ -58,7 +58,11 @@ def headers_of(definition: Definition) -> tuple[Placement, ...]:
 
 
 def later_headers(definition: Definition) -> tuple[Placement, ...]:
-    """Return the headers that a connector lacks, and its records too, until `apply` has added them."""
+    """Return the headers that an existing connector may lack until `apply` adds them.
+
+    They are those of `outbox.header_columns`, after the aggregate type if nothing is adopted. Records that
+    were published before then do not have them.
+    """
     names = definition.outbox.header_columns
     if definition.ownership.all_ours:
         names = (AGGREGATE_TYPE_HEADER, *names)
@@ -125,7 +129,8 @@ def router_alias(config: Mapping[str, str]) -> str:
 def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
     """Return how a connector's converter encodes the key or the value of its records.
 
-    `part` is "key" or "value".
+    `part` is "key" or "value". `binary` says that it holds bytes, for which other converters count as plain.
+    An unset or unknown converter gives OTHER.
     """
     converter = config.get(f"{part}.converter", "").strip()
     if converter == JSON_CONVERTER:
@@ -136,6 +141,10 @@ def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -
 
 
 def _converter(part: str, encoding: Encoding, plain: str) -> dict[str, str]:
+    """Return the converter's properties for `part`, which is "key" or "value"; empty values stay unset.
+
+    `plain` is the class to use for the plain encoding.
+    """
     converters = {Encoding.PLAIN: plain, Encoding.OTHER: ""}
     return {
         f"{part}.converter": converters.get(encoding, JSON_CONVERTER),
@@ -144,8 +153,10 @@ def _converter(part: str, encoding: Encoding, plain: str) -> dict[str, str]:
 
 
 def _router_options(definition: Definition) -> dict[str, str]:
+    """Return the Event Router's options, without their prefix. An empty value stands for the default."""
     record = definition.record
     route = definition.kafka.topic_of("${routedByValue}")
+
     placed = [
         *(f"{placement.column}:header:{placement.name}" for placement in headers_of(definition)),
         *(f"{placement.column}:envelope:{placement.name}" for placement in record.envelope),
@@ -154,6 +165,7 @@ def _router_options(definition: Definition) -> dict[str, str]:
         option: "" if definition.outbox.column(name) == default else definition.outbox.column(name)
         for name, (option, default) in COLUMN_OPTIONS.items()
     }
+
     return columns | {
         "route.topic.replacement": route,
         "table.fields.additional.placement": ",".join(placed),

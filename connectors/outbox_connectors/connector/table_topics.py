@@ -82,7 +82,9 @@ class TableTopics:
 def table_topics(config: Mapping[str, str]) -> TableTopics:
     """Read a connector's naming of topics, its transformations and the operations that it skips."""
     view = View(config)
+    # The class of each transformation, without a suffix such as `$Value`.
     kinds = {alias: view.option(alias, "type").partition("$")[0] for alias in view.names("transforms")}
+
     operations = {INSERT, UPDATE, DELETE} - set(view.names("skipped.operations"))
     if view.true("skip.messages.without.change"):
         operations.discard(UPDATE)
@@ -90,9 +92,14 @@ def table_topics(config: Mapping[str, str]) -> TableTopics:
         operations.discard(DELETE)
     if view.routers:
         operations &= {INSERT}
+
     delimiter = view.get("topic.delimiter") or "."
     routers = ((alias, TOPIC_ROUTERS[kind]) for alias, kind in kinds.items() if kind in TOPIC_ROUTERS)
-    routes = tuple((view.option(alias, old), view.option(alias, new)) for alias, (old, new) in routers)
+    routes = tuple(
+        (view.option(alias, pattern_option), view.option(alias, replacement_option))
+        for alias, (pattern_option, replacement_option) in routers
+    )
+
     unknown = _why_unknown(view, kinds)
     return TableTopics(
         prefix=(view.get("topic.prefix") or view.get("database.server.name")) + delimiter,
@@ -107,6 +114,10 @@ def table_topics(config: Mapping[str, str]) -> TableTopics:
 
 
 def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
+    """Return whether a filter, a reference or an unknown transformation might keep a change from Kafka.
+
+    `kinds` holds the class of each transformation, by alias.
+    """
     if not understands_filters(view.config):
         return True
     if any(key.startswith(("transforms", "skip", "publication.")) for key in view.references):
@@ -115,7 +126,11 @@ def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
 
 
 def _heartbeat_topic(view: View, routes: tuple[tuple[str, str], ...]) -> str:
-    """Return the name of the heartbeat topic if it has the usual form, and no route applies to it."""
+    """Return the topic of Debezium's own heartbeats, or an empty string.
+
+    It is empty if Debezium sends none, if the name does not have the usual form, or if one of `routes` may
+    change it.
+    """
     heartbeat_prefix = view.get("topic.heartbeat.prefix", DEFAULT_HEARTBEAT_PREFIX)
     topic_prefix = view.get("topic.prefix")
     if not heartbeat_prefix or not topic_prefix:
@@ -138,7 +153,11 @@ class AppliedTransform:
 
 
 def transforms_of(view: View, table: str) -> list[AppliedTransform]:
-    """List the transformations in order, without those that are known to pass `schema.table` by."""
+    """List, in order, the transformations that the records of `schema.table` may go through.
+
+    The topic is followed from step to step, and a transformation that is known to ignore that topic is left
+    out. Once the topic is unknown, all the remaining transformations are listed.
+    """
     topic = None
     is_hidden = any(key in view.references for key in ("topic.prefix", "topic.delimiter"))
     if not is_hidden and view.get("topic.naming.strategy") in ("", _DEFAULT_NAMING):
@@ -166,7 +185,10 @@ def transforms_of(view: View, table: str) -> list[AppliedTransform]:
 
 
 def router_of(view: View, table: str) -> str | None:
-    """Return the alias of the Event Router that is known to get the rows of `schema.table` as they are."""
+    """Return the alias of the Event Router that is known to get the rows of `schema.table` as they are.
+
+    None means that there is no such router, or that the configuration does not tell.
+    """
     for step in transforms_of(view, table):
         if step.alias in view.routers and step.is_certain:
             return step.alias
@@ -185,6 +207,7 @@ def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | 
     view, topics = View(config), table_topics(config)
     if any(key.startswith(("transforms", "predicates")) for key in view.references):
         return None
+
     kinds = {
         alias: view.option(alias, "type")
         for alias in view.names("transforms")
@@ -192,6 +215,7 @@ def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | 
     }
     if all(kind in TOPIC_ROUTERS for kind in kinds.values()):
         return {}
+
     is_renamed = any(key.endswith("heartbeat.name") for key in config)
     is_hidden = any(key.startswith("topic.") for key in view.references)
     if is_renamed or is_hidden or view.get("topic.naming.strategy") not in ("", _DEFAULT_NAMING):
@@ -208,6 +232,7 @@ def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | 
         return None
     if not exposed:
         return {}
+
     settings = {
         "predicates": ",".join(dict.fromkeys((*view.names("predicates"), _HEARTBEAT_PREDICATE))),
         f"predicates.{_HEARTBEAT_PREDICATE}.type": _TOPIC_MATCHES,
@@ -221,18 +246,21 @@ def heartbeat_bypass(config: Mapping[str, str], table: str) -> dict[str, str] | 
 
 def _ignores(view: View, alias: str, kind: str, topics: tuple[str, ...]) -> bool:
     """Return whether a transformation is known to leave the records of these topics as they are."""
-    if kind in TOPIC_ROUTERS and all(
-        matches(view.option(alias, TOPIC_ROUTERS[kind][0]), one) is False for one in topics
-    ):
-        return True
+    if kind in TOPIC_ROUTERS:
+        pattern_option, _ = TOPIC_ROUTERS[kind]
+        if all(matches(view.option(alias, pattern_option), topic) is False for topic in topics):
+            return True
+
     predicate = f"predicates.{view.option(alias, 'predicate')}"
     if view.get(f"{predicate}.type") != _TOPIC_MATCHES:
         return False
     negated = view.true(f"transforms.{alias}.negate")
+    # A topic is left out if it does not match, or if it matches a negated predicate. None is neither.
     return all(matches(view.get(f"{predicate}.pattern"), topic) is negated for topic in topics)
 
 
 def _why_unknown(view: View, kinds: Mapping[str, str]) -> str:
+    """Say why the topics of the records cannot be told from the configuration; empty if they can."""
     for key in view.references:
         if key.startswith(_DECIDING):
             return f"only Kafka Connect can resolve {key}"
@@ -240,6 +268,7 @@ def _why_unknown(view: View, kinds: Mapping[str, str]) -> str:
         return "only Debezium can evaluate the include and exclude lists"
     if view.get("topic.naming.strategy") not in ("", _DEFAULT_NAMING):
         return "topic.naming.strategy chooses the topics"
+
     for alias, kind in kinds.items():
         always_routes = kind in TOPIC_ROUTERS and not view.option(alias, "predicate")
         only_reshapes = kind in _RESHAPING and not view.option(alias, "route.by.field")

@@ -13,6 +13,9 @@ from typing import Final, Self
 
 from outbox_connectors.errors import Unsupported
 
+# The values of snapshot.mode with which a connector reads no existing row. `never` is the older name.
+MODES_WITHOUT_SNAPSHOT: Final = ("no_data", "never")
+
 _VERSION = re.compile(r"(\d+)\.(\d+)(?:\.(\d+))?(?:[.-]([A-Za-z]+)(\d*))?.*")
 _QUALIFIERS = ("snapshot", "alpha", "beta", "cr", "final")
 
@@ -35,6 +38,7 @@ class Version:
         match = _VERSION.fullmatch(text.strip())
         if match is None:
             raise ValueError(f"not a Debezium version: {text!r}")
+
         major, minor, micro, word, number = match.groups()
         final = _QUALIFIERS.index("final")
         rank = _QUALIFIERS.index(word.lower()) if word and word.lower() in _QUALIFIERS else final
@@ -66,9 +70,10 @@ class Floor:
             too_old.append(f"Debezium {debezium}")
         if connect is not None and connect < self.connect:
             too_old.append(f"Kafka Connect {connect.release}")
+
         if not too_old:
             return None
-        return f"{' and '.join(too_old)} {'are' if too_old[1:] else 'is'} too old for {self.purpose}"
+        return f"{' and '.join(too_old)} {'are' if len(too_old) > 1 else 'is'} too old for {self.purpose}"
 
     @property
     def remedy(self) -> str:
@@ -156,6 +161,7 @@ def kafka_version(reported: str) -> Version | None:
         version = Version.parse(reported)
     except ValueError:
         return None
+
     if not reported.endswith(("-ccs", "-ce")):
         return Version(version.major, version.minor, version.micro)
     if version.major >= 7:

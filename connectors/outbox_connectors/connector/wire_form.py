@@ -60,8 +60,9 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     by_key = {
         key: _deviation(view, key, "only the worker knows its value")
         for key, value in config.items()
-        if holds_reference(value) and _decides(view, key)
+        if holds_reference(value) and _may_affect_records(view, key)
     }
+
     for rule in _RULES:
         for key, changes in rule(view, definition):
             by_key.setdefault(key, _deviation(view, key, changes))
@@ -79,7 +80,7 @@ def why_topics_unknown(config: Mapping[str, str], definition: Definition) -> str
     view = View(config)
     types = (f"transforms.{alias}.type" for alias in view.names("transforms"))
     harmless = {key for key in types if view.get(key) in _ADDING}
-    routes = (route for alias in view.routers for route in _routed(view, alias, definition))
+    routes = (route for alias in view.routers for route in _topic_mismatches(view, alias, definition))
     return next((key for key, _ in (*_chain(view, definition), *routes) if key not in harmless), None)
 
 
@@ -90,7 +91,9 @@ def header_names(config: Mapping[str, str], column: str) -> tuple[str, ...]:
     for alias in view.routers:
         if column == (view.option(alias, "table.field.event.id") or "id"):
             names.append("id")
-        names += [name for of, place, name in placements(view, alias) if (of, place) == (column, "header")]
+        for placed_column, place, name in placements(view, alias):
+            if (placed_column, place) == (column, "header"):
+                names.append(name)
     return tuple(dict.fromkeys((*names, column)))
 
 
@@ -120,6 +123,7 @@ def topic_template(view: View, alias: str) -> str | None:
     group = _EVERY_TYPE.fullmatch(view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)")
     if group is None:
         return None
+
     replacement = view.option(alias, "route.topic.replacement") or DEFAULT_ROUTE
     template = re.sub(rf"\$[01]|\$\{{{group[1]}\}}", "{aggregate_type}", replacement, count=1)
     return None if "$" in template else template
@@ -127,17 +131,19 @@ def topic_template(view: View, alias: str) -> str | None:
 
 # -- the rules: each yields a property and what it changes ------------------------------------------------
 
-_Found = Iterator[tuple[str, str]]
+_Mismatches = Iterator[tuple[str, str]]
 
 
-def _connector(view: View, _: Definition) -> _Found:
+def _connector(view: View, _: Definition) -> _Mismatches:
     if not view.reads_postgres:
         yield "connector.class", "a different connector class produces different records"
 
 
-def _converters(view: View, definition: Definition) -> _Found:
+def _converters(view: View, definition: Definition) -> _Mismatches:
+    """Report converters that encode the key, the value or the headers in another way than is defined."""
     record = definition.record
     binary = definition.outbox.payload is Payload.BYTEA
+
     for part, wanted, effect in (
         ("key", record.key, ", which also changes its partition"),
         ("value", record.value, ""),
@@ -146,10 +152,12 @@ def _converters(view: View, definition: Definition) -> _Found:
             yield f"{part}.converter", f"record.{part} is 'other', an encoding that only Kafka Connect writes"
         elif encoding_of(view.config, part, binary=binary and part == "value") is not wanted:
             yield f"{part}.converter", f"the {part} is not encoded as record.{part} says ({wanted}){effect}"
+
     # Without the property the worker's setting applies; `adopt` and `switch` compare records to check it.
     default = "" if definition.ownership.our_connector else _SIMPLE_HEADERS
     if view.get("header.converter", default) not in (_SIMPLE_HEADERS, STRING_CONVERTER):
         yield "header.converter", "header values are written in another format"
+
     for part in ("key", "value", "header"):
         encoding = f"{part}.converter.converter.encoding"  # the only option that StringConverter reads
         if (
@@ -159,14 +167,18 @@ def _converters(view: View, definition: Definition) -> _Found:
             yield encoding, "text is written in another encoding"
 
 
-def _extended_headers(view: View, definition: Definition) -> _Found:
+def _extended_headers(view: View, definition: Definition) -> _Mismatches:
     enabled = view.get("extended.headers.enabled", "true").lower() != "false"
     if enabled != definition.record.context_headers:
         verb = "adds" if enabled else "does not add"
         yield "extended.headers.enabled", f"Debezium {verb} its own headers before the id header"
 
 
-def _chain(view: View, _: Definition) -> _Found:
+def _chain(view: View, _: Definition) -> _Mismatches:
+    """Report any transformation beside one Event Router and the one that adds the content type.
+
+    A missing Event Router is reported too.
+    """
     if len(view.routers) != 1:
         yield "transforms", f"there are {len(view.routers)} EventRouters instead of one"
     for alias in view.names("transforms"):
@@ -174,13 +186,15 @@ def _chain(view: View, _: Definition) -> _Found:
             yield f"transforms.{alias}.type", "another transformation changes records or their headers"
 
 
-def _predicate(view: View, definition: Definition) -> _Found:
+def _predicate(view: View, definition: Definition) -> _Mismatches:
+    """Report a router's predicate unless it is known to let the rows of the outbox through."""
     for alias in view.routers:
         name = view.option(alias, "predicate")
         if not name:
             continue
         if view.option(alias, "negate").lower() == "true":
             yield f"transforms.{alias}.negate", "rows of the outbox are not routed"
+
         key = f"predicates.{name}.pattern"
         topic = f"{view.get('topic.prefix')}.{definition.outbox.table}"
         if name not in view.names("predicates") or view.get(f"predicates.{name}.type") != TOPIC_MATCHES:
@@ -197,14 +211,18 @@ _OTHER_COLUMN: Final = {
 }
 
 
-def _router(view: View, definition: Definition) -> _Found:
+def _router(view: View, definition: Definition) -> _Mismatches:
+    """Report the Event Router's options, placements and topic names that differ from the definition."""
     for alias in view.routers:
         for name, default, wanted, changes in _expected_options(definition):
             value = view.option(alias, name) or default
-            if (value.lower() if default in ("true", "false", "ignore") else value) != wanted:
+            if default in ("true", "false", "ignore"):  # a keyword, and not the name of a column
+                value = value.lower()
+            if value != wanted:
                 yield f"transforms.{alias}.{name}", changes
-        yield from _placed(view, alias, definition)
-        yield from _routed(view, alias, definition)
+
+        yield from _placement_mismatches(view, alias, definition)
+        yield from _topic_mismatches(view, alias, definition)
 
 
 def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, str]]:
@@ -216,6 +234,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
     yield "table.field.event.schema.version", "", "", "the value has a schema of its own"
     yield "tracing.span.context.field", "", "", "tracing adds headers"
     yield "tracing.with.context.field.only", "true", "true", "tracing adds headers"
+
     expand = str(record.expand_json).lower()
     tombstone = str(record.tombstone_on_empty).lower()
     yield "table.expand.json.payload", "false", expand, "JSON expansion does not match record.expand_json"
@@ -226,17 +245,21 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
             tombstone,
             "the handling of empty payloads does not match record.tombstone_on_empty",
         )
+
     if record.expand_json:
         yield "table.json.payload.null.behavior", "ignore", "ignore", "null members are kept"
         yield "table.json.payload.empty.array.behavior", "ignore", "ignore", "empty arrays are kept"
         yield "field.name.adjustment.mode", "none", "none", "members of the payload are renamed"
 
 
-def _placed(view: View, alias: str, definition: Definition) -> _Found:
+def _placement_mismatches(view: View, alias: str, definition: Definition) -> _Mismatches:
+    """Report extra columns that the router `alias` places otherwise than the definition says."""
     key = f"transforms.{alias}.table.fields.additional.placement"
     placed = placed_in(view, alias, "header")
     later = later_headers(definition)
+    # A connector may lack any of the later headers, so these are expected only if it has them.
     headers = tuple(header for header in headers_of(definition) if header in placed or header not in later)
+
     for place, wanted, changes in (
         ("header", headers, "the headers or their order differ"),
         ("envelope", definition.record.envelope, "the value has a different envelope"),
@@ -246,7 +269,8 @@ def _placed(view: View, alias: str, definition: Definition) -> _Found:
             yield key, changes
 
 
-def _routed(view: View, alias: str, definition: Definition) -> _Found:
+def _topic_mismatches(view: View, alias: str, definition: Definition) -> _Mismatches:
+    """Report it if the router `alias` does not name its topics as `kafka.topic` says."""
     template = topic_template(view, alias)
     if template is None:
         yield f"transforms.{alias}.route.topic.regex", "topic names follow a different rule"
@@ -267,7 +291,8 @@ _VALUES: Final = {
 }
 
 
-def _modes(view: View, definition: Definition) -> _Found:
+def _modes(view: View, definition: Definition) -> _Mismatches:
+    """Report settings that change the table's topic, the format of times, or a bytea payload."""
     for key, (good, changes) in _VALUES.items():
         if key in view.config and view.get(key).lower() not in [value.lower() for value in good]:
             yield key, changes
@@ -275,10 +300,12 @@ def _modes(view: View, definition: Definition) -> _Found:
         yield "binary.handling.mode", "a bytea payload is turned into text"
 
 
-def _unknown(view: View, _: Definition) -> _Found:
+def _unknown(view: View, _: Definition) -> _Mismatches:
+    """Report each property that no other rule judges, unless it is known to be harmless."""
     for key in view.config:
-        if key.startswith(("transforms", "predicates")) or key in _JUDGED or _harmless(key):
+        if key.startswith(("transforms", "predicates")) or key in _JUDGED or _is_harmless(key):
             continue
+
         if key.startswith(_READ):
             yield key, "columns may be left out or changed, or a custom query may read the rows"
         elif key.startswith("producer.override."):
@@ -400,19 +427,24 @@ _HARMLESS_TO_A_PRODUCER: Final = (
 )
 
 
-def _harmless(key: str) -> bool:
+def _is_harmless(key: str) -> bool:
+    """Return whether a property is known to have no effect on an event's record."""
     option = key.removeprefix("producer.override.")
     if option != key:
         return option.startswith(_HARMLESS_TO_A_PRODUCER)
     return key in _HARMLESS or (key.startswith(_HARMLESS_BEGINNINGS) and not key.startswith(_READ))
 
 
-def _decides(view: View, key: str) -> bool:
+def _may_affect_records(view: View, key: str) -> bool:
+    """Return whether a property could affect the records.
+
+    That of a transformation can only if it is listed, and that of a predicate only if a router uses it.
+    """
     if key.startswith("transforms."):
         return key.split(".")[1] in view.names("transforms")
     if key.startswith("predicates."):
         return key.split(".")[1] in [view.option(alias, "predicate") for alias in view.routers]
-    return not _harmless(key)
+    return not _is_harmless(key)
 
 
 def _deviation(view: View, key: str, changes: str) -> Deviation:
@@ -420,7 +452,7 @@ def _deviation(view: View, key: str, changes: str) -> Deviation:
     return Deviation(key, None if value is None else shown(key, value), changes)
 
 
-_RULES: Final[tuple[Callable[[View, Definition], _Found], ...]] = (
+_RULES: Final[tuple[Callable[[View, Definition], _Mismatches], ...]] = (
     _connector,
     _converters,
     _extended_headers,

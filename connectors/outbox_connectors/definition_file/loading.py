@@ -51,9 +51,11 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else None
         raise DefinitionError(f"cannot be read: {reason or 'not a path'}", where=where) from None
+
     if len(content) > MAX_FILE_BYTES:
         problem = f"is larger than {MAX_FILE_BYTES:,} bytes"
         raise DefinitionError(problem, where=where, remedy="this is not a definition file")
+
     try:
         text = content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -64,6 +66,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
 
     definition = loads(text, source=where, environ=environ)
     postgres = sections.with_passfile_in(path.parent, definition.postgres, text)
+    # `selected_by` holds the options with which a suggested command finds this file again.
     by_default = where == DEFAULT_FILE and FILE_VARIABLE not in environ
     return replace(definition, postgres=postgres, selected_by=() if by_default else ("-f", where))
 
@@ -83,22 +86,27 @@ def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
         raise DefinitionError("broken YAML: an escape or a number is out of range", where=source) from None
     except RecursionError:
         raise DefinitionError("is nested too deeply", where=source) from None
+
     if root is None:
         raise DefinitionError("is empty", where=source, remedy="remove it and run outboxctl init NAME")
+
     try:
         tree = _Tree(source, environ).node(root)
     except RecursionError:
         raise DefinitionError("is nested too deeply", where=source) from None
     if not isinstance(tree, Members):
         raise DefinitionError("must be a mapping", where=tree.where, remedy="begin with `pipeline: name`")
+
     return preserved_properties.with_values(sections.definition_of(tree, source))
 
 
 def _syntax_error(error: yaml.MarkedYAMLError, source: str) -> DefinitionError:
+    """Build the error for broken YAML, with PyYAML's message reworded for the common mistakes."""
     mark = error.problem_mark or error.context_mark
     where = f"{source}:{mark.line + 1}" if mark else source
     problem = error.problem or "does not parse"
     remedy = "check indentation, colons and quotes"
+
     if "\\t" in problem:
         problem = "a tab where YAML expects spaces"
         remedy = "indent with spaces"
@@ -123,24 +131,29 @@ class _Tree:
     def __init__(self, source: str, environ: Mapping[str, str]) -> None:
         self._source = source
         self._environ = environ
-        self._done: dict[int, Node] = {}
-        self._open: set[int] = set()
+        self._done: dict[int, Node] = {}  # by the id() of the PyYAML node
+        self._open: set[int] = set()  # the ids of the nodes that are being converted
 
     def _where(self, node: yaml.Node) -> str:
         return f"{self._source}:{node.start_mark.line + 1}"
 
     def node(self, node: yaml.Node) -> Node:
+        """Convert a PyYAML node and all below it, replacing the variables in values.
+
+        Raises DefinitionError, for example for a tag, a duplicate key or a variable that is not set.
+        """
         if id(node) in self._done:
             return self._done[id(node)]
         if id(node) in self._open:
             raise DefinitionError("a YAML alias refers to a value that contains it", where=self._where(node))
-        self._open.add(id(node))
-        made = self._made(node)
-        self._open.discard(id(node))
-        self._done[id(node)] = made
-        return made
 
-    def _made(self, node: yaml.Node) -> Node:
+        self._open.add(id(node))
+        converted = self._convert(node)
+        self._open.discard(id(node))
+        self._done[id(node)] = converted
+        return converted
+
+    def _convert(self, node: yaml.Node) -> Node:
         where = self._where(node)
         if node.tag not in _KINDS and (node.tag not in _COLLECTIONS or isinstance(node, yaml.ScalarNode)):
             raise DefinitionError(
@@ -148,6 +161,7 @@ class _Tree:
                 where=where,
                 remedy="put it in quotes",
             )
+
         if isinstance(node, yaml.SequenceNode):
             return Items(where, tuple(self.node(item) for item in node.value))
         if isinstance(node, yaml.MappingNode):
@@ -155,13 +169,14 @@ class _Tree:
         return self._scalar(node, where)
 
     def _members(self, node: yaml.MappingNode, where: str) -> Members:
+        """Convert a mapping. Its own keys win over those merged with `<<`, and earlier merges over later."""
         merged: list[Members] = []
         members: dict[str, Node] = {}
         places: dict[str, str] = {}
         for key, value in node.value:
             place = self._where(key)
             if key.tag == _MERGE:
-                merged += self._sources(value)
+                merged += self._merge_sources(value)
                 continue
             if not isinstance(key, yaml.ScalarNode) or not key.value.isprintable():
                 raise DefinitionError("a key must be a single word", where=place)
@@ -170,18 +185,20 @@ class _Tree:
                 raise DefinitionError(problem, where=place, remedy="remove one")
             places[key.value] = place
             members[key.value] = self.node(value)
+
         for source in merged:
             for name in source.members.keys() - members.keys():
                 members[name] = source.members[name]
                 places[name] = source.key_where[name]
         return Members(where, members, places)
 
-    def _sources(self, value: yaml.Node) -> list[Members]:
-        made = self.node(value)
-        sources = list(made.items) if isinstance(made, Items) else [made]
+    def _merge_sources(self, value: yaml.Node) -> list[Members]:
+        """Return the mappings that the value of a `<<` key names: one mapping, or a list of them."""
+        converted = self.node(value)
+        sources = list(converted.items) if isinstance(converted, Items) else [converted]
         mappings = [source for source in sources if isinstance(source, Members)]
         if len(mappings) < len(sources):
-            raise DefinitionError("<< merges only mappings", where=made.where)
+            raise DefinitionError("<< merges only mappings", where=converted.where)
         return mappings
 
     def _scalar(self, node: yaml.Node, where: str) -> Scalar:
@@ -217,6 +234,7 @@ def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet
                 files.setdefault(os.path.abspath(file), file)
         except DefinitionError as error:
             rejected[str(path)] = error
+
     definitions = []
     owners: dict[tuple[str, str], str] = {}
     for file in files.values():
@@ -230,7 +248,10 @@ def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet
 
 
 def _files_in(folder: Path) -> list[Path]:
-    """List the YAML files directly in a folder, without hidden ones such as an editor's lock files."""
+    """List the YAML files directly in a folder, without hidden ones such as an editor's lock files.
+
+    Raises DefinitionError if there is none, or if the folder cannot be read.
+    """
     try:
         files = [
             file for file in folder.iterdir() if file.suffix in SUFFIXES and not file.name.startswith(".")
@@ -244,6 +265,10 @@ def _files_in(folder: Path) -> list[Path]:
 
 
 def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> None:
+    """Enter the definition's unique names in `owners`, which maps (name, server) to the file that has it.
+
+    Raises DefinitionError, and enters nothing, if another file has one of the names.
+    """
     names = list(_unique_names(definition))
     for name, server in names:
         if owner := owners.get((name, server)):
@@ -251,6 +276,7 @@ def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> 
             raise DefinitionError(
                 f"{name} is also defined in {owner}", where=definition.source, remedy=remedy
             )
+
     owners.update(dict.fromkeys(names, definition.source))
 
 
@@ -296,6 +322,7 @@ def interpolate(text: str, environ: Mapping[str, str], where: str = "") -> str:
             raise DefinitionError(
                 "'${' does not start a valid variable or reference", where=where, remedy=remedy
             )
+
         name = match["name"]
         default = match["default"]
         value = environ.get(name)

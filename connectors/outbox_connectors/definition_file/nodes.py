@@ -80,10 +80,12 @@ class Section:
     ) -> None:
         if not isinstance(node, Members):
             raise DefinitionError(f"{path} must be a mapping, not {_kind_of(node)}", where=node.where)
+
         self.keys = keys
         self._node = node
         self._path = path
         self._root = root or self
+
         for key in node.members:
             if key not in keys:
                 name = self._name(key)
@@ -91,7 +93,10 @@ class Section:
                 raise DefinitionError(f"unknown key {name}", where=node.key_where[key], remedy=remedy)
 
     def read(self, cls: type[T], **given: object) -> T:
-        """Build a dataclass from the keys that it declares, except for the fields that are `given`."""
+        """Build a dataclass from the keys that it declares, except for the fields that are `given`.
+
+        A field whose default is None stays None if the file does not set its key. Raises DefinitionError.
+        """
         declared = keys_of(cls)
         kind = cast(Any, cls)
         for field in fields(kind):
@@ -101,15 +106,22 @@ class Section:
         return cls(**given)
 
     def value(self, key: str, *, required: bool = True) -> Any:
-        """Return the value of a key, or else its default. Without `required`, a missing text is ""."""
+        """Return the checked and parsed value of a key, or else of its default.
+
+        A subsection gives its dataclass, any other mapping a dict, and a list a tuple. Raises DefinitionError
+        if the value is invalid, or is missing and has no default. With `required=False`, a missing text is
+        read as "" instead.
+        """
         kind = self.keys[key].type
         if kind.keys:
             inner = self.section(key)
+            # A section without a dataclass holds a single key, and stands for that key's value.
             return inner.read(kind.section) if kind.section else inner.value(*kind.keys)
         if "object" in kind.types:
             return {name: kind.parse(text) for name, text in self._properties(key)}
         if "array" in kind.types:
             return tuple(map(kind.parse, self._items(key)))
+
         text = self._text(key, required)
         if remedy := kind.check(text):
             raise self.fault(key, f"is not usable: {self.shown(key, text)}", remedy)
@@ -124,7 +136,7 @@ class Section:
         """Return the subsection at `key`, which is empty if the key is absent and optional."""
         node = self._get(key)
         if node is None and self.keys[key].default is None:
-            raise self._missing(key)
+            raise self._missing_key_error(key)
         empty = Members(self._node.key_where.get(key, self._node.where), {}, {})
         return Section(node or empty, self.keys[key].type.keys, self._name(key), self._root)
 
@@ -163,45 +175,56 @@ class Section:
         return f"{self._path}.{key}" if self._path else key
 
     def _get(self, key: str) -> Node | None:
+        """Return the node of a key, or None if the key is absent or has no value."""
         return _given(self._node.members.get(key))
 
-    def _missing(self, key: str) -> DefinitionError:
+    def _missing_key_error(self, key: str) -> DefinitionError:
         return DefinitionError(f"{self._name(key)} is missing", where=self._node.where, remedy="add it")
 
     def _text(self, key: str, required: bool) -> str:
+        """Return the text of a single value, or else the key's default with each `<other.key>` filled in.
+
+        With `required`, a key that has no default raises DefinitionError if it is missing or is an empty
+        text.
+        """
         node = self._get(key)
         default = self.keys[key].default
         required = required and default is None
         if node is None:
             if required:
-                raise self._missing(key)
+                raise self._missing_key_error(key)
             return re.sub(r"<([\w.]+)>", self._referred_to, (default or "").strip('"'))
+
         if not isinstance(node, Scalar):
             raise self.fault(key, f"must be a single value, not {_kind_of(node)}")
-        if self.keys[key].type.remedy:
+        if self.keys[key].type.remedy:  # only such a type takes numbers and flags
             return node.text.strip()
-        if not self._only_text(key, node) and required:
+        if not self._require_text(key, node) and required:
             raise self.fault(key, "is empty")
         return node.text
 
     def _referred_to(self, match: re.Match[str]) -> str:
+        """Return the value of the key that a default names as `<section.key>`, from the file's root."""
         *outer, key = match[1].split(".")
         return str(reduce(Section.section, outer, self._root).value(key))
 
-    def _only_text(self, key: str, scalar: Scalar) -> str:
+    def _require_text(self, key: str, scalar: Scalar) -> str:
+        """Return a scalar's text. Raise DefinitionError if it is an unquoted number or boolean."""
         if scalar.kind in (Kind.NUMBER, Kind.FLAG) and not scalar.interpolated:
             raise self.fault(key, f"must be text, but YAML parses it as {scalar.kind}", "put it in quotes")
         return scalar.text
 
     def _items(self, key: str) -> Iterator[str]:
+        """Yield the checked text of each entry of a list; nothing if the key is absent."""
         node = self._get(key) or Items("", ())
         name = self._name(key)
         if not isinstance(node, Items):
             raise self.fault(key, f"must be a list, not {_kind_of(node)}", "write [a, b]")
+
         for item in node.items:
             if not isinstance(item, Scalar):
                 raise DefinitionError(f"{name} holds {_kind_of(item)}", where=item.where)
-            if not self._only_text(key, item):
+            if not self._require_text(key, item):
                 raise DefinitionError(f"{name} has an empty entry", where=item.where)
             if remedy := self.keys[key].type.check(item.text):
                 problem = f"{name} has an unusable entry: {item.written!r}"
@@ -209,18 +232,25 @@ class Section:
             yield item.text
 
     def _members(self, key: str) -> Members:
+        """Return the mapping at `key`, which is empty if the key is absent."""
         node = self._get(key) or Members(self._node.where, {}, {})
         if not isinstance(node, Members):
             raise self.fault(key, f"must be a mapping, not {_kind_of(node)}")
         return node
 
     def _properties(self, key: str) -> Iterator[tuple[str, str]]:
+        """Yield each name and text of a mapping with free keys. A boolean becomes `true` or `false`."""
         for name, node in self._members(key).members.items():
             if not isinstance(node, Scalar) or node.kind is Kind.NOTHING:
                 problem = f"must be a single value, not {_kind_of(node)}"
                 raise self.key_fault(key, name, problem, "write '' for an empty value")
-            yield name, str(FLAG.parse(node.text)).lower() if node.kind is Kind.FLAG else node.text
+
+            if node.kind is Kind.FLAG:
+                yield name, str(FLAG.parse(node.text)).lower()
+            else:
+                yield name, node.text
 
 
 def _given(node: Node | None) -> Node | None:
+    """Return the node, or None if it is YAML's null, as for a key with nothing after its colon."""
     return None if isinstance(node, Scalar) and node.kind is Kind.NOTHING else node

@@ -27,6 +27,7 @@ def with_values(definition: Definition) -> Definition:
     connect = definition.connect
     if not connect.preserve:
         return definition
+
     rendered = profile.render_for_oldest(definition)
     preserve = {
         key: replace(preserved, value=rendered.get(key)) for key, preserved in connect.preserve.items()
@@ -35,14 +36,16 @@ def with_values(definition: Definition) -> Definition:
 
 
 def effective(stored: Mapping[str, str], preserve: Mapping[str, PreservedProperty]) -> dict[str, str]:
-    """Return a connector's configuration with its expected differences from the definition removed.
+    """Return the configuration that Connect has `stored`, ready to be compared with the definition.
 
-    `preserve` also records the value that Connect should hold. If Connect holds another value, the result
-    retains that value, so that a comparison reveals the change. Changes to secrets cannot be detected.
+    Each preserved property that Connect still holds in its original form gets the value that `apply` would
+    write, or is removed if `apply` would write none. If Connect holds another value, the result retains that
+    value, so that a comparison reveals the change. Changes to secrets cannot be detected.
     """
     config = dict(stored)
     for key, preserved in preserve.items():
-        if preserved.stored in (SECRET, stored.get(key, ABSENT)):
+        is_as_adopted = preserved.stored in (SECRET, stored.get(key, ABSENT))
+        if is_as_adopted:
             config.pop(key, None)
             if preserved.value is not None:
                 config[key] = preserved.value
@@ -64,6 +67,7 @@ def to_store(
     for key, preserved in preserve.items():
         if wanted.get(key) != preserved.value:
             continue
+
         if preserved.stored == ABSENT:
             config.pop(key, None)
         elif preserved.stored != SECRET:

@@ -58,22 +58,27 @@ def definition_of(tree: Members, source: str) -> Definition:
     postgres = root.section("postgres")
     connect = root.section("connect")
     adopted = connect.value("adopted")
-    other = _other_destination(root.section("relay"))
-    login = None if other else _login(postgres, adopted)
+    non_kafka = _other_destination(root.section("relay"))
+    login = None if non_kafka else _login(postgres, adopted)
+
     definition = Definition(
         pipeline=pipeline,
         source=source,
         postgres=postgres.read(Postgres, database=_database(postgres), login=login),
         captured=_outbox(root.section("outbox"), adopted),
-        destination=other or _kafka(root.section("kafka"), adopted or root.section("outbox").has("columns")),
+        destination=(
+            non_kafka or _kafka(root.section("kafka"), adopted or root.section("outbox").has("columns"))
+        ),
         connect=_connect(connect),
         watch=_watch(root.section("watch")),
         record=_record(root.section("record")),
     )
-    if other:
+
+    if non_kafka:
         return _without_connector(root, definition)
     if unshardable := unshardable_key(definition):
-        raise postgres.fault("shards", f"is not usable: {unshardable[0]}", unshardable[1])
+        problem, remedy = unshardable
+        raise postgres.fault("shards", f"is not usable: {problem}", remedy)
     return definition
 
 
@@ -81,8 +86,9 @@ def unshardable_key(definition: Definition) -> tuple[str, str] | None:
     """Return a (problem, remedy) pair if `postgres.shards` cannot be used as set; otherwise None."""
     if definition.postgres.shards == 1:
         return None
+
     config = definition.connect.config
-    last = definition.shards[-1].postgres
+    last_shard = definition.shards[-1].postgres
     if not definition.ownership.our_connector:
         return "an adopted connector has only one slot", "keep one shard"
     if not definition.connect.has_api:
@@ -91,10 +97,13 @@ def unshardable_key(definition: Definition) -> tuple[str, str] | None:
         return "record.context_headers would differ between shards", "set it to false, or keep one shard"
     if config.get("snapshot.mode", "no_data") != "no_data":
         return "each shard would take a snapshot of all rows", "remove snapshot.mode from connect.config"
+
     for key in _PER_SHARD:
         if key in config:
             return f"each shard needs its own {key}", "remove it from connect.config"
-    for key, name in (("slot", last.slot), ("publication", last.publication)):
+
+    # The last shard has the highest number, so no other has longer names.
+    for key, name in (("slot", last_shard.slot), ("publication", last_shard.publication)):
         if len(name.encode()) > _NAME_BYTES:
             return f"the name {name} is longer than {_NAME_BYTES} bytes", f"choose a shorter postgres.{key}"
     return None
@@ -110,6 +119,7 @@ def _without_connector(root: Section, definition: Definition) -> Definition:
             f"can publish to {definition.destination.title} only from the standard table that apply creates"
         )
         raise root.fault("relay", problem, "remove outbox.columns and record")
+
     return replace(
         definition,
         connect=replace(
@@ -120,9 +130,15 @@ def _without_connector(root: Section, definition: Definition) -> Definition:
 
 
 def _database(section: Section) -> str:
+    """Return the database's name, from `postgres.database` or else `postgres.connector.database`.
+
+    Raises DefinitionError if neither is given, or if `postgres.admin` names a database other than this one or
+    `postgres`.
+    """
     if not section.value("database") and not section.has("connector"):
         raise section.fault("database", "is missing", "add it")
     database = str(section.value("database") or section.section("connector").value("database"))
+
     # Sessions are opened in `database`. Whoever names another one, such as a copy, must not end up there.
     if _named_database(section.value("admin").value) not in (None, "postgres", database):
         key = "database" if section.value("database") else "connector.database"
@@ -132,9 +148,10 @@ def _database(section: Section) -> str:
 
 
 def _named_database(conninfo: str) -> str | None:
-    """Return the dbname of a libpq connection string or URI, without loading libpq."""
+    """Return the dbname of a libpq connection string or URI, or None, without loading libpq."""
     if uri := _CONNECTION_URI.fullmatch(conninfo):
         return parse_qs(uri["query"] or "").get("dbname", [unquote(uri["path"] or "")])[-1] or None
+
     names = [quoted or plain for key, quoted, plain in _CONNECTION_PAIR.findall(conninfo) if key == "dbname"]
     if not names or not names[-1]:
         return None
@@ -142,15 +159,19 @@ def _named_database(conninfo: str) -> str | None:
 
 
 def with_passfile_in(folder: Path, postgres: Postgres, file_text: str) -> Postgres:
-    """Let a relative `passfile` in `postgres.admin` start at `folder`, and not at the working directory.
+    """Return `postgres` with a relative `passfile` in `admin` made absolute, starting at `folder`.
 
-    One that is not written in `file_text` has come from a variable, and is left as it is.
+    libpq would start at the working directory. A `passfile` that is not written in `file_text` has come from
+    a variable, and is left as it is. So is a connection URI.
     """
 
     def anchored(pair: re.Match[str]) -> str:
-        passfile = pair[2] or pair[3]
-        if pair[1] != "passfile" or not passfile or passfile.startswith("/") or pair[0] not in file_text:
-            return pair[0]
+        written, key = pair[0], pair[1]
+        passfile = pair[2] or pair[3]  # with or without quotes
+        if key != "passfile" or not passfile or passfile.startswith("/") or written not in file_text:
+            return written
+
+        # Undo libpq's backslash escapes, and apply them again to the whole path.
         path = folder.absolute() / re.sub(r"\\(.)", r"\1", passfile)
         return "passfile=" + re.sub(r"([\s'\\])", r"\\\1", str(path))
 
@@ -160,8 +181,13 @@ def with_passfile_in(folder: Path, postgres: Postgres, file_text: str) -> Postgr
 
 
 def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
+    """Build the connector's login from `postgres.connector`.
+
+    A password is required unless there is a client certificate, or the connector is `adopted`.
+    """
     if postgres.value("database"):
         raise postgres.fault("database", "applies only to RabbitMQ", "write postgres.connector.database")
+
     section = postgres.section("connector")
     ssl = section.value("ssl")
     for key in ("database", "user"):
@@ -172,11 +198,16 @@ def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
                 f"write the name itself, or use a local environment variable, as in {key}: "
                 f"${{OUTBOX_{key.upper()}}}",
             )
+
     password = section.value("password", required=not (ssl.sslcert or adopted))
     return section.read(ConnectorLogin, password=password)
 
 
 def _outbox(section: Section, adopted: bool) -> Outbox:
+    """Build the settings of the section `outbox`. `adopted` is the value of `connect.adopted`.
+
+    `columns` is None in the result if the file's `outbox.columns` is absent or sets only defaults.
+    """
     outbox = section.read(Outbox)
     if outbox.columns == OutboxColumns():
         outbox = replace(outbox, columns=None)
@@ -209,31 +240,41 @@ def _record(section: Section) -> RecordFormat:
 
 
 def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
+    """Build the settings of the section `kafka`, with a topic for each aggregate type that it lists.
+
+    With `may_have_one_topic`, `kafka.topic` may lack the placeholder for the aggregate type, so that all
+    events go to the same topic.
+    """
     client = section.value("client")
     if not client.get("bootstrap.servers"):
         raise section.fault("client", "has no bootstrap.servers", 'add bootstrap.servers: "host:9092"')
     if (refusal := kafka_refusals.find_problem(client)) is not None:
         raise section.key_fault("client", refusal.key, refusal.problem, refusal.remedy)
+
     template = section.value("topic")
     one_topic = value_types.TOPIC_PLACEHOLDER not in template
     if one_topic and not (may_have_one_topic and template):
         problem = f"is not usable: {section.shown('topic', template)}"
         raise section.fault("topic", problem, f"it must contain {value_types.TOPIC_PLACEHOLDER}")
+
     defaults = section.section("defaults").read(TopicSpec, name=template)
     aggregates: dict[str, TopicSpec] = {}
-    metrics: dict[str, str] = {}
+    type_by_collision_key: dict[str, str] = {}
     for name, part in section.sections("aggregates").items():
         if remedy := value_types.check_aggregate_type(name):
             raise section.key_fault("aggregates", name, "is not usable as an aggregate type", remedy)
+
         topic = template.replace(value_types.TOPIC_PLACEHOLDER, name)
         # Kafka refuses a topic whose name equals another one's when dots are read as underscores.
-        twin = metrics.setdefault(topic.replace(".", "_"), name)
+        twin = type_by_collision_key.setdefault(topic.replace(".", "_"), name)
         if twin != name and not one_topic:
             problem = f"and {twin} map to topic names that Kafka cannot tell apart"
             raise section.key_fault("aggregates", name, problem, "use either '.' or '_' in both")
+
         aggregates[name] = part.read(
             TopicSpec, name=topic, config={**defaults.config, **part.value("config")}
         )
+
     if section.value("only_aggregates") and not aggregates:
         raise section.fault(
             "only_aggregates", "would exclude all topics", "name the types in kafka.aggregates"
@@ -242,11 +283,13 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
 
 
 def _connect(section: Section) -> Connect:
+    """Build the settings of the section `connect`, and check its passwords, `auth` and `preserve`."""
     connect = section.read(Connect)
     for key in ("database.password", "database.sslpassword"):
         if connect.config.get(key) and not refers_to_provider(connect.config[key]):
             problem = "would be readable through Connect's REST API"
             raise section.key_fault("config", key, problem, "let Connect resolve it: ${env:VARIABLE}")
+
     auth = connect.auth
     fault = section.section("auth").fault
     if auth.bearer and auth.user:
@@ -255,6 +298,7 @@ def _connect(section: Section) -> Connect:
         raise fault("user" if auth.user else "password", "is given alone", "give user and password")
     if auth.key_file and not auth.cert_file:
         raise fault("key_file", "is given alone", "give cert_file too")
+
     if connect.preserve and not connect.adopted:
         raise section.fault("preserve", "applies only to an adopted connector", "remove it")
     for key, preserved in connect.preserve.items():
@@ -277,6 +321,7 @@ def _other_destination(section: Section) -> DestinationSettings | None:
     """Return the settings from the section `relay`, or None if the destination is Kafka."""
     if not section.has("destination") and any(map(section.has, section.keys)):
         raise section.fault("destination", "is missing", "add destination: rabbitmq")
+
     kind = DESTINATIONS[section.value("destination")]
     if kind is Kafka:
         return None
@@ -284,6 +329,7 @@ def _other_destination(section: Section) -> DestinationSettings | None:
 
 
 def _rabbitmq(section: Section) -> RabbitMQ:
+    """Build RabbitMQ's settings from the section `relay`. Its `password` wins over the one in `url`."""
     url = _amqp_url(section)
     rabbitmq = section.read(
         RabbitMQ,
@@ -294,6 +340,7 @@ def _rabbitmq(section: Section) -> RabbitMQ:
         password=section.value("password") or Secret(unquote(url.password or "")),
         tls=url.scheme == "amqps",
     )
+
     if any(len(name.encode()) > _AMQP_NAME_BYTES for name in rabbitmq.queues):
         raise section.fault("queues", "has a name that is too long", f"AMQP allows {_AMQP_NAME_BYTES} bytes")
     _check_amqp_login(section, rabbitmq)
@@ -316,6 +363,7 @@ def _amqp_url(section: Section) -> SplitResult:
 
 
 def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
+    """Raise DefinitionError unless the user, the password and the certificates make a usable login."""
     password = rabbitmq.password.value
     if not rabbitmq.user and (password or not rabbitmq.cert_file):
         raise section.fault("url", "names no user", "write amqp://user@host, or log in with cert_file alone")

@@ -120,6 +120,7 @@ def header_texts(header_columns: object) -> dict[str, str]:
 
 
 def _payload(value: object, kind: Payload | None) -> str | bytes | None:
+    """Check a payload against the column's type `kind`, if known, and encode it. None is a tombstone."""
     if value is None:
         return None
 
@@ -157,6 +158,7 @@ def _check_aggregate_type(value: object) -> None:
 
 
 def _check_text(name: str, value: object, limit: int, *, empty: bool = False) -> None:
+    """Raise EventError unless `value` is text of at most `limit` bytes. `empty` allows an empty one."""
     if not isinstance(value, str):
         raise InvalidField(f"{name} must be str, not {type(value).__name__}")
     if not value and not empty:
@@ -247,6 +249,7 @@ def _reason(error: ValueError) -> str:
 
 
 def _strings(value: Json) -> Iterator[str]:
+    """Yield every string in a JSON value, including the keys of its objects."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict):
@@ -278,6 +281,7 @@ def _no_constant(name: str) -> Decimal:
 
 
 def _printed(tree: _Tree) -> Iterator[str]:
+    """Yield the pieces of the text that PostgreSQL prints for a jsonb value."""
     if isinstance(tree, dict):
         members = sorted(tree, key=_key_order)
         yield "{"

@@ -73,6 +73,7 @@ def _foreign_json(value: Any) -> str:
 
 
 def _jsonable(value: Any) -> object:
+    """Convert a value that the JSON encoder does not know to one that it does, or raise TypeError."""
     if isinstance(value, Decimal | UUID):
         return str(value)
     if isinstance(value, date | time):
@@ -130,7 +131,7 @@ def reader_of(cls: type) -> Callable[[str | bytes], Any]:
 def check_round_trip(value: object, text: str) -> None:
     """Raise InvalidPayload unless the class of `value` reads `text`, its JSON, as the same value."""
     cls: type = type(value)
-    if (read := _own_reader(cls)) and (path := _changed(value, read(text), "$")):
+    if (read := _own_reader(cls)) and (path := _first_changed_path(value, read(text), "$")):
         raise InvalidPayload(f"{path}: would arrive with another value")
 
 
@@ -142,7 +143,7 @@ def _own_reader(cls: type) -> Callable[[str], Any] | None:
         return None
 
 
-def _changed(sent: Any, read_back: Any, path: str) -> str | None:
+def _first_changed_path(sent: Any, read_back: Any, path: str) -> str | None:
     """Return the path of the first value that differs by more than its type, as a UUID and its text do."""
     if is_payload_class(type(sent)) and is_payload_class(type(read_back)):
         pairs = [
@@ -165,7 +166,7 @@ def _changed(sent: Any, read_back: Any, path: str) -> str | None:
                 return None
         return path
 
-    return next(filter(None, starmap(_changed, pairs)), None)
+    return next(filter(None, starmap(_first_changed_path, pairs)), None)
 
 
 def _written(value: Any) -> Iterable[str]:
@@ -176,6 +177,7 @@ def _written(value: Any) -> Iterable[str]:
 
 
 def _read_foreign(cls: Any, text: str | bytes, path: str = "$") -> Any:
+    """Let msgspec or pydantic decode JSON as `cls`. Raises InvalidPayload, with paths below `path`."""
     if hasattr(cls, "__struct_fields__"):
         msgspec = import_module("msgspec")
         try:
@@ -229,6 +231,7 @@ def _converter(hint: Any, field: str, known: dict[type, _Convert]) -> _Convert:
 
 
 def _simple(hint: Any) -> _Convert | None:
+    """Return the converter of a scalar type, an enumeration or Any; None for every other type."""
     if isinstance(hint, type) and issubclass(hint, Enum):
         return partial(_member, hint)
     if hint in _FROM_TEXT:
@@ -249,6 +252,7 @@ def _simple(hint: Any) -> _Convert | None:
 
 
 def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
+    """Build the converter of a dataclass, and enter it in `known`."""
     fields: dict[str, _Convert] = {}
     given = [field for field in dataclasses.fields(cls) if field.init]
     required = [
@@ -304,6 +308,10 @@ def _untyped(value: Any, path: str) -> Any:
 def _parsed(
     hint: type, kinds: tuple[type, ...], parse: Callable[[Any], object], value: Any, path: str
 ) -> Any:
+    """Return `parse(value)` if the value's exact type is in `kinds`.
+
+    Raises InvalidPayload if it is not, or if parsing fails. `hint` is the type that the error names.
+    """
     try:
         if type(value) in kinds:
             return parse(value)
@@ -327,6 +335,7 @@ def _choice(choices: dict[object, object], value: Any, path: str) -> Any:
 
 
 def _union(optional: bool, converters: list[_Convert], value: Any, path: str) -> Any:
+    """Return the result of the first converter that accepts the value. `optional` allows None."""
     if value is None and optional:
         return None
 

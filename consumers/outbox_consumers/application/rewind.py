@@ -203,7 +203,9 @@ def _read_current_offsets(
     group = group_of(consumer)
     key = _group_key(consumer, topics)
     recorded = cursor_of(conn).execute(sql.of(consumer.table)["read_group"], key).fetchone()
-    committed = offsets.committed(topics.client, [TopicPartition(*place) for place in topics.offsets])
+    committed = offsets.read_committed_offsets(
+        topics.client, [TopicPartition(*place) for place in topics.offsets]
+    )
     if recorded is None and all(place.offset < 0 for place in committed):
         raise Failed(
             f"group {group} has never read these topics, so there is nothing to rewind",
@@ -254,7 +256,7 @@ def _read_events(
 
 
 def _read_inbox_since(consumer: Consumer, conn: psycopg.Connection[Any], moment: datetime) -> datetime | None:
-    window = retention.window_start(conn, consumer.table, consumer.name)
+    window = retention.read_window_start(conn, consumer.table, consumer.name)
     if window <= retention.first_id(moment).bytes:
         return None
     return datetime.fromtimestamp(int.from_bytes(window[:6]) / 1000, UTC)
@@ -383,7 +385,7 @@ class _EventTally:
 
     @cached_property
     def _first_received(self) -> datetime:
-        for row in retention.consumers(self._conn, self._consumer.table):
+        for row in retention.count_by_consumer(self._conn, self._consumer.table):
             if row["consumer"] == self._consumer.name:
                 first: datetime = row["first_received"]
                 return first

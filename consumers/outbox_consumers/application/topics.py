@@ -101,7 +101,7 @@ class ConsumerTopics:
 def open_topics(consumer: Consumer) -> Iterator[ConsumerTopics]:
     """Connect with the consumer's Kafka settings. Raises Unreachable, AccessDenied or MissingTopic."""
     listing = TopicListing(consumer._settings, REQUEST_SECONDS)
-    existing = listing.names(consumer.topics)
+    existing = listing.read_names(consumer.topics)
     missing = [name for name in consumer.topics if not name.startswith("^") and name not in existing]
     if missing:
         remedy = "create it (outboxctl apply), or correct topics=[...]"

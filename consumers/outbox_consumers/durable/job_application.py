@@ -225,7 +225,7 @@ class JobApplication(ABC):
             stalled_seconds=max(health.stalled_seconds, receiver.stalled_seconds),
         )
 
-    def _id_window(self, requested: timedelta | None = None) -> timedelta | None:
+    def _read_id_window(self, requested: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
         The minimum follows from the retention of the Kafka topics, because an id must outlive its
@@ -303,7 +303,7 @@ class JobApplication(ABC):
     def _run_in(self, host: Host, worker: RegisteredWorker) -> None:
         self._renewal = worker.renewal
         self._state.watchdog = worker.watchdog
-        with self._maintenance.running(self._database):
+        with self._maintenance.run_in_background(self._database):
             worker.run_in(host)
 
     def _expire(self, name: str) -> None:

@@ -43,7 +43,7 @@ def find(
     return entries
 
 
-def states_of(
+def read_event_states(
     conn: psycopg.Connection[Any], ids: Sequence[bytes], table: str, consumer: str | None
 ) -> list[dict[str, Any]]:
     """Return what became of an event that the inbox knows by one of `ids`, for each consumer or for one.
@@ -104,6 +104,7 @@ def discard(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], ta
 
 
 def _positions(entries: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[int]]]:
+    """Yield the positions of the dead letters and of the dead jobs, by kind. Parked events are left out."""
     for kind in (EVENT, JOB):
         if positions := [entry["position"] for entry in entries if entry["kind"] == kind]:
             yield kind, positions

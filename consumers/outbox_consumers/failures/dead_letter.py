@@ -71,19 +71,20 @@ class DeadLetterLimiter:
 
     def __init__(self, limit: DeadLetterLimit) -> None:
         self._limit = limit
-        self._row = 0
+        self._in_a_row = 0
         self._good = self._bad = 0.0
 
     def note_handled(self, events: int) -> None:
         """Count successfully handled events. Any success resets the count of consecutive dead letters."""
         if events:
-            self._row = 0
+            self._in_a_row = 0
             self._note(events, 0)
 
     def check(self) -> None:
-        if self._row >= self._limit.in_a_row:
+        """Raise TooManyDeadLetters if the dead letters so far, in a row or as a ratio, allow no more."""
+        if self._in_a_row >= self._limit.in_a_row:
             raise TooManyDeadLetters(
-                f"{self._row} events in a row became dead letters",
+                f"{self._in_a_row} events in a row became dead letters",
                 remedy="repair the handler or what it depends on, then start again: no event is lost",
             )
         if self._bad >= self.MIN_DEAD_LETTERS and self._bad / (self._good + self._bad) > self._limit.ratio:
@@ -93,10 +94,11 @@ class DeadLetterLimiter:
             )
 
     def note_dead_letter(self) -> None:
-        self._row += 1
+        self._in_a_row += 1
         self._note(0, 1)
 
     def _note(self, good: int, bad: int) -> None:
+        """Add handled events (`good`) and dead letters (`bad`). Halving makes older ones count less."""
         self._good += good
         self._bad += bad
         while self._good + self._bad > 2 * self.WINDOW:
@@ -186,6 +188,7 @@ def row(
     unicode = _stores_unicode(conn)
     event_type = _escaped(raw_type.decode("utf-8", "backslashreplace"), unicode)
 
+    # `event_of` takes a last header of such a name for ours. If the record ends in one, ours must follow it.
     if event_type.encode() != raw_type or (headers and headers[-1][0] == _EXACT_TYPE):
         headers = [*headers, (_EXACT_TYPE, raw_type)]
     if key != event.message.key() or (headers and headers[-1][0] == _RECORD_KEY):
@@ -216,6 +219,7 @@ def storable(text: str, conn: psycopg.Connection[Any] | Statements | None = None
 
 
 def _shortened(text: str) -> str:
+    """Cut the first line (the error) and the rest (its traceback), each to its own limit."""
     line, separator, trace = text.partition("\n")
     return line[:MAX_ERROR_CHARACTERS] + separator + trace[:MAX_STORED_CHARACTERS]
 
@@ -227,6 +231,7 @@ def _stores_unicode(conn: psycopg.Connection[Any] | Joined | Statements | None) 
 
 
 def _escaped(text: str, unicode: bool) -> str:
+    """Escape NUL and lone surrogates, and also all that is not ASCII unless `unicode` is true."""
     return text.replace("\0", "\\x00").encode("utf-8" if unicode else "ascii", "backslashreplace").decode()
 
 
@@ -266,17 +271,22 @@ def text_of(error: BaseException) -> str:
 
 
 def _json(value: str | bytes | None, unicode: bool) -> object:
+    """Return a header's name or value for jsonb: as text if it can be stored so, else as {"base64": ...}.
+
+    `unicode` says that the database is in UTF8. Otherwise only ASCII is stored as text.
+    """
     if value is None:
         return None
     raw = value.encode() if isinstance(value, str) else value
     try:
         text = raw.decode("utf-8" if unicode else "ascii")
     except UnicodeDecodeError:
-        text = "\0"
+        text = "\0"  # selects Base64 below
     return {"base64": b64encode(raw).decode()} if "\0" in text else text
 
 
 def _bytes(value: object) -> bytes | None:
+    """Return the bytes that `_json` has encoded."""
     if isinstance(value, dict):
         return b64decode(value["base64"])
     return None if value is None else str(value).encode()

@@ -56,6 +56,11 @@ class DeadLetterTopic:
             raise self._not_delivered(problem)
 
     def _deliver(self, value: bytes | None, key: bytes | None, headers: Headers) -> KafkaError | None:
+        """Send one record and wait for the result. Returns None if Kafka has stored it, else Kafka's error.
+
+        Raises NotDelivered if no result comes in time, or if the producer itself fails. A record that the
+        producer finds too large is returned as an error too.
+        """
         results: list[KafkaError | None] = []
 
         def delivered(problem: KafkaError | None, _: Message) -> None:

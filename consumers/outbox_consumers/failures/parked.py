@@ -102,6 +102,10 @@ class Parked:
         error: BaseException | None = None,
         delay: float = 0.0,
     ) -> None:
+        """Insert an event into the job table, to be due in `delay` seconds. The caller claims and commits.
+
+        Without an `error`, the event has not failed itself, but waits behind another of its key.
+        """
         text = stored_error(error) if error else "waits behind a failed event of the same key"
         values = row(self._name, event, history, text, transaction) | {
             "queue": queue_of(event),
@@ -145,7 +149,7 @@ class Parked:
         ((events, oldest_seconds),) = self._run(statements, "parked_count")
         return ParkedCount(events, time.monotonic() - oldest_seconds)
 
-    def identified(self, stored: Event) -> Event:
+    def ensure_identified(self, stored: Event) -> Event:
         """Return a parked event ready for handling.
 
         If `stored` has no event type, its Kafka record is decoded again, because the application may have
@@ -189,6 +193,7 @@ class Parked:
 
 
 def _fence(parked: ParkedEvent) -> dict[str, int]:
+    """Return the values that limit a statement to this attempt. Taking the row again changes its token."""
     return {"position": parked.position, "token": parked.crashes + 1}
 
 

@@ -76,6 +76,10 @@ class ProcessCrashes:
             self._uncleared.clear()
 
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
+        """Delete the registrations of crashed processes. If there are any, set `suspects` to a batch's size.
+
+        The attempt counts that they have left for committed events are deleted too.
+        """
         if self._disabled:
             return
         crashed = self._run(conn, "remove_crashed_members", member=self._member).fetchall()
@@ -93,6 +97,7 @@ class ProcessCrashes:
             self._run(conn, "leave_members", member=self._member)
 
     def was_counted(self, conn: psycopg.Connection[Any], event: Event) -> bool:
+        """Return whether the database counts an attempt of the event that has never been cleared."""
         return self._run(conn, "find_attempt", event_id=event.id).fetchone() is not None
 
     def count_attempt(self, conn: psycopg.Connection[Any], event: Event) -> int:
@@ -103,6 +108,7 @@ class ProcessCrashes:
         return int(row[0])
 
     def clear_attempts(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> None:
+        """Delete the attempt counts of these events, and lower `suspects` by their number."""
         self._run(conn, "clear_attempts", ids=[event.id for event in events])
         self._uncleared.difference_update(event.id for event in events)
         self.suspects = max(0, self.suspects - len(events))

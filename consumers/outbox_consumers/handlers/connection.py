@@ -132,6 +132,7 @@ class _GuardedConnection(SharingConnection):
 
     @contextmanager
     def _in_use(self) -> Iterator[None]:
+        """Count the block in `users`. Raises UsageError if the handler has returned."""
         self.owner.require_running()
         self.users += 1
         try:
@@ -142,6 +143,7 @@ class _GuardedConnection(SharingConnection):
 
 
 def _inspect(cursor: Any, query: Any) -> None:
+    """Show a statement's text to the cursor's transaction, which raises if the statement would end it."""
     if isinstance(query, Composable):
         query = query.as_string(cursor)
     elif isinstance(query, bytes):
@@ -207,6 +209,7 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
         return super().cursor(*arguments, **options)
 
     def wait(self, *arguments: Any, **options: Any) -> Any:
+        """Do psycopg's I/O, after borrowing a connection and beginning the transaction if necessary."""
         with self._in_use():
             run_blocking(self.owner.begin(self._level))
             return super().wait(*arguments, **options)
@@ -236,6 +239,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         if name or self.cursor_factory is not _AsyncCursor:  # such a cursor keeps its libpq connection
             return super().cursor(name, binary=binary, row_factory=row_factory, **options)
 
+        # The cursor's constructor reads from the connection, which must not choose a pooled one yet.
         self.pooled = self.owner.template
         try:
             cursor = _AsyncCursor(self, row_factory=row_factory)

@@ -118,7 +118,10 @@ class Database:
         return psycopg.connect("", autocommit=True, prepare_threshold=None, **settings)
 
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Begin a transaction with the configured time-outs and synchronous commit."""
+        """Begin a READ COMMITTED transaction.
+
+        Behind a pooler, also set its time-outs and synchronous commit. Otherwise the session has them.
+        """
         cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
         if self.pooler:
             cursor.execute(sql.get("set_transaction"), self.timeouts)
@@ -368,6 +371,7 @@ def _set_up_session(conn: psycopg.Connection[Any], database: Database) -> None:
 
 
 def _check_inbox(server: dict[str, Any], table: str) -> None:
+    """Raise if the row of `check_server` shows a missing table, a wrong primary key or missing rights."""
     if server["missing"]:
         raise inbox_missing(_unquoted(server["missing"]))
 

@@ -198,6 +198,7 @@ class Executor:
             self._for_threads.put((call, function))
 
     def _note_end(self, call: Call) -> None:
+        """Free the place of a call that has ended, start the next one, and queue this one for `collect`."""
         with self._lock:
             self._running -= 1
             if not call.asynchronous:

@@ -215,6 +215,7 @@ class PsycopgTransaction(HandlerTransaction):
             self._running = self._next_is_setting = False
 
     async def has_failed(self) -> bool:
+        """Return whether the transaction is aborted. Raises HandlerInterrupted if a cancellation did it."""
         has_failed = await super().has_failed()
         if has_failed and self._aborted_by_cancellation:  # the handler saw no error, and expects a commit
             raise HandlerInterrupted(
@@ -257,6 +258,7 @@ class PsycopgTransaction(HandlerTransaction):
             await self._close_under_task(conn)
 
     def _is_at_rest(self) -> bool:
+        """Return whether the connection runs no statement and has no pipeline open."""
         pgconn = self.pooled().pgconn
         if pgconn.transaction_status == Status.ACTIVE:
             return False

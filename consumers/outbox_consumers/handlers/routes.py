@@ -317,6 +317,7 @@ REJECT_STALE: Final = _rejecting(
 
 
 def _check_signature(function: Callable[..., object], event_parameter: str) -> None:
+    """Raise UsageError unless the handler takes two arguments. The remedy names `event_parameter`."""
     name = getattr(function, "__name__", repr(function))
     if not callable(function):
         raise UsageError(f"{name} is not a function")

@@ -41,6 +41,7 @@ def middleware(consumer: str, group: str | None) -> Middleware | None:
 
 
 def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[None]:
+    """Surround an attempt with a span: a child of the writer's span, or for a batch linked to them all."""
     events = attempt.events
     if events[0]._route.batch_of:
         about: Attributes = {**_KAFKA, "messaging.batch.message_count": len(events)}
@@ -73,6 +74,7 @@ def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[
 
 
 def _context(event: Event) -> Context:
+    """Return the trace context in the event's headers, which is empty if they have none."""
     record_headers = event.record_headers
     values = {name: header_value(record_headers, name, place) for name, place in _CONTEXT_HEADERS.items()}
     carrier = {name: value.decode(errors="replace") for name, value in values.items() if value}
@@ -80,6 +82,7 @@ def _context(event: Event) -> Context:
 
 
 def _about(event: Event) -> Attributes:
+    """Return the span attributes of an event. Those of Kafka are left out if it has no topic."""
     topic, partition, offset = event.position
     raw_type = event.raw_type or b""
     about = {

@@ -210,12 +210,14 @@ class HandlerTransaction(ABC):
                     return
 
     def _note_activity(self) -> None:
+        """Keep track of the longest pause between statements, by which `explain` tells an idle time-out."""
         now = time.monotonic()
         if self._active_at:
             self._longest_pause = max(self._longest_pause, now - self._active_at)
         self._active_at = now
 
     def _swallowed(self) -> SwallowedDatabaseError:
+        """Return the error for a handler that caught a database error and went on."""
         return SwallowedDatabaseError(
             "a handler caught a database error and went on, so PostgreSQL would roll everything back",
             remedy=f"let the error propagate, or wrap the statement in `{self.savepoint_advice}`",

@@ -303,6 +303,11 @@ class Watchdog:
         return attempt.stopwatch.seconds(now) > expected
 
     def _hangs(self, stalled: RunningAttempt, now: float) -> bool:
+        """Return whether only a restart can end a stalled attempt.
+
+        That is so if its commit is overdue, if no time limit will cancel it, or if it has outlasted its
+        cancellation by more than the grace period.
+        """
         if stalled.committing:
             return stalled.stopwatch.seconds(now) > max(COMMIT_SECONDS, stalled.limit or 0)
         return stalled.limit is None or now - stalled.timed_out_at > self._grace

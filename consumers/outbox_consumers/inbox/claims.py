@@ -287,7 +287,11 @@ def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
 
 
 def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
-    """Return whether an id is stale, unless the event's own time shows that the id contains no time."""
+    """Return whether the inbox may have removed an id: a UUIDv7 below `window`, the oldest surely kept.
+
+    Another kind of id can look like an old UUIDv7. So the answer is False if `event` is an Event that
+    occurred at least MARGIN after the window's start.
+    """
     if not is_stale(packed_id, window):
         return False
     with suppress(Exception):  # an unreadable record, or a decoder's error, is the handler's to meet
@@ -393,6 +397,7 @@ class Inbox:
         return run(transaction, self.claim_steps(events))
 
     def claim_steps(self, events: Sequence[Event]) -> Steps[Sequence[Event]]:
+        """Yield the insert of the events' ids, and return the events that are new, each id once."""
         rows = yield self._sql["claim"], self._values(events)
         if len(rows) == len(events):
             return events

@@ -10,7 +10,7 @@ import psycopg
 
 from outbox_consumers import sql
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
-from outbox_consumers.inbox.schema import Step, missing_tables
+from outbox_consumers.inbox.schema import Step, find_missing_tables
 
 
 def channel(inbox: str, consumer: str) -> str:
@@ -35,4 +35,4 @@ def steps(table: str = DEFAULT_TABLE, roles: Sequence[str] = ()) -> tuple[Step, 
 
 def missing(conn: psycopg.Connection[Any], table: str = DEFAULT_TABLE) -> tuple[str, ...]:
     """Return the names of the tables of the durable inbox that do not exist."""
-    return missing_tables(conn, (f"{table}_job", f"{table}_worker"))
+    return find_missing_tables(conn, (f"{table}_job", f"{table}_worker"))

@@ -137,7 +137,7 @@ def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan)
     return replace(todo, drop=tuple(drop))
 
 
-def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ...]:
+def read_partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ...]:
     """Read the partitions of an inbox. A plain table has none."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     rows = cursor.execute(sql.get("list_inbox_partitions"), {"inbox": sql.table(table).as_string(None)})
@@ -148,14 +148,14 @@ def partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ..
     )
 
 
-def window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
+def read_window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
     """Return the UUIDv7 below which ids of `consumer` (or of any) have expired; empty if none has."""
     statement = sql.of(table)["read_window"]
     row = psycopg.Cursor(conn, row_factory=tuple_row).execute(statement, {"consumer": consumer}).fetchone()
     return bytes(row[0]) if row and row[0] else b""
 
 
-def consumers(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
+def count_by_consumer(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
     """Count the inbox rows of each consumer. Scans the whole table."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     return cursor.execute(sql.of(table)["count_inbox"]).fetchall()
@@ -181,6 +181,7 @@ def create_day_statement(table: str, day: date) -> bytes:
 
 
 def _ids_of(day: date) -> tuple[UUID, UUID]:
+    """Return the lowest UUIDv7 of a day (UTC), and that of the next day."""
     start = datetime.combine(day, time(), UTC)
     return first_id(start), first_id(start + timedelta(days=1))
 
@@ -222,6 +223,10 @@ def _identifier(table: str, partition: Partition) -> composing.Identifier:
 def _read_kept(
     conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan, limit: int | None
 ) -> dict[str, Any]:
+    """Read a partition's rows that do not expire by the plan, up to `limit` or all if that is None.
+
+    The result is one row, with their `count` and the values for the statement `restore_claims`.
+    """
     statement = sql.compose("read_kept_claims", table, partition=_identifier(table, partition))
     values = {"consumers": list(todo.consumers), "before": todo.before, "limit": limit}
     (row,) = psycopg.Cursor(conn, row_factory=dict_row).execute(statement, values)
@@ -316,7 +321,7 @@ def forget(
     return forgotten
 
 
-def last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
+def read_last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
     """Return the latest journal entries about event ids that `forget` deleted from the inbox.
 
     The newest entry comes first.

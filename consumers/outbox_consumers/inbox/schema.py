@@ -73,6 +73,7 @@ def without_days(todo: Iterable[Step]) -> tuple[Step, ...]:
 
 
 def _inbox_steps(table: str, daily_from: date | None) -> Iterator[Step]:
+    """Yield the steps for the table of ids: a plain one, or with `daily_from` a partitioned one."""
     create = _filled("create_inbox", table)
     if daily_from is None:
         yield Step("table", table, create)
@@ -122,7 +123,7 @@ def _journal_rights(table: str, role: str) -> str:
     return f"{revoke.rstrip()};\n{grant}"
 
 
-def missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tuple[str, ...]:
+def find_missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) -> tuple[str, ...]:
     """Return the names in `tables` that do not exist in the database."""
     names = {sql.table(name).as_string(None): name for name in tables}
     present = {name for (name,) in cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})}
@@ -135,7 +136,7 @@ def relation(table: str, step: Step) -> Identifier:
     return sql.table(schema + step.name if step.kind == "index" else step.name)
 
 
-def existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
+def find_existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
     """Return the steps whose table, partition, index or view exists already."""
     names = {relation(table, step).as_string(None): step for step in todo if step.kind in RELATIONS}
     rows = cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})
@@ -150,7 +151,7 @@ def build_indexes(
     Waits for older transactions without a limit, and rebuilds an index that an interruption has left invalid.
     `conn` must be in autocommit mode.
     """
-    if missing_tables(conn, [f"{table}_job"]):
+    if find_missing_tables(conn, [f"{table}_job"]):
         return
 
     cursor = cursor_of(conn)

@@ -296,6 +296,7 @@ class Dispatcher:
         return False
 
     def _start_scheduled(self) -> None:
+        """Submit calls for the ready queues while there is room. After a crash, each has a single event."""
         while self._has_room():
             queue = self._take_queue()
             if queue is None:
@@ -313,7 +314,10 @@ class Dispatcher:
         return len(self._executor.calls) < max_calls
 
     def _take_queue(self) -> EventQueue | None:
-        """Take the next queue that has an event for a handler."""
+        """Take the next queue that has an event for a handler, or return None if none is ready.
+
+        On the way, this reads the inbox, drops duplicates, and parks the events whose key has a parked one.
+        """
         while queue := self.schedule.take(time.monotonic()):
             try:
                 lookup = self._look_up(queue)

@@ -146,6 +146,7 @@ class EventReader:
         return None
 
     def _note_id(self, event: Event) -> None:
+        """Count and warn of a suspicious id: a missing one, or a number lower than an earlier one."""
         text = getattr(event, "_id_text", b"")
         if text:
             self._note_number(event, text)
@@ -173,6 +174,7 @@ class EventReader:
         return True
 
     def _is_unhandled(self, raw_type: bytes | None) -> bool:
+        """Return whether a type is one to skip. Always False until some record has had a type."""
         return self._typed and unless_blank(raw_type) is not None and self._routes.find(raw_type) is None
 
     def _read_slow_path(self, batch: RecordBatch, index: int) -> None:

@@ -76,13 +76,16 @@ class CommitWatch:
         self._waiting_since: float | None = None
 
     def stored(self) -> None:
+        """Note that an offset was stored. The wait for a commit counts from the first such call."""
         if self._waiting_since is None:
             self._waiting_since = self._clock()
 
     def committed(self) -> None:
+        """Note that no stored offset waits for a commit any more."""
         self._waiting_since = None
 
     def stalled(self) -> bool:
+        """Return whether a stored offset has waited for its commit for more than `limit` seconds."""
         return self._waiting_since is not None and self._clock() - self._waiting_since > self._limit
 
 
@@ -112,7 +115,7 @@ class GroupMember:
         # Without a logger the client writes to stderr, in a format of its own.
         self._settings = {"logger": log} | settings | {"on_commit": self._on_commit}
         self._client: Consumer | None = None
-        self._changed: list[Partition] = []  # see `changed_partitions`
+        self._changed: list[Partition] = []  # see `take_changed_partitions`
         self._paused: set[Partition] = set()
         self._paused_before: set[Partition] = set()  # every partition that was ever paused
         self._to_resume: set[Partition] = set()
@@ -143,7 +146,7 @@ class GroupMember:
     def open(self) -> None:
         """Join the group. Raises Unreachable when no broker answers, Failed for a missing topic."""
         self._listing = TopicListing(self._settings, OPEN_SECONDS)
-        known = self._listing.names(self._topics)
+        known = self._listing.read_names(self._topics)
         if missing := [t for t in self._topics if not t.startswith("^") and t not in known]:
             raise MissingTopic(
                 f"no such topic: {', '.join(missing)}",
@@ -160,6 +163,11 @@ class GroupMember:
         return self._failed_checks < 2
 
     def _join(self, topics: Sequence[str] | None = None) -> None:
+        """Create the client and subscribe. If that fails, the client is closed and the error raised.
+
+        `topics` is given only at the first join, to read or store where the group begins in them. The
+        subscription is always that of the constructor.
+        """
         try:
             client = self._client = Consumer(self._settings)
         except (KafkaException, ValueError, TypeError, SystemError) as error:
@@ -273,12 +281,13 @@ class GroupMember:
             self._rejoin_at = min(self._rejoin_at, time.monotonic() + delay)
 
     def _forget(self, partitions: list[Partition]) -> None:
+        """Drop what is known of these partitions, and list them for `take_changed_partitions`."""
         self._changed.extend(partitions)
         for partition in partitions:
             for state in (self._stored, self._unstored, self._maybe_out_of_range):
                 state.pop(partition, None)
 
-    def changed_partitions(self) -> list[Partition]:
+    def take_changed_partitions(self) -> list[Partition]:
         """Return the partitions that were assigned, revoked or given up since the last call.
 
         The caller must drop the records of theirs that earlier fetches returned.
@@ -390,6 +399,7 @@ class GroupMember:
         return records
 
     def _handle_error(self, error: KafkaError, message: Message) -> None:
+        """Raise for a fatal error or missing rights, note a refused offset for a check, and log others."""
         code = error.code()
         if code == KafkaError._FATAL or error.fatal():
             raise FencedConsumer(
@@ -411,6 +421,7 @@ class GroupMember:
             log.warning("Kafka: %s", error.str())
 
     def _denied(self, error: KafkaError, topic: str | None) -> Unreachable:
+        """Return the error for a refused access, which names the missing ACL if it can."""
         if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
             return missing_acl("READ", f"group {self._settings['group.id']}", self._where)
         if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
@@ -420,6 +431,7 @@ class GroupMember:
         )
 
     def _on_assign(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+        """Set where assigned partitions are read. After a failure, join again or fail the next fetch."""
         # A partition that was paused when it was revoked is assigned paused (librdkafka), so it is resumed
         # once the client has finished assigning it.
         names = [(p.topic, p.partition) for p in partitions]
@@ -437,6 +449,7 @@ class GroupMember:
         log.info("assigned %s", names)
 
     def _set_start_offsets(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+        """Take up assigned partitions, and position and commit those without a usable committed offset."""
         self._forget([(p.topic, p.partition) for p in partitions])
         starts = self._offsets.decide_starts(client, self._listing, partitions)
         assignment = {(p.topic, p.partition): p for p in (*partitions, *starts)}
@@ -452,6 +465,7 @@ class GroupMember:
                 client.commit(offsets=starts, asynchronous=False)  # the client's own commits never go back
 
     def _on_revoke(self, client: Consumer, partitions: list[TopicPartition]) -> None:
+        """Call `before_revoking`, which may wait for running handlers, and forget the partitions."""
         # Also called for lost partitions, because neither callback reliably indicates the current owner.
         names = [(p.topic, p.partition) for p in partitions]
         if self._client not in (None, client):

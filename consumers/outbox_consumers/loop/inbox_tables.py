@@ -48,6 +48,8 @@ class InboxTables:
     def look_up(self, events: Sequence[Event]) -> Lookup:
         """Find the duplicates, and the events that have to wait behind a parked one.
 
+        This also renews the duplicates' ids (see `Inbox.renew`), and applies `accepts_stale` to stale events.
+
         The inbox is read first. After a rebalance the former owner may still be parking an event; if that is
         seen as a duplicate, its key is then seen as parked.
         """

@@ -143,6 +143,7 @@ class Loop:
         self._state.problem = self._dispatcher.commits.loss
 
     def _poll_if_due(self) -> None:
+        """Poll Kafka as often, and for as many records, as the dispatcher's load calls for."""
         now = time.monotonic()
         since_last_poll = now - self._state.polled_at
         if not self._dispatcher.wants_events:
@@ -157,13 +158,18 @@ class Loop:
             self._poll(limit=self._batch_size, wait=wait)
 
     def _poll(self, *, limit: int, wait: float) -> None:
+        """Store the finished offsets, fetch records, and add their events to the schedule.
+
+        It fetches up to `limit` records, and waits up to `wait` seconds for the first. It also drops the
+        events of reassigned partitions, decodes held records again when due, and pauses full partitions.
+        """
         self._store_offsets()
         messages = self._member.fetch(limit, wait)
         now = time.monotonic()
         self._state.polled_at = now
         self._state.kafka = self._member.reachable
 
-        if changed := self._member.changed_partitions():
+        if changed := self._member.take_changed_partitions():
             self._undecoded.drop(changed)
             self._dispatcher.drop(changed)
 
@@ -206,7 +212,10 @@ class Loop:
             start = end
 
     def _pause_full_partitions(self) -> None:
-        """Stop fetching from partitions with many unfinished events, until half as many are left."""
+        """Stop fetching from partitions with many unfinished events, until half as many are left.
+
+        This also updates `lag` and `held` in the process's state.
+        """
         unfinished = self._schedule.sizes()
         undecoded = self._undecoded.sizes()
         for partition, size in undecoded.items():

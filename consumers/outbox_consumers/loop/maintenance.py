@@ -76,14 +76,14 @@ class InboxMaintenance:
             )
 
     def read_window(self, requested: timedelta | None = None) -> timedelta | None:
-        """Return how long ids must be kept, or None if forever. See `Consumer._id_window`."""
+        """Return how long ids must be kept, or None if forever. See `Consumer._read_id_window`."""
         if not self.topics:
             return self._window_of({}, requested)
         listing = TopicListing(self.kafka, RETENTION_SECONDS)
         return self._window_of(read_retentions(listing, self._find_topics(listing, self.topics)), requested)
 
     @contextmanager
-    def running(self, database: Database) -> Iterator[None]:
+    def run_in_background(self, database: Database) -> Iterator[None]:
         """Maintain the inbox in the background during the block. A failure is logged, never raised."""
         stopped = threading.Event()
         thread = threading.Thread(
@@ -97,6 +97,10 @@ class InboxMaintenance:
             thread.join(STOP_SECONDS)
 
     def _repeat(self, database: Database, stopped: threading.Event) -> None:
+        """Maintain the inbox soon and then about hourly, until `stopped` is set. Failures are logged.
+
+        Returns at once if ids are kept forever, as they are without topics and without `id_retention`.
+        """
         if self.id_retention == "forever" or not (self.topics or self.id_retention):
             return
 
@@ -112,6 +116,10 @@ class InboxMaintenance:
                     log.warning("%s: old ids stay in the inbox for now: %s", self.consumer, _reason(error))
 
     def _maintain(self, steps: _Steps) -> None:
+        """Create the coming days' partitions and remove expired ids, unless ids must be kept forever.
+
+        Kafka is asked only if there may be something to do. Raises Failed if the window cannot be verified.
+        """
         conn = steps.conn
         table = steps.table
         values = {"inbox": sql.table(table).as_string(None), "consumer": self.consumer, "age": MARGIN}
@@ -119,7 +127,7 @@ class InboxMaintenance:
             sql.of(table)["read_maintenance_facts"], values
         )
         now = datetime.fromtimestamp(seconds, UTC)
-        partitions = retention.partitions(conn, table) if owner else ()
+        partitions = retention.read_partitions(conn, table) if owner else ()
 
         # The shortest possible window shows, without asking Kafka, whether there can be anything to do.
         at_most = retention.plan(partitions, now, MARGIN, [self.consumer])
@@ -137,6 +145,7 @@ class InboxMaintenance:
         self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]))
 
     def _remove_expired(self, steps: _Steps, todo: RetentionPlan) -> None:
+        """Renew the ids that are still needed, drop expired days unless locked, and delete the rest."""
         conn = steps.conn
         table = steps.table
         steps.run(partial(retention.renew_claims, conn, table, self.consumer))
@@ -201,7 +210,7 @@ class InboxMaintenance:
                 )
 
     def _find_topics(self, listing: TopicListing, wanted: Sequence[str]) -> list[str]:
-        names = [name for name in sorted(listing.names(wanted)) if includes_topic(wanted, name)]
+        names = [name for name in sorted(listing.read_names(wanted)) if includes_topic(wanted, name)]
         if not names:
             raise Failed(f"no such topic: {', '.join(self.topics)}")
         return names
@@ -227,6 +236,10 @@ class _Steps:
     stopped: threading.Event
 
     def run(self, step: Callable[[], T]) -> T:
+        """Wait for the inbox's maintenance lock, run `step` in that transaction, and return its result.
+
+        The step waits at most LOCK_TIMEOUT for any other lock. Raises _StopRequested once `stopped` is set.
+        """
         values = {"inbox": sql.table(self.table).as_string(None), "lock_timeout": LOCK_TIMEOUT}
         while not self.stopped.is_set():
             with self.conn.transaction():

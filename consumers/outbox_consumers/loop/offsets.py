@@ -69,7 +69,7 @@ class Offsets:
             partitions: list[TopicPartition] = []
             for name, (_, count) in new.items():
                 partitions += [TopicPartition(name, partition) for partition in range(count)]
-            latest = all(current.offset < 0 for current in committed(client, partitions))
+            latest = all(current.offset < 0 for current in read_committed_offsets(client, partitions))
 
         if new or known is None:
             self._store_starts(client, new, latest=latest)
@@ -77,7 +77,11 @@ class Offsets:
     def decide_starts(
         self, client: Consumer, listing: TopicListing, assigned: list[TopicPartition]
     ) -> list[TopicPartition]:
-        """Return the start of each assigned partition that has no committed offset in its present topic."""
+        """Return the start of each assigned partition that has no committed offset in its present topic.
+
+        This asks Kafka, updates `topic_ids`, and stores in the database where the group begins in topics that
+        are new to it. Raises KafkaException if an assigned topic does not exist.
+        """
         topics = listing.describe({current.topic for current in assigned}, REQUEST_SECONDS)
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
@@ -85,7 +89,7 @@ class Offsets:
 
         starts = []
         recreated = set()
-        for current in committed(client, assigned):
+        for current in read_committed_offsets(client, assigned):
             if current.topic not in topics:
                 raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
 
@@ -166,6 +170,7 @@ class Offsets:
         self._starts = self._query("add_group_starts", starts=Jsonb(starts))
 
     def _query(self, name: str, **values: object) -> Any:
+        """Execute a statement on the group's row, and return its first value; None if it gives no row."""
         statement = sql.of(self.database.table)[name]
         row = cursor_of(self.bookkeeping.connection()).execute(statement, self._key | values).fetchone()
         return row[0] if row else None
@@ -201,7 +206,7 @@ def read_offsets_at(
     return {(answer.topic, answer.partition): answer.offset for answer in answers}
 
 
-def committed(client: Consumer, partitions: list[TopicPartition]) -> Sequence[TopicPartition]:
+def read_committed_offsets(client: Consumer, partitions: list[TopicPartition]) -> Sequence[TopicPartition]:
     """Return the group's offsets, which are negative where it has none. Raises KafkaException."""
     return _require_success(client.committed(partitions, REQUEST_SECONDS))
 

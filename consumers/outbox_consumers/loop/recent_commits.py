@@ -155,6 +155,7 @@ class RecentCommits:
         self._next_look = now + LOOK_SECONDS
 
     def _identify_server(self, statements: OwnStatements) -> object:
+        """Read a value that changes when the server restarts or is replaced, or the inbox is restored."""
         inbox = sql.table(self._bookkeeping.database.table).as_string(None)
         return statements.execute(sql.get("identify_inbox"), {"inbox": inbox})
 
@@ -176,6 +177,7 @@ def reference_to(application: object) -> str | None:
 
 
 def _explain(rewind_to: datetime, reference: str | None) -> str:
+    """Return the message about lost commits, with the rewind command. `reference` is MODULE:APP or None."""
     application = reference or ShellVariable("APP", "the application as module:name")
     step = command("outboxctl rewind {} --to {}", application, f"{rewind_to:%Y-%m-%dT%H:%M:%SZ}")
     step = as_invoked(step)

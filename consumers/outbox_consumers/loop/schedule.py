@@ -192,6 +192,7 @@ class Schedule:
         return moved
 
     def seconds_until_due(self, now: float, longest: float) -> float:
+        """Return the seconds until a queue can be taken, at most `longest`. `now` is monotonic time."""
         if self._ready:
             return 0.0
         if not self._later:

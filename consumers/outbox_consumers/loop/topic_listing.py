@@ -33,7 +33,7 @@ class TopicListing:
     def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
         """Create the admin client with a request time-out of `seconds`. Raises Failed or LoginFailed."""
         self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
-        self.cluster_id = ""  # known after `names`
+        self.cluster_id = ""  # known after `read_names`
         self._seconds = seconds
         self._reasons: list[KafkaError] = []
         try:
@@ -46,7 +46,7 @@ class TopicListing:
     def wait_for_broker(self, stopping: Callable[[], bool], on_delay: Callable[[OutboxError], None]) -> None:
         """Return once a broker has answered. `on_delay` is told as soon as a connection has failed.
 
-        Raises the errors of `names`, and Unreachable as soon as `stopping()` is true.
+        Raises the errors of `read_names`, and Unreachable as soon as `stopping()` is true.
         """
         answer = background_thread.start(self._list_topics)
         told = False
@@ -59,7 +59,7 @@ class TopicListing:
                 told = True
         answer.result()
 
-    def names(self, wanted: Iterable[str]) -> set[str]:
+    def read_names(self, wanted: Iterable[str]) -> set[str]:
         """Return the names of all topics that the consumer's Kafka user can see.
 
         Kafka leaves out topics that the user may not access, so they look as if they did not exist. Raises
@@ -105,6 +105,10 @@ class TopicListing:
         return failed_connection(reason.name(), reason.str(), self.where, setting=_SETTING)
 
     def _list_topics(self) -> set[str]:
+        """Ask a broker for the names of all visible topics, and set `cluster_id`.
+
+        It tries twice, first briefly, and raises at once if TLS or the login is rejected.
+        """
         for seconds in (FIRST_SECONDS, self._seconds):
             try:
                 metadata = self.admin.list_topics(timeout=seconds)
@@ -120,6 +124,7 @@ class TopicListing:
         raise self.unreachable(failure)
 
     def _is_forbidden(self, name: str) -> bool:
+        """Ask a broker about a topic, and return whether it denies access."""
         answer = self.admin.describe_topics(TopicCollection([name]), request_timeout=self._seconds)[name]
         error = answer.exception()
         return error is not None and error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED

@@ -70,6 +70,7 @@ class Trial:
     orm: Orm | None
 
     def run(self, held: object, events: Iterable[Event | OutboxEvent]) -> Result:
+        """Handle the events in the open transaction of `held`, the test's connection or session."""
         savepoints = nullcontext(savepoints_in(held)) if self.orm is None else self.orm.savepoints_in(held)
         if self.orm is not None and self.orm.asynchronous:
             raise UsageError(
@@ -80,6 +81,7 @@ class Trial:
             return run_blocking(self._run(new_transaction, Call(), events))
 
     async def run_async(self, session: Any, events: Iterable[Event | OutboxEvent]) -> Result:
+        """Do what `run` does, with the test's AsyncSession or a scoped session that returns it."""
         session = session() if callable(session) else session
         if self.orm is None or not hasattr(session, "run_sync"):
             raise UsageError("test_async() needs the test's AsyncSession", remedy="otherwise call test()")
@@ -99,6 +101,10 @@ class Trial:
     async def _run(
         self, new_transaction: NewTransaction, call: Call, events: Iterable[Event | OutboxEvent]
     ) -> Result:
+        """Make an attempt for each event that a consumer would handle, and count the outcomes.
+
+        Parking is only simulated: it writes no row, and holds up the key's events only during this call.
+        """
         result = Result()
         parked = set[bytes | None]()
         trace_handlers(self.routes, self.consumer)
@@ -175,6 +181,7 @@ def _disposition(route: Route, error: Exception) -> Disposition:
 
 
 def _delivered(event: Event | OutboxEvent) -> Event:
+    """Return an event as a consumer would receive it. One from the outbox goes through its Kafka record."""
     if isinstance(event, Event):
         return event
     record = record_of(event, f"outbox.event.{event.aggregate_type}")

@@ -82,7 +82,7 @@ class Unparker:
             self._add_dead_letter(parked, replace(parked.history, attempts=attempts), problem)
             return None
 
-        taken = self._with_route(parked)
+        taken = self._find_route(parked)
         if not taken.has_new_id or not self._tables.is_any_claimed([taken.event]):
             return taken
 
@@ -119,10 +119,10 @@ class Unparker:
         finally:
             self._give_back()
 
-    def _with_route(self, parked: ParkedEvent) -> TakenEvent:
+    def _find_route(self, parked: ParkedEvent) -> TakenEvent:
         """Find the event's handler. If that fails, it gets one that raises the error in its attempt."""
         try:
-            event = self._parked.identified(parked.event)
+            event = self._parked.ensure_identified(parked.event)
             if event.raw_type is None:
                 raise Reject("the record has no readable event type")
             if (route := self._routes.find(event.raw_type)) is None:
@@ -132,6 +132,7 @@ class Unparker:
         return TakenEvent(parked, event, route)
 
     def _apply_policy(self, taken: TakenEvent, error: Exception) -> None:
+        """Postpone a failed event or make it a dead letter, and commit. The error of an outage is raised."""
         parked = taken.parked
         failure = classify_attempt(error)
         if failure.kind is FailureKind.OUTAGE:
@@ -154,6 +155,7 @@ class Unparker:
         )  # fmt: skip
 
     def _add_dead_letter(self, parked: ParkedEvent, history: FailureHistory, error: Exception) -> None:
+        """Move a taken event to the dead letters, and commit. If it cannot be removed, it is given back."""
         with self._bookkeeping.transaction() as transaction:
             if not run(transaction, self._parked.remove_steps(parked)):
                 self._parked.give_back(transaction, parked)
@@ -162,6 +164,10 @@ class Unparker:
         self._tables.dead_letters.note_added(parked.event, history, error)
 
     def _give_back(self) -> None:
+        """End the attempts that have no result, so that they do not count as crashes.
+
+        If the database fails, the error is raised and the rest is left for the next call.
+        """
         while self._to_give_back:
             with self._bookkeeping.transaction() as transaction:
                 self._parked.give_back(transaction, self._to_give_back[-1])
@@ -169,6 +175,8 @@ class Unparker:
 
 
 def _raising(error: Exception) -> Route:
+    """Return a route whose handler raises `error`."""
+
     def fail(conn: object, event: Event) -> None:
         raise error
 

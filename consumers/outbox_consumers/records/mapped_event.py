@@ -55,11 +55,13 @@ class MappedEvent(Event):
             self._id_text = hashed
 
     def fail(self, error: Exception, id_rules: IdentityRules) -> None:
+        """Mark the record as unreadable: keep `error`, and give the event no type and a substitute id."""
         self.error = error
         self._raw_type = None
         self._packed_id = identity_of(None, "", self.record_headers, self.position, id_rules)[0]
 
     def restore(self, packed_id: bytes, raw_type: bytes, key: bytes | None) -> None:
+        """Set the id, type and key that were stored in a table, without reading the record."""
         self._packed_id = packed_id
         self._raw_type = raw_type or None
         self._raw_key = key

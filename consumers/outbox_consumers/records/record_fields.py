@@ -70,6 +70,7 @@ class RecordFields:
         return None
 
     def _find(self, location: FieldLocation) -> Any:
+        """Return what the record has at a location, or None if it has nothing there."""
         match location.part:
             case "header":
                 value = header_value(self.headers(), location.argument, 0)
@@ -84,6 +85,7 @@ class RecordFields:
                 return self._member(part, location.members)
 
     def _of_change(self, name: str) -> str | None:
+        """Derive the field `name` ("id", "type" or "key") from a change event of Debezium."""
         if name == "type":
             return change_type(self._member("value", ()))
         key = self._member("key", ())
@@ -93,6 +95,11 @@ class RecordFields:
         return change_key(key) if name == "key" else change_id(key, self._member("value", ()))
 
     def _member(self, part: str, members: Sequence[str]) -> Any:
+        """Return a nested member of the record's "key" or "value" (`part`), or None if it is missing.
+
+        `members` is the path; an empty one gives the whole part. The part is decoded once, and text on the
+        way is parsed as JSON.
+        """
         if part not in self._decoded:
             self._decoded[part] = self._key() if part == "key" else self._value()
         value = self._decoded[part]
@@ -112,6 +119,7 @@ class RecordFields:
         return _unquoted(key) if layout.key_encoding == "connect_json" else key
 
     def _value(self) -> Any:
+        """Decode the record's value as the layout says; None for a tombstone."""
         value = self._message.value()
         layout = self._layout
         if value is not None and layout.decode is not None:
@@ -124,6 +132,7 @@ class RecordFields:
         )
 
     def _decode(self, decode: Decoder, raw: bytes, part: str) -> Any:
+        """Call the application's decoder. Only its errors about malformed bytes become UnreadablePayload."""
         try:
             if isinstance(decode, Deserializer):
                 topic = self._message.topic() or ""
@@ -180,6 +189,7 @@ def _unquoted(raw: bytes | None) -> Any:
 
 
 def _matched(topic: str, pattern: str) -> str | None:
+    """Return the part of a topic's name that the `*` of `pattern` stands for; None if it does not match."""
     prefix, _, suffix = pattern.partition("*")
     if not (topic.startswith(prefix) and topic.endswith(suffix)):
         return None
@@ -194,6 +204,7 @@ def _from_base64(value: Any, location: FieldLocation) -> bytes | None:
 
 
 def _as_text(value: object, location: FieldLocation) -> bytes | None:
+    """Return a string, number, UUID or time as UTF-8, and None or bytes as they are. Raises for others."""
     if value is None or isinstance(value, bytes):
         return value
     if isinstance(value, bool) or not isinstance(value, str | int | float | Decimal | UUID | datetime):

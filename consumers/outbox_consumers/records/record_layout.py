@@ -124,6 +124,7 @@ class RecordLayout:
         return value is None and any(location.part == "change" for location in self.locations["id"])
 
     def where(self, name: str) -> str:
+        """Describe the locations of the field `name`, for a message."""
         return " or ".join(map(str, self.locations[name])) or "no location"
 
 
@@ -149,6 +150,7 @@ def _locations(name: str, given: object) -> tuple[FieldLocation, ...]:
 
 
 def _location(name: str, given: object) -> FieldLocation:
+    """Parse a location, such as "value:meta.id", for the field `name`. Raises UsageError if it is wrong."""
     part, colon, argument = str(given).partition(":")
     incomplete = not argument and (colon or part in ("header", "constant"))
     incomplete = incomplete or (colon and part == "change")

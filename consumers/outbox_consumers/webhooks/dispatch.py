@@ -154,10 +154,10 @@ class Webhooks(JobApplication):
         with self._open_connection() as conn:
             endpoint = Endpoints(conn, self.table).get(name)
         event = Job(TEST_TYPE, {"endpoint": name}).event()
-        with self._client() as client:
+        with self._new_client() as client:
             return client.send(endpoint, str(event.id), body_of(event))
 
-    def _client(self) -> WebhookClient:
+    def _new_client(self) -> WebhookClient:
         if find_spec("aiohttp") is None:
             raise UsageError(
                 "sending webhooks needs aiohttp", remedy="pip install 'outbox-pipeline[webhooks]'"
@@ -167,7 +167,7 @@ class Webhooks(JobApplication):
         return WebhookClient(self._policy, self._resolve, self._clock)
 
     def _check(self) -> None:
-        self._client()
+        self._new_client()
         with self._open_connection() as conn:
             Endpoints(conn, self.table).find(())
 
@@ -181,7 +181,9 @@ class Webhooks(JobApplication):
             None,
             stall_limit=self._stall_limit,
         )
-        return DeliveryWorker(name, settings, policy, self._client(), self._counts, self._now, self._clock)
+        return DeliveryWorker(
+            name, settings, policy, self._new_client(), self._counts, self._now, self._clock
+        )
 
     def _monitored(self) -> MonitoredDeliveries:
         return MonitoredDeliveries(

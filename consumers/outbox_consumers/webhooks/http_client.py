@@ -60,7 +60,7 @@ class WebhookClient:
         self._policy = policy
         self._clock = clock
         self._resolver = _Resolver(resolve)
-        self._tls = _tls_context(policy.ca_file)
+        self._tls = _load_tls_context(policy.ca_file)
         self._keys = SigningKeys()
         self._tasks: set[asyncio.Task[None]] = set()  # the loop holds only weak references
 
@@ -190,7 +190,7 @@ async def _read_start(body: aiohttp.StreamReader) -> bytes:
     return start
 
 
-def _tls_context(ca_file: str | None) -> ssl.SSLContext:
+def _load_tls_context(ca_file: str | None) -> ssl.SSLContext:
     context = ssl.create_default_context()
     if ca_file is not None:
         try:

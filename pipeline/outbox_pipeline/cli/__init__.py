@@ -143,7 +143,11 @@ class Invocation:
 
     @property
     def several(self) -> bool:
-        """Whether -f was given a folder or more than one file, or --url a cluster without --connector."""
+        """Whether the command was given several pipelines.
+
+        That is so if -f names a folder or more than one file, or if `status` or `watch` has --url alone. It
+        is never so with --connector or --slot.
+        """
         if self.connector or self.slot:
             return False
         if self.url and self.command in _OF_A_CLUSTER:
@@ -162,12 +166,21 @@ class Invocation:
         return self.files[0]
 
     def refuse_for_several(self, options: dict[str, bool]) -> None:
+        """Raise UsageError for an option that was given together with several pipelines.
+
+        `options` maps the name of each option that needs a single pipeline to whether it was given.
+        """
         for option, given in options.items():
             if given and self.several:
                 raise UsageError(f"{option} works on one pipeline", remedy="name one with -f or --connector")
 
-    def definition(self) -> Definition:
-        """Load the definition once. With --connector, --url or --slot it is derived from the servers."""
+    def load_definition(self) -> Definition:
+        """Return the definition, which the first call loads.
+
+        With --connector, --url or --slot it is derived from what the servers answer. The login of a Django
+        project and --disk-size override its values. Raises an error if the command needs Kafka, and the
+        pipeline has another destination.
+        """
         if self._definition is None:
             from outbox_connectors.definition_file import loading
             from outbox_pipeline.cli.disk_sizes import with_disk_sizes
@@ -186,24 +199,29 @@ class Invocation:
         """Open the pipeline's connections, in a session that is named after the command."""
         from outbox_pipeline.handle import open_pipeline
 
-        return open_pipeline(self.definition(), f"outboxctl {self.command}", output.progress)
+        return open_pipeline(self.load_definition(), f"outboxctl {self.command}", output.print_progress)
 
     def show(self, result: CommandResult) -> None:
         """Print a result. A command calls this itself only for what must appear before it returns."""
         output.show(result, as_json=self.json)
 
     def tell(self, text: str) -> None:
-        """Print a line of the result now. With --json it counts as progress."""
+        """Print a line of the result now. With --json it goes to stderr, and is not part of the document."""
         self.show(CommandResult(None, (), notes=[output.Line(text, stderr=self.json)]))
 
     def ask_consent(self, question: str, what: str) -> bool:
-        """Ask on the terminal. Raises UsageError in a script, which must not hang or confirm by accident."""
+        """Ask `question` on the terminal, and return whether the answer is yes.
+
+        Without a terminal or with --json, raise a UsageError that names the command `what`: a script must not
+        hang, or confirm by accident.
+        """
         if self.json or not sys.stdin.isatty():
             problem = f"{what} cannot ask for confirmation without a terminal or with --json"
             raise UsageError(problem, remedy="add --yes")
         return click.confirm(escaped(question), err=True)
 
     def confirm(self, question: str, what: str, *, yes: bool) -> None:
+        """Ask for consent unless `yes` is set. A refusal raises click.Abort, which is reported as Ctrl-C."""
         if not (yes or self.ask_consent(question, what)):
             raise click.Abort
 
@@ -213,14 +231,15 @@ class Invocation:
         return bool(self.connector or self.slot or (self.url and self.command not in ("connectors", "adopt")))
 
     def observer(self) -> Observer:
+        """Return an Observer, which derives definitions from the servers when there is no file."""
         from outbox_pipeline.operations.adopt.observation import Observer
 
-        return Observer(self.url, str(self.command), os.environ, output.progress)
+        return Observer(self.url, str(self.command), os.environ, output.print_progress)
 
     def require(self, option: str, given: object = True) -> None:
         """Raise UsageError if an option was given that the destination does not support."""
         if given:
-            _refuse_unsupported(self.definition(), option)
+            _refuse_unsupported(self.load_definition(), option)
 
 
 def project_of(context: click.Context) -> Project | None:
@@ -230,6 +249,7 @@ def project_of(context: click.Context) -> Project | None:
 
 
 def _refuse_unsupported(definition: Definition, what: str) -> None:
+    """Raise an error if the command or option `what` needs Kafka, and the destination does not offer it."""
     from outbox_pipeline.destinations import destination_of
     from outbox_pipeline.destinations.protocol import NEED_KAFKA
 
@@ -256,6 +276,7 @@ class LazyGroup(click.Group):
         return command
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, but first refuse a repeated option of which only one value would count."""
         names = [word.partition("=")[0] for word in takewhile("--".__ne__, args)]
         if not ctx.resilient_parsing and any(names.count(option) > 1 for option in _SELECTING_OPTIONS):
             self._refuse_repetition(ctx, args)
@@ -270,7 +291,7 @@ class LazyGroup(click.Group):
             name, equals, _ = word.partition("=")
             option = next((param for param in command.params if name in param.opts), None)
             if not isinstance(option, click.Option):
-                if isinstance(command, click.Group):
+                if isinstance(command, click.Group):  # the word may name a subcommand, with its own options
                     command = command.get_command(ctx, word) or command
                 continue
 
@@ -278,7 +299,7 @@ class LazyGroup(click.Group):
                 raise UsageError(f"{name} takes one value here", remedy="run the command once for each")
             seen.add(option)
             if not (option.is_flag or equals):
-                next(words, None)
+                next(words, None)  # skip the option's value
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -290,8 +311,9 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> object:
+        """Run the command, print its result, and return its exit code."""
         try:
-            result = self.result_of(ctx)
+            result = self.run_command(ctx)
             ctx.obj.show(result)
         except BrokenPipeError as error:
             # `standard_output` handles a closed stdout, so this error comes from a network connection. Click
@@ -299,7 +321,8 @@ class LazyGroup(click.Group):
             raise Failed("a connection was closed by its peer", remedy=_DEBUG) from error
         return result.exit_code
 
-    def result_of(self, ctx: click.Context) -> CommandResult:
+    def run_command(self, ctx: click.Context) -> CommandResult:
+        """Run the command, and return its result without printing it."""
         result: CommandResult = super().invoke(ctx)
         return result
 
@@ -369,9 +392,11 @@ def cli(
         raise UsageError(
             "--slot with --url needs --connector", remedy="name the connector, or leave out --url"
         )
+
     project: Project | None = ctx.obj
     invocation = Invocation(files, as_json, debug, connector, url, command, slot, disk_sizes, project)
     ctx.obj = invocation
+
     if project is not None and (invocation.several or invocation.observes or command == "adopt"):
         raise UsageError("manage.py works on the project's own pipeline", remedy="run outboxctl itself")
     if invocation.observes:
@@ -379,8 +404,11 @@ def cli(
 
         if command not in WITHOUT_FILE:
             raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")
+
     if ctx.invoked_subcommand:
         return None
+
+    # Without a command, --connector, --url and --slot stand for `status`.
     status = cli.get_command(ctx, command)
     if status is None or not invocation.observes:
         ctx.fail("Missing command.")
@@ -397,8 +425,12 @@ def checked_url(url: str | None) -> str | None:
     return url
 
 
-def _hoisted(arguments: list[str]) -> list[str]:
-    """Move global options to the front, so that they may also follow a command that has no namesake."""
+def _with_global_options_first(arguments: list[str]) -> list[str]:
+    """Return the arguments with the global options moved to the front, so that they may follow the command.
+
+    --file, --connector and --url stay in place if an argument names a command in _OWN_FILE_OPTION. Nothing
+    after `--` is moved.
+    """
     with_value = ["-f", "--disk-size"]
     if _OWN_FILE_OPTION.isdisjoint(arguments):
         with_value += ["--file", "--connector", "--url"]
@@ -416,7 +448,7 @@ def _hoisted(arguments: list[str]) -> list[str]:
     return [*front, *rest, *arguments[end:]]
 
 
-def _usage(error: click.ClickException) -> UsageError:
+def _as_usage_error(error: click.ClickException) -> UsageError:
     path = error.ctx.command_path if isinstance(error, click.UsageError) and error.ctx else "outboxctl"
     return UsageError(error.format_message().rstrip("."), remedy=f"see {path} --help")
 
@@ -432,9 +464,10 @@ def run(argv: list[str], interruption: Interruption, project: Project | None = N
     A command that fails after Ctrl-C is reported as interrupted. `tail` and `watch` end normally on it.
     """
     output.begin()
-    arguments = _hoisted(argv)
+    arguments = _with_global_options_first(argv)
     # The flags are needed even if click fails before it has parsed them.
     debug, as_json = "--debug" in arguments, "--json" in arguments
+
     try:
         require_posix("outboxctl")
         colour = False if os.environ.get("NO_COLOR") else None
@@ -443,19 +476,20 @@ def run(argv: list[str], interruption: Interruption, project: Project | None = N
             arguments, "outboxctl", standalone_mode=False, color=colour, obj=project, default_map=defaults
         )
     except click.exceptions.Abort:
-        return interrupted(as_json=as_json)
+        return report_interruption(as_json=as_json)
     except Exception as error:
         if interruption.received:
-            return interrupted(as_json=as_json)
+            return report_interruption(as_json=as_json)
         if debug and not isinstance(error, click.ClickException):
             raise
-        return _explain(error, as_json)
+        return _report_error(error, as_json)
+
     if interruption.received and code:  # the command handled the interruption as an ordinary failure
-        return interrupted(as_json=False)  # the JSON document of that failure is already printed
+        return report_interruption(as_json=False)  # the JSON document of that failure is already printed
     return code if isinstance(code, int) else ExitCode.OK
 
 
-def interrupted(*, as_json: bool) -> int:
+def report_interruption(*, as_json: bool) -> int:
     """Report that the command was interrupted; return the exit code."""
     error = Failed("interrupted; completed steps are kept", remedy="run the command again to continue")
     output.show(output.failure(error), as_json=as_json)
@@ -463,12 +497,16 @@ def interrupted(*, as_json: bool) -> int:
 
 
 def as_own_error(error: Exception) -> Exception:
-    """Convert an exception of psycopg or confluent-kafka to an OutboxError, without loading either."""
+    """Convert an exception of psycopg or confluent-kafka to an OutboxError, and return any other as it is.
+
+    Neither library is loaded for this: one that has not been imported cannot have raised the error.
+    """
     if isinstance(error, ImportError) and "no pq wrapper" in str(error):
         return Failed(
             "libpq, the client library of PostgreSQL, cannot be loaded",
             remedy="run pip install 'psycopg[binary]', or install libpq (Debian: libpq5)",
         )
+
     if "psycopg" in sys.modules:
         import psycopg
 
@@ -476,6 +514,7 @@ def as_own_error(error: Exception) -> Exception:
             from outbox_pipeline.servers import postgres
 
             return postgres.failure(error)
+
     if "confluent_kafka" in sys.modules:
         from confluent_kafka import KafkaException
 
@@ -489,19 +528,26 @@ def as_own_error(error: Exception) -> Exception:
     return error
 
 
-def _explain(error: Exception, as_json: bool) -> int:
+def _report_error(error: Exception, as_json: bool) -> int:
+    """Print the error that has ended a command, and return the exit code.
+
+    An unexpected error, or a failure to write the result, is printed as text even with --json.
+    """
     if isinstance(error, click.exceptions.NoArgsIsHelpError):
         error.show()
         return ExitCode.USAGE
+
     if isinstance(error, click.ClickException):
-        error = _usage(error)
+        error = _as_usage_error(error)
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
         # Python decodes invalid UTF-8 input to lone surrogates, which cannot be encoded again later.
         error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
     error = as_own_error(error)
+
     if isinstance(error, OutboxError):
         output.show(output.failure(error), as_json=as_json)
         return error.exit_code
+
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EIO, errno.EBADF):
         problem = f"the result could not be written: {error.strerror}"
     else:

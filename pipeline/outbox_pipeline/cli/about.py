@@ -63,29 +63,31 @@ def support_bundle(invocation: Invocation, offline: bool) -> CommandResult:
     """
     bundle = {
         "collected_at": datetime.now(UTC).isoformat(timespec="seconds"),
-        "versions": _versions(),
-        "definition": _result_or_error(invocation.definition),
+        "versions": _read_versions(),
+        "definition": _result_or_error(invocation.load_definition),
     }
     if not offline:
         for name, command in _REPORTS.items():
-            output.progress("running " + shell.command("outboxctl {}", command))
-            bundle[name] = _result_or_error(partial(_document, "--file", str(invocation.file), *command))
+            output.print_progress("running " + shell.command("outboxctl {}", command))
+            bundle[name] = _result_or_error(
+                partial(_run_for_document, "--file", str(invocation.file), *command)
+            )
     note = "secrets are masked, but host, role and topic names are not: read the output before sharing it"
     return CommandResult(
         {name: _masked(name, part) for name, part in bundle.items()}, notes=[output.hint(note)]
     )
 
 
-def _versions() -> dict[str, str]:
+def _read_versions() -> dict[str, str]:
     from importlib.metadata import distributions  # slow, and a shell runs completion at every start
 
     installed = {name: found.version for name in _PACKAGES for found in distributions(name=name)}
     return {**installed, "python": platform.python_version(), "system": platform.platform()}
 
 
-def _document(*arguments: str) -> object:
+def _run_for_document(*arguments: str) -> object:
     with cli.make_context("outboxctl", ["--json", *arguments]) as context:
-        return cli.result_of(context).document
+        return cli.run_command(context).document
 
 
 def _result_or_error(collect: Callable[[], object]) -> object:

@@ -123,11 +123,11 @@ def adopt(
         report.refuse_foreign_code(result)
         starting_file.write(invocation.file, described.text)
     if owner := described.definition.outbox.owner:
-        output.warning(
+        output.print_warning(
             f"outbox.owner marks role {owner} as trusted: its triggers may run with your privileges"
         )
     for variable in access.secrets:
-        output.warning(f"a secret was left out of the file: set {variable} before running plan")
+        output.print_warning(f"a secret was left out of the file: set {variable} before running plan")
     file_document = {"file": str(invocation.file), "written": not dry_run, "content": described.text}
     document = result.document() | file_document
     if dry_run:

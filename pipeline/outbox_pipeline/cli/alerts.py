@@ -28,7 +28,7 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> CommandResult:
 
     invocation.require("--postgres-exporter", postgres_exporter)
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
-    text = alerting.rules(invocation.definition(), file)
+    text = alerting.rules(invocation.load_definition(), file)
     return CommandResult({"file": file, "rules": text}, text.rstrip("\n").split("\n"), verbatim=True)
 
 

@@ -13,7 +13,7 @@ from outbox_connectors.definition import TableName
 from outbox_connectors.errors import UsageError
 from outbox_consumers.handlers.database import find_qualified_name
 from outbox_pipeline.cli import Invocation, output, pass_invocation
-from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
+from outbox_pipeline.cli.consumer_database import AuditedConsumer, load_audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment, since_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations import audit
@@ -83,8 +83,8 @@ def audit_(
     """
     if reference is None and any(of_inbox.values()):
         raise UsageError("the options that describe a consumer need --inbox", remedy="add --inbox DSN")
-    consumer = None if reference is None else audited_consumer(reference, **of_inbox)
-    definition = invocation.definition()
+    consumer = None if reference is None else load_audited_consumer(reference, **of_inbox)
+    definition = invocation.load_definition()
     invocation.require("--topic", of_inbox["topics"])
     begin = moment(since)
     with ExitStack() as opened:

@@ -33,10 +33,13 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
     Also runs status once, and lists what that finds. Prints the cause and the next step of each finding.
     Exits 0 when there is none, 4 for a warning, 5 for a critical finding, 6 when an object could not be read.
     """
-    definition = invocation.definition()
-    of_setup = _examine_setup(definition)
-    answer = status.assess(definition)
-    report = examination.with_status(of_setup, answer.verdict.all_findings, answer.facts.destination.notes)
+    definition = invocation.load_definition()
+    setup_report = _examine_setup(definition)
+    assessment = status.assess(definition)
+    report = examination.with_status(
+        setup_report, assessment.verdict.all_findings, assessment.facts.destination.notes
+    )
+
     shown = mentioned(report.findings, everything=everything)
     lines = [
         *_lines(shown),
@@ -46,6 +49,7 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
 
 
 def _examine_setup(definition: Definition) -> Report:
+    """Run the checks of the set-up that suit the pipeline: without an outbox, relayed, or by connector."""
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
     with open_for_provisioning(definition) as pipeline:
@@ -55,18 +59,21 @@ def _examine_setup(definition: Definition) -> Report:
 
 
 def _lines(findings: Iterable[Finding]) -> Lines:
-    for found in findings:
-        kind = f" ({found.kind.replace('_', ' ')})" if found.kind is not None else ""
-        yield Line(f"  {found.code}{kind}: {found.cause}", found.severity.ljust(8), _COLOURS[found.severity])
-        for label, part in found.next_step.labelled():
+    for finding in findings:
+        kind = f" ({finding.kind.replace('_', ' ')})" if finding.kind is not None else ""
+        yield Line(
+            f"  {finding.code}{kind}: {finding.cause}", finding.severity.ljust(8), _COLOURS[finding.severity]
+        )
+        for label, part in finding.next_step.labelled():
             yield f"{'':8}  {label}: {part}"
-        if found.source:
-            yield f"{'':8}  source: {found.source}"
+        if finding.source:
+            yield f"{'':8}  source: {finding.source}"
 
 
 def _addressed(findings: Iterable[Finding], definition: Definition) -> tuple[Finding, ...]:
+    """Return the findings with the pipeline and the server added to the commands that they suggest."""
     address = CommandTarget.of(definition).address
-    return tuple(replace(one, next_step=address(one.next_step)) for one in findings)
+    return tuple(replace(finding, next_step=address(finding.next_step)) for finding in findings)
 
 
 @click.command("failover-check")
@@ -83,7 +90,7 @@ def failover_check(invocation: Invocation, standby: str) -> CommandResult:
 
     Exits 0 for go, 4 for go with a warning, 5 for no-go.
     """
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     report = Report(_addressed(failover.check(definition, standby), definition), ())
     go = report.severity is not Severity.CRITICAL
     verdict = "go: the standby has the slot and all that was read from it" if go else "no-go"

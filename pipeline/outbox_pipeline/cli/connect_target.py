@@ -28,14 +28,14 @@ class ConnectTarget:
     invocation: Invocation
     url: str | None
 
-    def definition(self) -> Definition | None:
+    def load_definition(self) -> Definition | None:
         """Return the definition, or None with --connector, or with `url` and no definition file."""
         if self.invocation.connector or (self.url is not None and not self.invocation.file.exists()):
             return None
-        return self.invocation.definition()
+        return self.invocation.load_definition()
 
     def open_client(self) -> ConnectClient:
-        definition = self.definition()
+        definition = self.load_definition()
         settings = (
             definition.connect if definition else Connect(url="", connector="", auth=ConnectAuth(), config={})
         )
@@ -43,7 +43,7 @@ class ConnectTarget:
 
     def options(self) -> tuple[str, ...]:
         """Return the options that lead a suggested command to the same cluster. They hold no password."""
-        definition = self.definition()
+        definition = self.load_definition()
         options = definition.selected_by if definition else ()
         if self.url is None or without_passwords(self.url) != self.url:
             return options
@@ -51,23 +51,39 @@ class ConnectTarget:
 
     def shard_connectors(self) -> list[str]:
         """Return the connector name of each shard, or an empty list if the pipeline is not sharded."""
-        definition = self.definition()
-        return [one.connect.connector for one in definition.shards if one.shard] if definition else []
+        definition = self.load_definition()
+        if not definition:
+            return []
+        return [shard.connect.connector for shard in definition.shards if shard.shard]
 
     @contextmanager
     def open_target(self, name: str | None) -> Iterator[Target]:
-        definition = self.definition()
+        """Yield the connector `name`, with a client for its cluster.
+
+        The name defaults to --connector, and then to the definition's connector. Raises UsageError if there
+        is none, or if the pipeline is sharded and `name` is None. The connector of a shard gets that shard's
+        definition.
+        """
+        definition = self.load_definition()
         if name is None and (names := self.shard_connectors()):
             raise UsageError(
                 f"the pipeline has {len(names)} connectors", remedy=f"name one, such as {names[0]}"
             )
+
         if definition is not None:
-            definition = next((one for one in definition.shards if one.connect.connector == name), definition)
-        chosen = name or self.invocation.connector or (definition.connect.connector if definition else None)
-        if not chosen:
+            definition = next(
+                (shard for shard in definition.shards if shard.connect.connector == name), definition
+            )
+        connector = (
+            name or self.invocation.connector or (definition.connect.connector if definition else None)
+        )
+        if not connector:
             raise UsageError("no connector is given", remedy="give its name, or a definition with -f")
+
         with self.open_client() as client:
-            yield Target(client, chosen, partial(self._admin, definition, chosen), definition)
+            yield Target(
+                client, connector, partial(self._find_admin_login, definition, connector), definition
+            )
 
     @contextmanager
     def open_target_to_change(self, name: str | None) -> Iterator[Target]:
@@ -76,30 +92,37 @@ class ConnectTarget:
             target.refuse_copy()
             yield target
 
-    def _admin(self, definition: Definition | None, name: str) -> Secret:
+    def _find_admin_login(self, definition: Definition | None, name: str) -> Secret:
+        """Return the connection string for the database of the connector `name`.
+
+        Without a definition, it is derived from the connector's configuration in Kafka Connect.
+        """
         if definition is not None:
             return definition.postgres.admin
-        return replace(self.invocation, url=self.url).observer().login(name)
+        return replace(self.invocation, url=self.url).observer().find_connector_login(name)
 
 
 def each_shard(command: Callable[..., CommandResult]) -> Callable[..., CommandResult]:
-    """Run a command once for each shard's connector, unless the user names a connector.
+    """Make a command run once for each shard's connector, unless the user names a connector or a file.
 
-    If one run fails, the remaining runs still take place. Their documents form one array.
+    If one run fails, the remaining runs still take place. The lines of each are printed at once, and their
+    documents form one array.
     """
 
     @wraps(command)
-    def run(connect: ConnectTarget, name: str | None, **given: Any) -> CommandResult:
-        names = [] if name or given.get("files") else connect.shard_connectors()
+    def run(connect: ConnectTarget, name: str | None, **arguments: Any) -> CommandResult:
+        names = [] if name or arguments.get("files") else connect.shard_connectors()
         if not names:
-            return command(connect, name=name, **given)
+            return command(connect, name=name, **arguments)
+
         results = []
-        for one in names:
+        for shard_connector in names:
             try:
-                results.append(command(connect, name=one, **given))
+                results.append(command(connect, name=shard_connector, **arguments))
             except OutboxError as error:
                 results.append(output.failure(error))
             connect.invocation.show(replace(results[-1], document=None))
+
         code = output.most_important(result.exit_code for result in results)
         return CommandResult([result.document for result in results], (), code)
 
@@ -114,7 +137,8 @@ def status_document(status: ConnectorStatus) -> dict[str, Any]:
         "worker": status.worker_id,
         "version": status.version,
         "tasks": [
-            {"id": t.id, "state": t.state, "worker": t.worker_id, "why": t.trace_line} for t in status.tasks
+            {"id": task.id, "state": task.state, "worker": task.worker_id, "why": task.trace_line}
+            for task in status.tasks
         ],
         "why": registration.explain(status),
     }

@@ -58,11 +58,16 @@ connectors.add_command(validate)
 def list_(connect: ConnectTarget) -> CommandResult:
     """List every connector with its state, version and tasks."""
     with connect.open_client() as client:
-        found = client.statuses()
-    rows = [[s.name, s.state, " ".join(t.state for t in s.tasks) or "-", s.version or "-"] for s in found]
+        statuses = client.statuses()
+
+    rows = []
+    for connector in statuses:
+        task_states = " ".join(task.state for task in connector.tasks)
+        rows.append([connector.name, connector.state, task_states or "-", connector.version or "-"])
     table = output.table(rows, ["NAME", "STATE", "TASKS", "VERSION"])
     return CommandResult(
-        [status_document(one) for one in found], table if found else [output.hint("no connectors")]
+        [status_document(connector) for connector in statuses],
+        table if statuses else [output.hint("no connectors")],
     )
 
 
@@ -77,13 +82,20 @@ def status(connect: ConnectTarget, name: str | None) -> CommandResult:
     If the connector is not delivering events for another reason, exits with code 4.
     """
     with connect.open_target(name) as target:
-        found = target.status()
-    lines, why = _status_lines(found), registration.explain(found)
-    if target.definition and target.definition.shard:
-        tasks = [f"task {task.state} on {task.worker_id or 'no worker'}" for task in found.tasks]
-        lines = [f"{found.name}: {', '.join(filter(None, (found.state, *tasks, why)))}"]
-    code = ExitCode.CRITICAL if found.failed else ExitCode.WARNING if why else ExitCode.OK
-    return CommandResult(status_document(found), lines, code)
+        connector = target.status()
+
+    lines, problem = _status_lines(connector), registration.explain(connector)
+    if target.definition and target.definition.shard:  # one line for each shard
+        tasks = [f"task {task.state} on {task.worker_id or 'no worker'}" for task in connector.tasks]
+        lines = [f"{connector.name}: {', '.join(filter(None, (connector.state, *tasks, problem)))}"]
+
+    if connector.failed:
+        code = ExitCode.CRITICAL
+    elif problem:
+        code = ExitCode.WARNING
+    else:
+        code = ExitCode.OK
+    return CommandResult(status_document(connector), lines, code)
 
 
 @connectors.command()
@@ -102,7 +114,7 @@ def pause(connect: ConnectTarget, name: str | None, dry_run: bool) -> CommandRes
         before = target.status()
         if not dry_run:
             target.client.pause(target.name)
-        return _changed(target, "pause", before, dry_run)
+        return _read_outcome(target, "pause", before, dry_run)
 
 
 @connectors.command()
@@ -124,7 +136,7 @@ def resume(
     with connect.open_target_to_change(name) as target:
         before = target.status()
         control.resume(target, before, dry_run=dry_run, force=force)
-        return _changed(target, "resume", before, dry_run, wait_seconds)
+        return _read_outcome(target, "resume", before, dry_run, wait_seconds)
 
 
 @connectors.command()
@@ -146,7 +158,7 @@ def stop(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool) -
         control.check_end(target, before, "stop", force=force)
         if not dry_run:
             target.client.stop(target.name)
-        return _changed(target, "stop", before, dry_run)
+        return _read_outcome(target, "stop", before, dry_run)
 
 
 @connectors.command()
@@ -169,7 +181,7 @@ def restart(
     with connect.open_target_to_change(name) as target:
         before = target.status()
         if control.restart(target, before, only_failed=failed, dry_run=dry_run, force=force):
-            return _changed(target, "restart", before, dry_run, wait_seconds)
+            return _read_outcome(target, "restart", before, dry_run, wait_seconds)
     line = f"{before.name}: nothing has FAILED, nothing was restarted"
     return CommandResult(_document("none", False, before, before), [line])
 
@@ -193,27 +205,34 @@ def delete(connect: ConnectTarget, name: str | None, dry_run: bool, force: bool,
     with connect.open_target_to_change(name) as target:
         before = target.status()
         slot = target.config().get("slot.name", "debezium")
-        output.progress(
+        output.print_progress(
             f"{target.name}: slot {slot} remains and keeps WAL until you drop it; offsets and topics remain "
             "too. If you keep the slot, a new connector with the same name resumes where this one stops"
         )
+
         control.check_end(target, before, "delete", force=force)
         if not dry_run:
             connect.invocation.confirm(f"Delete connector {target.name}?", "connectors delete", yes=yes)
             target.client.delete(target.name)
-        return _changed(target, "delete", before, dry_run)
+        return _read_outcome(target, "delete", before, dry_run)
 
 
-def _changed(
+def _read_outcome(
     target: Target, action: str, before: ConnectorStatus, dry_run: bool, watch_seconds: float | None = None
 ) -> CommandResult:
-    """Return the state after an action. One that starts the task watches it first, and fails with it."""
+    """Read the connector's status after `action`, and return the command's result.
+
+    An action that starts the task gives `watch_seconds`. The task is then watched for at most that long
+    first, and the exit code is 1 if it or the connector has failed. A dry run asks Kafka Connect nothing.
+    """
     if dry_run:
         line = f"{target.name}: would {action} (now {before.state})"
         return CommandResult(_document(action, dry_run, before, before), [line])
+
     if watch_seconds is not None:
-        output.progress(f"{target.name}: watching its task for up to {watch_seconds:g} s")
+        output.print_progress(f"{target.name}: watching its task for up to {watch_seconds:g} s")
         registration.watch_start(target.client, [target.name], watch_seconds)
+
     after = target.client.status(target.name)
     lines = _status_lines(after) if after else [f"{target.name}: deleted"]
     failed = watch_seconds is not None and after is not None and after.failed

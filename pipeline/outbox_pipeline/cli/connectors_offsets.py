@@ -50,7 +50,7 @@ def show(connect: ConnectTarget, name: str | None) -> CommandResult:
     Exit code 5 if the connector would fail or skip events when it starts, 4 for a warning.
     """
     with connect.open_target(name) as target:
-        positions = target.positions(target.config())
+        positions = target.read_positions(target.config())
         if not positions.offset_known:
             raise NotOffered(OFFSET_NOT_OFFERED, where=target.client.where, remedy="see outboxctl status")
     verdicts = reading.verdicts(positions)
@@ -78,11 +78,11 @@ def set_(
     """
     wanted = lsn.parse(position)
     with connect.open_target_to_change(name) as target:
-        positions = target.positions(target.config())
+        positions = target.read_positions(target.config())
         with target.open_database(positions.database) as conn:
             change = plan_set(conn, target.client.status(target.name), positions, wanted, accept_loss)
         if _confirm(connect, target, change, dry_run, yes):
-            control.set_offset(target, positions, wanted, change, output.warning)
+            control.set_offset(target, positions, wanted, change, output.print_warning)
     return _changed(target, change, dry_run)
 
 
@@ -106,7 +106,7 @@ def reset(
     with connect.open_target_to_change(name) as target:
         config = target.config()
         try:
-            positions = target.positions(config)
+            positions = target.read_positions(config)
         except Unreachable:
             if not accept_loss or target.pipeline is not None:  # a pipeline records the gap in its database
                 raise
@@ -114,12 +114,12 @@ def reset(
 
         change = plan_reset(target.client.status(target.name), positions, accept_loss)
         if _confirm(connect, target, change, dry_run, yes):
-            control.reset_offset(target, positions, output.warning)
+            control.reset_offset(target, positions, output.print_warning)
     return _changed(target, change, dry_run)
 
 
 def _confirm(connect: ConnectTarget, target: Target, change: OffsetChange, dry_run: bool, yes: bool) -> bool:
-    output.progress(f"{target.name}: {change.text}")
+    output.print_progress(f"{target.name}: {change.text}")
     connect.invocation.confirm("Change the stored offset?", f"offsets {change.action}", yes=yes or dry_run)
     return not dry_run
 

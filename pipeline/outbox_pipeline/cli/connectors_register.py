@@ -65,14 +65,14 @@ def validate(
     if not files:
         return _validate(connect, name, None, everything)
 
-    entries = connector_files.read_all(files, name, output.progress)
+    entries = connector_files.read_all(files, name, output.print_progress)
     results = []
     for entry in entries:
         if isinstance(entry, UsageError):
             results.append(output.failure(entry))
             continue
         if len(entries) > 1 and not connect.invocation.json:
-            output.progress(f"{entry.name} ({entry.source})")
+            output.print_progress(f"{entry.name} ({entry.source})")
         results.append(_validate(connect, entry.name, entry.config, everything))
     return _combined(results, files)
 
@@ -80,27 +80,33 @@ def validate(
 def _validate(
     connect: ConnectTarget, name: str | None, config: dict[str, str] | None, everything: bool
 ) -> CommandResult:
-    """Print the findings of one connector, and return its closing line."""
+    """Validate one connector, print its findings, and return the result with its closing line.
+
+    If `config` is None, the configuration is the one that the definition asks for. Kafka Connect's own
+    validation is skipped if its address is unknown, or if its REST API is absent or read-only.
+    """
     if name and config and connect.url is None and not connect.invocation.file.exists():
         plan = connector_review.review_without_connect(name, config)
-        by_connect = "not validated by Kafka Connect; for that, give --url, or a definition with -f"
+        connect_note = "not validated by Kafka Connect; for that, give --url, or a definition with -f"
     else:
         with connect.open_target(name) as target:
-            config = config or connector_update.read_wanted_config(target, output.warning)
+            config = config or connector_update.read_wanted_config(target, output.print_warning)
             try:
                 plan = connector_review.review(target, config)
-                by_connect = f"Connect found no errors in the {len(config)} properties"
+                connect_note = f"Connect found no errors in the {len(config)} properties"
             except (NoConnectApi, ReadOnlyConnect) as error:  # validation is a PUT request
                 plan = connector_review.review_without_connect(target.name, config, target.definition)
                 api = "read-only" if isinstance(error, ReadOnlyConnect) else "not available"
-                by_connect = f"not validated by Kafka Connect, whose REST API is {api}"
+                connect_note = f"not validated by Kafka Connect, whose REST API is {api}"
 
     connect.invocation.show(CommandResult(None, _problem_lines(plan, everything=everything)))
     if plan.errors:
-        return CommandResult(_problems(plan), [f"{plan.name}: Connect rejects it"], ExitCode.FAILED)
+        return CommandResult(_problems_document(plan), [f"{plan.name}: Connect rejects it"], ExitCode.FAILED)
 
     severity = checks.worst(list(plan.findings))
-    return CommandResult(_problems(plan), [f"{plan.name}: {severity}; {by_connect}"], severity.exit_code)
+    return CommandResult(
+        _problems_document(plan), [f"{plan.name}: {severity}; {connect_note}"], severity.exit_code
+    )
 
 
 @dataclass(slots=True)
@@ -110,9 +116,9 @@ class _Deployment:
     target: Target
     plan: Registration
     error: OutboxError | None = None
-    is_stored: bool = False
+    is_stored: bool = False  # whether this run has given Kafka Connect the configuration
     finding: Finding | None = None  # about its start
-    status: ConnectorStatus | None = None
+    status: ConnectorStatus | None = None  # None unless `_watch` has read it
 
 
 @click.command()
@@ -174,12 +180,13 @@ def register(
     Exits 1 if Connect rejects a configuration or a task has failed, and 4 if a connector is not running. A
     new connector that inherits the offset of a deleted one exits 4, or 5 if it would skip changes.
     """
-    entries = connector_files.read_all(files, name, output.progress)
+    entries = connector_files.read_all(files, name, output.print_progress)
     if unusable := [output.failure(entry) for entry in entries if isinstance(entry, UsageError)]:
         return _combined(unusable, files)
     configs = _by_name([entry for entry in entries if isinstance(entry, ConnectorFile)])
 
     def check(target: Target, plan: Registration) -> None:
+        """Raise Failed if Connect rejects the plan, and Refused if the options do not permit it."""
         if plan.errors:
             fields = ", ".join(dict.fromkeys(error.field for error in plan.errors))
             raise Failed(f"Connect refuses {fields} of {plan.name}", remedy="nothing was changed")
@@ -192,7 +199,7 @@ def register(
 
     with ExitStack() as stack:
         targets = [stack.enter_context(connect.open_target(chosen)) for chosen in configs or [name]]
-        registration.await_worker(targets[0].client, targets[0].name, wait_seconds, output.progress)
+        registration.await_worker(targets[0].client, targets[0].name, wait_seconds, output.print_progress)
         deployments = [_prepare(connect, target, configs.get(target.name), check) for target in targets]
 
         if not dry_run and not any(deployment.error for deployment in deployments):
@@ -219,8 +226,12 @@ def _prepare(
     config: dict[str, str] | None,
     check: Callable[[Target, Registration], None],
 ) -> _Deployment:
-    """Print what would change for one connector, and find out whether it may."""
-    config = config or connector_update.read_wanted_config(target, output.warning)
+    """Review one connector's configuration, and print what would change. Changes nothing.
+
+    If `config` is None, the definition supplies it. An error of `check` is not raised, but kept in the
+    result, so that the other connectors are reviewed too. Raises Refused on a copy of the database.
+    """
+    config = config or connector_update.read_wanted_config(target, output.print_warning)
     target.refuse_copy()
     plan = connector_review.review(target, config)
     connect.invocation.show(CommandResult(None, _plan_lines(plan)))
@@ -235,7 +246,12 @@ def _prepare(
 def _store_all(
     deployments: Sequence[_Deployment], options: Sequence[str], backup_dir: Path | None, *, force: bool
 ) -> None:
-    """Give Connect each configuration, and stop at the first that fails."""
+    """Create or update each connector, and record the outcome in its deployment.
+
+    The first error is recorded instead of raised, and the remaining connectors are left alone. An update
+    first saves the previous configuration in a file, and waits for the restart if the connector had failed.
+    `options` are the command-line options for the commands that messages suggest.
+    """
     for deployment in deployments:
         target, plan = deployment.target, deployment.plan
         try:
@@ -249,7 +265,7 @@ def _store_all(
                 if not force and len(deployments) > 1:  # the offset may have moved while the others were due
                     connector_update.refuse_restart(target, plan)
                 undo = connector_update.save_previous(target, plan, backup_dir, options)
-                output.progress(f"{plan.name}: {undo}")
+                output.print_progress(f"{plan.name}: {undo}")
                 target.client.put_config(plan.name, plan.config)
                 deployment.is_stored = True
 
@@ -263,7 +279,11 @@ def _store_all(
 
 
 def _watch(deployments: Sequence[_Deployment], seconds: float) -> None:
-    """Watch the tasks that were restarted, or that a starting worker has not begun yet."""
+    """Watch the starting tasks for at most `seconds`, and record each status in its deployment.
+
+    A connector counts as starting if its configuration was stored, or if it needed no change but is not
+    working, as on a worker that has only just started.
+    """
     starting = {}
     for deployment in deployments:
         if deployment.is_stored or deployment.plan.action == "none":
@@ -272,7 +292,7 @@ def _watch(deployments: Sequence[_Deployment], seconds: float) -> None:
                 starting[deployment.plan.name] = deployment
 
     if starting and seconds:
-        output.progress(f"watching the tasks of {', '.join(starting)}")
+        output.print_progress(f"watching the tasks of {', '.join(starting)}")
         statuses = registration.watch_start(deployments[0].target.client, [*starting], seconds)
         for name, status in statuses.items():
             starting[name].status = status
@@ -284,7 +304,7 @@ def _outcome(deployment: _Deployment, dry_run: bool, wait_seconds: float) -> Com
     if finding is not None:
         plan = replace(plan, findings=(finding, *plan.findings))
     changes = [asdict(change) for change in plan.changes]
-    document = _problems(plan) | {"action": plan.action, "dry_run": dry_run, "changes": changes}
+    document = _problems_document(plan) | {"action": plan.action, "dry_run": dry_run, "changes": changes}
     document["applied"] = deployment.is_stored
 
     if deployment.error is not None:
@@ -339,6 +359,7 @@ def _combined(results: Sequence[CommandResult], files: Sequence[Path]) -> Comman
 
 
 def _plan_lines(plan: Registration) -> Lines:
+    """Yield the connector's name, its changed properties and its problems; nothing if there are none."""
     problems = list(_problem_lines(plan))
     if plan.changes or problems:
         yield plan.name
@@ -368,7 +389,8 @@ def _finding_lines(findings: Sequence[Finding]) -> Lines:
             yield output.hint(f"    {label}: {text}")
 
 
-def _problems(plan: Registration) -> dict[str, Any]:
+def _problems_document(plan: Registration) -> dict[str, Any]:
+    """Return the JSON document of a connector's validation errors and findings."""
     return {
         "connector": plan.name,
         "errors": [asdict(error) for error in plan.errors],

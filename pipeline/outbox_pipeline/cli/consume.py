@@ -50,17 +50,19 @@ def consume(
     A worker process that dies is restarted. A Consumer uses at most one worker per partition. A DurableInbox
     also runs a receiver, which stores the events from Kafka as jobs for the workers.
     """
-    _log(log_level, log_format)
+    _configure_logging(log_level, log_format)
     address = listen_address(listen) if listen else None
+
     sys.path.insert(0, str(Path.cwd()))
     app = application.load(reference)
     app.run(workers, address)
-    alone = workers == 1 and isinstance(app, Consumer)
-    counters = app.counters.document() if alone else None  # counters are per process
+
+    single_process = workers == 1 and isinstance(app, Consumer)
+    counters = app.counters.document() if single_process else None  # counters are per process
     return CommandResult({"consumer": app.name, "workers": workers, "counters": counters}, ())
 
 
-def _log(level: str, form: str) -> None:
+def _configure_logging(level: str, form: str) -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.addFilter(escape_log_record)  # also escapes the application's own log records
     text = logging.Formatter("%(asctime)s %(process)d %(levelname)-7s %(message)s")

@@ -127,7 +127,7 @@ class AuditedConsumer:
         return (*ids, outbox_id) if ids and outbox_id not in ids else ids
 
 
-def audited_consumer(
+def load_audited_consumer(
     inbox: str,
     *,
     inbox_table: str | None,
@@ -140,7 +140,7 @@ def audited_consumer(
 
     Raises UsageError if a value is invalid.
     """
-    found = _named(inbox)
+    found = _load_consumer(inbox)
     reads = found.subscription
     kinds = frozenset(kind.encode(errors="surrogateescape") for kind in types)
     reads = replace(reads, topics=topics or reads.topics, types=kinds or reads.types)
@@ -153,7 +153,7 @@ def audited_consumer(
     return AuditedConsumer(found.dsn, inbox_table or found.table, consumer or found.name, reads)
 
 
-def _named(inbox: str) -> AuditedConsumer:
+def _load_consumer(inbox: str) -> AuditedConsumer:
     if not _REFERENCE.fullmatch(inbox):
         dsn = Secret(connection_string(inbox, "--inbox"))
         return AuditedConsumer(dsn, DEFAULT_TABLE, None, Subscription(layout=_COMMON_HEADERS))

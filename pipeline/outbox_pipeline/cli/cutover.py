@@ -63,7 +63,7 @@ def switch_(
     if published is not None:
         if publisher != "relay" or delivered_until is not None:
             raise UsageError("--published requires --to relay, and excludes --delivered-until")
-        return _from_poller(invocation, published, dry_run)
+        return _take_over_from_poller(invocation, published, dry_run)
     with invocation.open_pipeline() as pipeline:
         try:
             identity.refuse_copy(pipeline, ask_connect=publisher == "cdc" or not switch.is_relayed(pipeline))
@@ -88,13 +88,13 @@ def switch_(
     return CommandResult({"publisher": publisher, "rows": rows}, [line])
 
 
-def _from_poller(invocation: Invocation, condition: str, dry_run: bool) -> CommandResult:
-    definition = invocation.definition()
+def _take_over_from_poller(invocation: Invocation, condition: str, dry_run: bool) -> CommandResult:
+    definition = invocation.load_definition()
     with invocation.open_pipeline() as pipeline:
         identity.refuse_copy(pipeline, ask_connect=False)
         found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
     if found and found.inverted:
-        output.warning(
+        output.print_warning(
             "the newest row counts as published, but older ones do not and will be sent: check that the "
             "condition is not inverted. To correct it, run this command with another one before the relay"
         )
@@ -128,11 +128,11 @@ def reshard_(invocation: Invocation, shards: int, since: str | None, dry_run: bo
     You must also set postgres.shards to SHARDS in the definition file, either before or after this command.
     Then restart outboxctl watch.
     """
-    definition, begin = invocation.definition(), moment(since)
+    definition, begin = invocation.load_definition(), moment(since)
     with invocation.open_pipeline() as pipeline, reshard.hold_lock(pipeline):
         identity.refuse_copy(pipeline)
         planned = reshard.plan(pipeline, shards)
-        show = invocation.tell if dry_run else output.progress
+        show = invocation.tell if dry_run else output.print_progress
         for number, step in enumerate(planned.steps(), 1):
             show(f"{number}. {step}")
         show(planned.writers_wait)

@@ -65,8 +65,8 @@ class _Selection:
             return administration.find(self.conn, wanted, self.table, (dead_letter.PARKED,))
         return administration.find(self.conn, wanted, self.table)
 
-    def listed(self) -> CommandResult:
-        found, more = options.page(self.find, self.wanted.limit)
+    def read_list(self) -> CommandResult:
+        found, more = options.read_page(self.find, self.wanted.limit)
         rows = [
             [f"{x['last_failed_at']:%Y-%m-%d %H:%M:%S}", x["kind"], x["consumer"], _short(x["event_type"]),
              _short(_text(x["key"]) or "-"), str(x["event_id"]), str(x["attempts"]), _short(x["error"])]
@@ -76,8 +76,8 @@ class _Selection:
         table = output.table(rows, ["FAILED", "KIND", "CONSUMER", "TYPE", "KEY", "ID", "TRIES", "ERROR"])
         return CommandResult([_summary(letter) for letter in found], [title, *table], notes=more)
 
-    def shown(self, invocation: Invocation) -> CommandResult:
-        found, more = options.page(self.find, self.wanted.limit)
+    def show_whole(self, invocation: Invocation) -> CommandResult:
+        found, more = options.read_page(self.find, self.wanted.limit)
         letters = map(_whole, administration.read_whole(self.conn, found, self.table))
         invocation.show(
             CommandResult(letters, _whole_lines(letters), verbatim=True)
@@ -132,7 +132,7 @@ def dead_letters() -> None:
 @_selecting
 def list_(selection: _Selection) -> CommandResult:
     """List dead letters and dead jobs, oldest first. Reads no payloads."""
-    return selection.listed()
+    return selection.read_list()
 
 
 @dead_letters.command()
@@ -141,7 +141,7 @@ def list_(selection: _Selection) -> CommandResult:
 @pass_invocation
 def show(invocation: Invocation, selection: _Selection) -> CommandResult:
     """Show dead letters in full, with payload and traceback."""
-    return selection.shown(invocation)
+    return selection.show_whole(invocation)
 
 
 @dead_letters.command()
@@ -202,7 +202,7 @@ def _open_session(dsn: str, command: str, table: str) -> Iterator[Connection]:
         try:
             yield conn
         except psycopg.errors.UndefinedTable:
-            absent = schema.missing_tables(conn, (f"{table}_dead_letter", f"{table}_job"))
+            absent = schema.find_missing_tables(conn, (f"{table}_dead_letter", f"{table}_job"))
             raise inbox_missing((*absent, table)[0], consumer_database.location(conn)) from None
         except psycopg.errors.InsufficientPrivilege as error:
             raise AccessDenied(
@@ -294,7 +294,9 @@ def list_rows(
         find = partial(
             unpublishable.find, pipeline.conn, pipeline.definition, event_id=event_id, aggregate_id=key
         )
-        found, more = options.page(lambda limit: find(limit=limit, after=cursor, sizes=invocation.json), size)
+        found, more = options.read_page(
+            lambda limit: find(limit=limit, after=cursor, sizes=invocation.json), size
+        )
     header = ["FAILED", "TYPE", "KEY", "ID", "TRIES", "BLOCKS", "CAUSE"]
     return CommandResult(found, output.table(map(_row, found), header), notes=more)
 

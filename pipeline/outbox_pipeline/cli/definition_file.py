@@ -51,6 +51,7 @@ def init(
     database = database or pipeline
     addresses = starting_servers.ADDRESSES if compose else starting_file.Addresses()
     content = starting_file.text(pipeline, database=database, addresses=addresses, destination=destination)
+
     server_files = {}
     if compose:
         if destination != "kafka":
@@ -61,6 +62,7 @@ def init(
 
         server_files = starting_servers.new_files(pipeline, database)
         starting_servers.refuse_existing(file.parent)
+
     document = {
         "file": str(file),
         "pipeline": pipeline,
@@ -70,11 +72,13 @@ def init(
     }
     if dry_run:
         return CommandResult({**document, "schema_file": None}, content.rstrip("\n").split("\n"))
+
     starting_file.write(file, content)
     schema = starting_file.write_schema(file.parent)
     lines: list[str | Line] = [f"written: {file}"]
     if schema:
         lines.append(f"written: {schema}, for your editor")
+
     if compose:
         starting_servers.write(file.parent, server_files)
         lines += [
@@ -91,7 +95,10 @@ def init(
 
 
 def _complete_checkout(file: Path, pipeline: str, missing: dict[str, str], dry_run: bool) -> CommandResult:
-    """Write the passwords of a project that somebody else has made with `init --compose`."""
+    """Write the passwords of a project that somebody else has made with `init --compose`.
+
+    `missing` has the content of each file to write, by its path relative to the folder of `file`.
+    """
     from outbox_connectors.definition_file import starting_servers
 
     private = file.parent / starting_servers.PRIVATE_FOLDER

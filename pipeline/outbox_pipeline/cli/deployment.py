@@ -60,7 +60,7 @@ def check(reference: str, last: int) -> CommandResult:
     with redirect_stdout(sys.stderr):  # what the application prints is no part of the result
         app = consumer_database.load_application(reference)
         with consumer_database.open_inbox_session(app.dsn.value, "check", app.table) as conn:
-            has_inbox = not schema.missing_tables(conn, [app.table])
+            has_inbox = not schema.find_missing_tables(conn, [app.table])
             rehearsal = rehearse(app, conn if has_inbox else None, last)
     findings = _findings(rehearsal)
     warnings = []

@@ -15,8 +15,9 @@ _ANY_SERVER: Final = ""
 
 def with_disk_sizes(definitions: Sequence[Definition], options: Sequence[str]) -> tuple[Definition, ...]:
     """Return the definitions with the sizes of `options`, each SIZE or HOST:PORT=SIZE. Raises UsageError."""
-    sizes = dict(map(_parsed, options))
+    sizes = dict(map(_parse_option, options))
     servers = sorted({_server(definition) for definition in definitions})
+
     if _ANY_SERVER in sizes and len(servers) > 1:
         raise UsageError(
             f"--disk-size needs a server, since there are several: {', '.join(servers)}",
@@ -27,10 +28,12 @@ def with_disk_sizes(definitions: Sequence[Definition], options: Sequence[str]) -
             f"--disk-size: no connector reads {unknown[0]}",
             remedy=f"name a server as its connectors do ({', '.join(servers)}), or give the size alone",
         )
+
     return tuple(_with_size(definition, sizes) for definition in definitions)
 
 
-def _parsed(option: str) -> tuple[str, int]:
+def _parse_option(option: str) -> tuple[str, int]:
+    """Return the server and the bytes of a value of --disk-size. A size alone is for _ANY_SERVER."""
     server, _, size = option.rpartition("=")
     try:
         return server, value_types.disk_size(size)
@@ -41,6 +44,7 @@ def _parsed(option: str) -> tuple[str, int]:
 
 
 def _server(definition: Definition) -> str:
+    """Return the pipeline's database server as HOST:PORT, or a description of it if that is not known."""
     config, login = definition.connect.config, definition.postgres.login
     if "database.hostname" in config:
         return f"{config['database.hostname']}:{config.get('database.port', '5432')}"

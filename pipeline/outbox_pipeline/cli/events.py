@@ -68,9 +68,9 @@ def send(
     from outbox_pipeline import outbox
     from outbox_pipeline.operations import send as sending  # imports psycopg, which tail does not need
 
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     event = outbox.event(
-        payload=_payload(payload, tombstone, definition.outbox.payload),
+        payload=_read_payload(payload, tombstone, definition.outbox.payload),
         headers=None if headers is None else _json("--headers", headers),
         **fields,
     )
@@ -116,7 +116,7 @@ def _fields(fields: Iterable[tuple[str, object]]) -> Lines:
     return [f"{name}: {'(null)' if value is None else value}" for name, value in fields]
 
 
-def _payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonText | bytes | None:
+def _read_payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonText | bytes | None:
     if tombstone != (argument is None):
         raise UsageError(
             "a payload and --null cannot be used together" if tombstone else "the payload is missing",
@@ -195,16 +195,16 @@ def tail(
 
     With --json each record is one JSON object on a line of its own.
     """
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     kafka, pattern = definition.kafka, _pattern(definition, topics, aggregates)
     shown, names = 0, _contract_names(definition)
     try:
         with topic_reader.Reader(kafka) as reader:
             found = reader.follow(pattern, from_end=not from_beginning)
-            output.progress(
+            output.print_progress(
                 _beginning(found, ", ".join((*topics, *aggregates)) or kafka.topic, from_beginning)
             )
-            for record in topic_reader.arrivals(
+            for record in topic_reader.read_arrivals(
                 reader, pattern, limit=limit, timeout_seconds=timeout_seconds
             ):
                 arrived = replace(

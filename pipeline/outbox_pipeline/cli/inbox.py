@@ -95,7 +95,7 @@ def init(
         lines = [line for one in statements for line in f"{one.rstrip()};".split("\n")]
         return CommandResult({"statements": statements}, lines)
     with consumer_database.connect(dsn, "inbox init", table) as conn:
-        existing = schema.existing(conn, table, todo)
+        existing = schema.find_existing(conn, table, todo)
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
         )
@@ -108,8 +108,8 @@ def init(
 
         with _set_up_errors():
             if not dry_run:
-                schema.build_indexes(conn, table, todo, output.progress)
-            table_locks.run(conn, list(sql.tables(table).values()), set_up, on_progress=output.progress)
+                schema.build_indexes(conn, table, todo, output.print_progress)
+            table_locks.run(conn, list(sql.tables(table).values()), set_up, on_progress=output.print_progress)
     return _initialized(todo, existing, dry_run)
 
 
@@ -122,10 +122,10 @@ def status(dsn: str, table: str) -> CommandResult:
     Also shows how far back the inbox keeps event ids. Reads the whole table.
     """
     with consumer_database.open_inbox_session(dsn, "inbox status", table) as conn:
-        parts = retention.partitions(conn, table)
-        who = retention.consumers(conn, table)
-        window = retention.window_start(conn, table)
-        forgotten = retention.last_forgotten(conn, table)
+        parts = retention.read_partitions(conn, table)
+        who = retention.count_by_consumer(conn, table)
+        window = retention.read_window_start(conn, table)
+        forgotten = retention.read_last_forgotten(conn, table)
         states = durable.states(conn, table)
         workers = {} if durable.missing(conn, table) else durable.workers(conn, table)
     document = {
@@ -222,10 +222,10 @@ def maintain(reference: str, duration: str | None, also: tuple[str, ...], dry_ru
     owner: it also creates the upcoming partitions and drops expired ones.
     """
     app = consumer_database.load_application(reference)
-    window = app._id_window(_duration(duration) if duration else None)
+    window = app._read_id_window(_duration(duration) if duration else None)
     pruned = 0
     with consumer_database.open_inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
-        partitions = retention.partitions(conn, app.table)
+        partitions = retention.read_partitions(conn, app.table)
         todo = retention.plan(partitions, datetime.now(UTC), window, (app.name, *also))
         todo = retention.spare_others(conn, app.table, todo)
         if not dry_run:

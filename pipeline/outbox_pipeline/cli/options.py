@@ -34,8 +34,8 @@ def moment(text: str | None, option: str = "--since") -> datetime | None:
     if text is None:
         return None
     try:
-        found = datetime.fromisoformat(text)
-        return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
+        parsed = datetime.fromisoformat(text)
+        return parsed.astimezone(UTC) if parsed.tzinfo else parsed.replace(tzinfo=UTC)
     except (ValueError, OverflowError):
         raise UsageError(f"{option} {text}: not an ISO 8601 time", remedy="write 2026-01-31T12:00Z") from None
 
@@ -82,11 +82,11 @@ def cursor_numbers(text: str, count: int) -> list[int]:
     return [int(number) for number in text.split("-")]
 
 
-def page(read: Callable[[int], Entries], size: int | None) -> tuple[Entries, list[Line]]:
+def read_page(read: Callable[[int], Entries], size: int | None) -> tuple[Entries, list[Line]]:
     """Fetch one page with `read(limit)`. Return its entries, and a note if there is a next page."""
     size = size or PAGE_SIZE
-    found = read(size + 1)
-    if len(found) <= size:
-        return found, []
-    more = f"there are more: repeat the command with --after {found[size - 1]['cursor']}"
-    return found[:size], [output.hint(more)]
+    entries = read(size + 1)  # the extra entry shows whether there is a next page
+    if len(entries) <= size:
+        return entries, []
+    more = f"there are more: repeat the command with --after {entries[size - 1]['cursor']}"
+    return entries[:size], [output.hint(more)]

@@ -103,7 +103,7 @@ def log(level: int, text: str, **fields: object) -> None:
 
 
 def show(result: CommandResult, *, as_json: bool) -> None:
-    """Print a result."""
+    """Print the lines of a result, or its document if `as_json` is set or `lines` is None; then its notes."""
     _end_total()
     if result.lines is not None and not as_json:
         _print(result.lines, verbatim=result.verbatim)
@@ -123,23 +123,28 @@ def _as_invoked(line: str | Line) -> str | Line:
 
 
 def _print(lines: Lines, *, verbatim: bool = False) -> None:
-    for one in lines if verbatim else map(_as_invoked, lines):
+    """Print lines, escaped, or log them as JSON with the level that their label implies.
+
+    Unless they are `verbatim`, the outboxctl commands in them are rewritten for the way in which the program
+    was started, such as through manage.py.
+    """
+    for line in lines if verbatim else map(_as_invoked, lines):
         _end_total()
         if _stream.json_log:
-            text = one if isinstance(one, str) else one.label + one.text
+            text = line if isinstance(line, str) else line.label + line.text
             label = next((label for label in _LEVELS if text.startswith(label)), "")
             log(_LEVELS.get(label, logging.INFO), text.removeprefix(label))
-        elif isinstance(one, str):
-            click.echo(escaped(one))
+        elif isinstance(line, str):
+            click.echo(escaped(line))
         else:
-            label = one.label and click.style(escaped(one.label), fg=one.colour, bold=one.bold)
-            click.echo(label + excerpt(one.text), err=one.stderr)
+            label = line.label and click.style(escaped(line.label), fg=line.colour, bold=line.bold)
+            click.echo(label + excerpt(line.text), err=line.stderr)
 
 
 def failure(error: OutboxError) -> CommandResult:
     """Return the result of a command that raised `error`."""
-    found = {"problem": error.problem, "where": error.where, "remedy": as_invoked(error.remedy)}
-    document = {"error": found, "exit_code": int(error.exit_code)}
+    details = {"problem": error.problem, "where": error.where, "remedy": as_invoked(error.remedy)}
+    document = {"error": details, "exit_code": int(error.exit_code)}
     return CommandResult(document, (), error.exit_code, [error_line(str(error))])
 
 
@@ -163,15 +168,20 @@ def error_line(text: str) -> Line:
     return Line(" ".join(text.split()), "error: ", "red", stderr=True)
 
 
-def progress(text: str) -> None:
-    """Print progress now. Running totals share one line on a terminal, and are thinned out elsewhere."""
+def print_progress(text: str) -> None:
+    """Print progress on stderr now.
+
+    On a terminal, each RunningTotal overwrites the previous one. Elsewhere, consecutive totals are printed at
+    most once in TOTAL_SECONDS, and the others are dropped.
+    """
     if not isinstance(text, RunningTotal):
         _print([hint(text)])
         return
-    now, last = time.monotonic(), _stream.total_printed_at
+
+    now, last_printed_at = time.monotonic(), _stream.total_printed_at
     if sys.stderr.isatty():
         click.echo(f"\r{excerpt(text)}", nl=False, err=True)
-    elif last is None or now - last >= TOTAL_SECONDS:
+    elif last_printed_at is None or now - last_printed_at >= TOTAL_SECONDS:
         _print([hint(text)])
     else:
         return
@@ -179,12 +189,13 @@ def progress(text: str) -> None:
 
 
 def _end_total() -> None:
+    """End the line of a running total on a terminal, so that the next output starts on a new line."""
     if _stream.total_printed_at is not None and sys.stderr.isatty():
         click.echo(err=True)
     _stream.total_printed_at = None
 
 
-def warning(text: str) -> None:
+def print_warning(text: str) -> None:
     """Print a warning now."""
     _print([warning_line(text)])
 
@@ -198,7 +209,10 @@ def width() -> int | None:
 
 def table(rows: Iterable[Sequence[str]], header: Sequence[str]) -> Lines:
     """Align rows under a header."""
-    cells = [header, *([excerpt(cell) for cell in row] for row in rows)]
+    cells = [header]
+    for row in rows:
+        cells.append([excerpt(cell) for cell in row])
+
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     title, *body = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)
     return [Line("", title, bold=True), *body]

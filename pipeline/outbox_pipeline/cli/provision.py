@@ -48,7 +48,7 @@ def open_for_provisioning(definition: Definition, *, only_look: bool = False) ->
     database = definition.postgres.database
     try:
         with open_pipeline(
-            definition, on_progress=output.progress, only_look=only_look, impatient=True
+            definition, on_progress=output.print_progress, only_look=only_look, impatient=True
         ) as pipeline:
             yield pipeline
     except psycopg.OperationalError as error:
@@ -77,7 +77,7 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
     if invocation.several:
         return _plan_of_several(invocation, add_partitions)
 
-    comparison = _plan(invocation.definition(), add_partitions)
+    comparison = _plan(invocation.load_definition(), add_partitions)
     return CommandResult(
         comparison.document(),
         _sql_lines(comparison) if as_sql else _plan_lines(comparison),
@@ -86,6 +86,7 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
 
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
+    """Compare the definition with the live system. Without Kafka, compare the relay's objects."""
     if not definition.has_kafka:
         with open_for_provisioning(definition) as pipeline:
             return set_up_relay(pipeline, dry_run=True)
@@ -94,6 +95,7 @@ def _plan(definition: Definition, add_partitions: bool) -> Plan:
 
 
 def _plan_of_several(invocation: Invocation, add_partitions: bool) -> CommandResult:
+    """Run `plan` for each pipeline. The lines leave out the objects that are present and have no warning."""
     plans, errors = several_pipelines.run_each(
         invocation, lambda definition, _: _plan(definition, add_partitions)
     )
@@ -138,7 +140,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
 
     For a RabbitMQ pipeline, the command creates the outbox, the relay's tables and the exchange.
     """
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     with open_for_provisioning(definition) as pipeline:
         identity.refuse_copy(pipeline)
 
@@ -146,11 +148,12 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
             comparison = set_up_relay(pipeline, dry_run=dry_run)
             if dry_run:
                 return CommandResult(comparison.document(), _plan_lines(comparison), comparison.exit_code)
-            return _applied(comparison)
+            return _apply_result(comparison)
 
         if dry_run:
             comparison = provision.plan(pipeline, add_partitions=add_partitions)
             invocation.show(CommandResult(None, _plan_lines(comparison)))
+            # This raises if `apply` could not finish, so the plan is printed first.
             provision.check(pipeline, add_partitions=add_partitions)
             return CommandResult(comparison.document(), (), comparison.exit_code)
 
@@ -161,11 +164,11 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
             title = "applied, except for the connector, which a Kubernetes operator manages:"
             connectors = Plan(done.objects[-definition.postgres.shards :])  # they are the last steps
             return CommandResult(
-                _applied(done).document, [title, *_plan_lines(connectors)], ExitCode.DIFFERENT
+                _apply_result(done).document, [title, *_plan_lines(connectors)], ExitCode.DIFFERENT
             )
 
         delivery = None if no_wait else delivery_check.check_after_apply(pipeline, done)
-        return _applied(done, delivery)
+        return _apply_result(done, delivery)
 
 
 def _needs_configuration(definition: Definition, done: Plan) -> bool:
@@ -177,22 +180,26 @@ def _needs_configuration(definition: Definition, done: Plan) -> bool:
 
 
 def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
-    """Show the configuration of an external connector, and its slot if that has no reader."""
+    """Return the result of `apply` for a connector that somebody else runs, with exit code 3.
+
+    It holds the configuration for that connector, with secrets masked, and a warning if nothing reads the
+    slot. PostgreSQL is asked for its version and about the slot.
+    """
     major = postgres.server_major(pipeline.conn)
-    config = _printable(pipeline.definition, ASSUMED, major, show_secrets=False)
+    config = _render_config(pipeline.definition, ASSUMED, major, show_secrets=False)
     connector = {"name": pipeline.connector, "config": config}
-    unread = [] if external_connector.is_reading(pipeline) else [pipeline.slot]
+    unread_slots = [] if external_connector.is_reading(pipeline) else [pipeline.slot]
 
     lines: list[str | Line] = [
         "applied, except for the connector, which somebody else runs. It needs this configuration:",
         *json_text(connector, indent=2).split("\n"),
     ]
-    if unread:
+    if unread_slots:
         kept = "it keeps all WAL until the connector runs, or outboxctl destroy"
         lines.append(output.warning_line(f"nothing reads slot {pipeline.slot}: {kept}"))
     lines.append("next: give the connector this configuration; when it runs, run outboxctl apply again")
 
-    document = {**done.document(), "proof": None, "connectors": [connector], "unread_slots": unread}
+    document = {**done.document(), "proof": None, "connectors": [connector], "unread_slots": unread_slots}
     return CommandResult(document, lines, ExitCode.DIFFERENT)
 
 
@@ -201,14 +208,17 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
     from outbox_pipeline.relay import relay_objects  # imports the whole relay
 
     conn, definition = pipeline.conn, pipeline.definition
-    options = relay_objects.current_options(conn, definition)
+    options = relay_objects.read_current_options(conn, definition)
     if dry_run:
         return relay_objects.plan(conn, definition, options)
-    return relay_objects.init(conn, definition, options, on_progress=output.progress)
+    return relay_objects.init(conn, definition, options, on_progress=output.print_progress)
 
 
-def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:
-    """Return the result of `apply`: what it has changed, and what the check of delivery has shown."""
+def _apply_result(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:
+    """Return the result of `apply`: what it has changed, and what the check of delivery has shown.
+
+    `done` has the state of each object before `apply`. `delivery` is None if delivery was not checked.
+    """
     created = sum(planned.state is State.MISSING for planned in done.objects)
     changed = sum(planned.state is State.DIFFERENT for planned in done.objects)
     counts = (
@@ -217,12 +227,19 @@ def _applied(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -
     if delivery is None:
         return CommandResult({**done.document(), "proof": None}, [counts])
 
-    steady, canary = delivery.steady_seconds, delivery.canary_seconds
-    proof = {"steady_seconds": steady and round(steady, 3), "canary_seconds": canary and round(canary, 3)}
+    steady_seconds, canary_seconds = delivery.steady_seconds, delivery.canary_seconds
+    proof = {
+        "steady_seconds": steady_seconds and round(steady_seconds, 3),
+        "canary_seconds": canary_seconds and round(canary_seconds, 3),
+    }
     line = "the task runs, but delivery was not tested: run outboxctl audit"
-    if canary is not None:
-        task = "" if steady is None else f"the task is running (watched for {steady:.1f} s), and "
-        line = f"proved: {task}a canary went from PostgreSQL to Kafka in {canary * 1000:.0f} ms"
+    if canary_seconds is not None:
+        task = (
+            ""
+            if steady_seconds is None
+            else f"the task is running (watched for {steady_seconds:.1f} s), and "
+        )
+        line = f"proved: {task}a canary went from PostgreSQL to Kafka in {canary_seconds * 1000:.0f} ms"
     return CommandResult({**done.document(), "proof": proof}, [counts, line])
 
 
@@ -235,7 +252,7 @@ def ddl(invocation: Invocation) -> CommandResult:
     """
     from outbox_pipeline.frameworks.ddl import outbox_script  # imports the consumers
 
-    script = outbox_script(invocation.definition())
+    script = outbox_script(invocation.load_definition())
     return CommandResult({"statements": [script]}, f"{script};".split("\n"), verbatim=True)
 
 
@@ -257,31 +274,34 @@ def destroy(
 
     Events that the connector has not delivered yet stay in the table, but no connector will send them.
     """
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     with open_for_provisioning(definition) as pipeline:
         removals = destruction.plan(pipeline, data=data, skip=skip)
-        if _leaves_postgres(definition, skip):
+        if _removes_outside_postgres(definition, skip):
             try:
                 identity.refuse_copy(pipeline)  # if Connect answers after all, it may know of an original
             except Unreachable:
                 if destruction.CONNECT not in skip:
                     raise
                 identity.refuse_copy(pipeline, ask_connect=False)
+
         rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
         invocation.show(CommandResult(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))
         destruction.check(pipeline, removals)
+
         lines: list[str] = []
         if not dry_run and any(removal.removes for removal in removals):
             if not yes and not invocation.ask_consent("Remove them?", "destroy"):
                 return CommandResult(None, [output.hint("nothing was removed")])
             planned, removals = removals, destruction.destroy(pipeline, data=data, skip=skip)
             lines = list(_destroyed_lines(planned, removals))
+
     return CommandResult(
         {"objects": [removal.document() for removal in removals], "done": not dry_run}, lines
     )
 
 
-def _leaves_postgres(definition: Definition, skip: tuple[str, ...]) -> bool:
+def _removes_outside_postgres(definition: Definition, skip: tuple[str, ...]) -> bool:
     """Return whether `destroy` may remove something that a copy of the database shares with its original."""
     skips_connect = destruction.CONNECT in skip or not definition.has_kafka
     return not (skips_connect and definition.destination.name in skip)
@@ -346,33 +366,42 @@ def render(
     """
     if explain and show_secrets:
         raise UsageError("--explain and --show-secrets cannot be used together")
-    definition = invocation.definition()
+
+    definition = invocation.load_definition()
     if file_format == "strimzi":
         _check_resource_names(definition, {"--cluster": cluster, "--kafka-cluster": kafka_cluster})
+
     version = _find_debezium_version(definition, debezium_text)
     if shortfall := PROVISIONING.shortfall(version, None):
         raise Unsupported(shortfall, remedy=PROVISIONING.remedy)
     postgres_major = _read_postgres_major(definition) if major is None else major
+
     if explain:
-        return _explained(definition, version, postgres_major)
+        return _explanation_result(definition, version, postgres_major)
+
     configs = {
-        shard.connect.connector: _printable(shard, version, postgres_major, show_secrets)
+        shard.connect.connector: _render_config(shard, version, postgres_major, show_secrets)
         for shard in definition.shards
     }
     if file_format == "json":
         return CommandResult(
             _one_or_all([{"name": name, "config": config} for name, config in configs.items()])
         )
+
     api = api_version or ("v1" if file_format == "strimzi" else "v1beta2")
     topics = event_topics.specs(definition) if file_format == "strimzi" else ()
     resources = [strimzi.topic_resource(topic, kafka_cluster, api) for topic in topics]
     resources += [strimzi.resource(name, config, cluster, api) for name, config in configs.items()]
-    listed = {"apiVersion": "v1", "kind": "List", "items": resources}
+    resource_list = {"apiVersion": "v1", "kind": "List", "items": resources}
     lines = "---\n".join(map(strimzi.as_yaml, resources)).rstrip().split("\n")
-    return CommandResult(listed if file_format == "strimzi" else _one_or_all(resources), lines)
+    return CommandResult(resource_list if file_format == "strimzi" else _one_or_all(resources), lines)
 
 
 def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
+    """Raise UsageError if Kubernetes would not accept the name of a cluster or of the connector.
+
+    `clusters` maps each option to the name that it gives.
+    """
     for where, name in {**clusters, "connect.connector": definition.connect.connector}.items():
         if not strimzi.is_resource_name(name):
             remedy = "use lower case letters, digits, '-' and '.'"
@@ -383,29 +412,44 @@ def _one_or_all(documents: list[dict[str, Any]]) -> object:
     return documents[0] if len(documents) == 1 else documents
 
 
-def _printable(shard: Definition, version: Version, major: int, show_secrets: bool) -> dict[str, str]:
-    config, preserve = render_connector(shard, debezium=version, postgres_major=major), shard.connect.preserve
+def _render_config(shard: Definition, version: Version, major: int, show_secrets: bool) -> dict[str, str]:
+    """Return the configuration of a shard's connector for printing. `major` is PostgreSQL's version.
+
+    Properties that are stored only in Kafka Connect get a placeholder, and secrets are masked unless
+    `show_secrets` is set. In both cases a warning is printed.
+    """
+    config = render_connector(shard, debezium=version, postgres_major=major)
+    preserve = shard.connect.preserve
     config = preserved_properties.to_store(config, preserve, dict.fromkeys(preserve, HIDDEN))
     for key in (key for key in preserve if config.get(key) == HIDDEN):
-        output.warning(f"{key} is stored only in Kafka Connect: replace {HIDDEN} before you use the output")
-    return config if show_secrets else _masked(config)
+        output.print_warning(
+            f"{key} is stored only in Kafka Connect: replace {HIDDEN} before you use the output"
+        )
+    return config if show_secrets else _mask_secrets(config)
 
 
-def _masked(config: dict[str, str]) -> dict[str, str]:
+def _mask_secrets(config: dict[str, str]) -> dict[str, str]:
+    """Return the configuration with its secrets masked, and print a warning that names their keys."""
     masked = {key: masking.shown(key, value) for key, value in config.items()}
     if hidden := [key for key in config if masked[key] != config[key]]:
-        output.warning(f"masked: {', '.join(hidden)}; to register this output, add --show-secrets")
+        output.print_warning(f"masked: {', '.join(hidden)}; to register this output, add --show-secrets")
     return masked
 
 
 def _find_debezium_version(definition: Definition, text: str | None) -> Version:
+    """Return the version that --debezium gives as `text`, or else ask Kafka Connect for it.
+
+    Without Connect's REST API, return ASSUMED. Raises Unreachable if the connector's plugin is not installed.
+    """
     if text is not None:
         try:
             return Version.parse(text)
         except ValueError:
             raise UsageError(f"not a Debezium version: {text!r}", remedy="write it as 3.7.0.Final") from None
+
     if not definition.connect.has_api:
         return ASSUMED
+
     with ConnectClient(definition.connect, patience=time_limits.PLAN_REBALANCE) as client:
         version = client.debezium_version()
         if version is None:
@@ -422,16 +466,22 @@ def _read_postgres_major(definition: Definition) -> int:
         return postgres.server_major(conn)
 
 
-def _explained(definition: Definition, version: Version, major: int) -> CommandResult:
+def _explanation_result(definition: Definition, version: Version, major: int) -> CommandResult:
+    """Return the result of `render --explain`: the properties of each shard's connector, with reasons."""
     documents, lines = [], []
     for shard in definition.shards:
-        name, found = shard.connect.connector, reasons(shard, debezium=version, postgres_major=major)
+        name = shard.connect.connector
+        shard_reasons = reasons(shard, debezium=version, postgres_major=major)
         properties = [
-            {"key": r.key, "value": r.value, "why": r.why, "overridden": r.overridden} for r in found
+            {"key": reason.key, "value": reason.value, "why": reason.why, "overridden": reason.overridden}
+            for reason in shard_reasons
         ]
         documents.append({"name": name, "properties": properties})
-        lines += [f"# {name}"] if len(definition.shards) > 1 else []
-        lines += [line for r in found for line in (f"{r.key} = {r.value}", f"    {r.why}")]
+
+        if len(definition.shards) > 1:
+            lines.append(f"# {name}")
+        for reason in shard_reasons:
+            lines += [f"{reason.key} = {reason.value}", f"    {reason.why}"]
     return CommandResult(_one_or_all(documents), lines)
 
 
@@ -448,12 +498,16 @@ def _plan_lines(comparison: Plan) -> Lines:
         if planned.remedy:
             yield f"{'':13}do:  {planned.remedy}"
 
-    yield from (output.warning_line(text) for planned in comparison.objects for text in planned.warnings)
+    for planned in comparison.objects:
+        for text in planned.warnings:
+            yield output.warning_line(text)
+
     noun = "object differs" if comparison.differences == 1 else "objects differ"
     yield f"{comparison.differences} {noun}" if comparison.differences else "nothing differs"
 
 
 def _sql_lines(comparison: Plan) -> Lines:
+    """Yield the SQL statements of a plan, with an SQL comment in place of each blocked object."""
     for planned in comparison.objects:
         if planned.state is State.BLOCKED:
             yield f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}"

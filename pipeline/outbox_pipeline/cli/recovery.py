@@ -79,44 +79,49 @@ def recover_(
 
     An external connector is left to you: the command says how to start it, and exits 3. Then run it again.
     """
-    begin = moment(since)
+    since_time = moment(since)
     with invocation.open_pipeline() as pipeline:
         recover.check_identity(pipeline, moved=moved)
-        found = recover.plan(pipeline, moved=moved)
-        output.progress(f"{found.title}: {found.cause}")
-        for number, step in enumerate(found.steps, 1):
-            output.progress(f"  {number}. {step}")
+        plan = recover.plan(pipeline, moved=moved)
+        output.print_progress(f"{plan.title}: {plan.cause}")
+        for number, step in enumerate(plan.steps, 1):
+            output.print_progress(f"  {number}. {step}")
+
         if dry_run:
             rows = recover.preview(
-                pipeline, found, since=begin, after=delivered_until, include_unknown=include_unknown
+                pipeline, plan, since=since_time, after=delivered_until, include_unknown=include_unknown
             )
-            listed = [str(one) for one in rows[:MAX_LISTED]]
-            document = {**found.document(), "missing": listed, "missing_count": len(rows), "dry_run": True}
+            listed = [str(event_id) for event_id in rows[:MAX_LISTED]]
+            document = {**plan.document(), "missing": listed, "missing_count": len(rows), "dry_run": True}
             title = f"{len(rows):,} events are known to be missing now, and would be published"
             return CommandResult(document, [title, *id_lines("missing", listed, len(rows))])
-        if moved and found.code != Publisher.RELAY:
-            output.warning(_left_behind(pipeline.definition))
-        done = recover.recover(
+
+        if moved and plan.code != Publisher.RELAY:
+            output.print_warning(_left_behind(pipeline.definition))
+        result = recover.recover(
             pipeline,
-            since=begin,
+            since=since_time,
             delivered_until=delivered_until,
             rate=rate,
             settle_seconds=settle,
             include_unknown=include_unknown,
             moved=moved,
         )
-    if done.report is None:
+
+    if result.report is None:
         unread = f"nothing reads slot {pipeline.slot}: it keeps all WAL until the connector runs"
-        title = f"{done.published:,} events published; {unread}"
-        return CommandResult(done.document(), [title, *done.instructions], done.exit_code)
-    lines = list(audit_lines(done.report, f"{done.published:,} events published; "))
-    if done.report.unexpected and pipeline.definition.outbox.rows is RowPolicy.KEPT:
+        title = f"{result.published:,} events published; {unread}"
+        return CommandResult(result.document(), [title, *result.instructions], result.exit_code)
+
+    lines = list(audit_lines(result.report, f"{result.published:,} events published; "))
+    if result.report.unexpected and pipeline.definition.outbox.rows is RowPolicy.KEPT:
         why = "unexpected records have no row: their rows were deleted early, or lost in a restore"
         lines.append(output.warning_line(why))
-    return CommandResult(done.document(), lines, done.exit_code)
+    return CommandResult(result.document(), lines, result.exit_code)
 
 
 def _left_behind(definition: Definition) -> str:
+    """Return the warning about the slots that stay on the former server after a move."""
     slots = ", ".join(shard.postgres.slot for shard in definition.shards)
     return (
         f"if the former server still runs, slot {slots} stays there without a reader and keeps all its WAL: "
@@ -161,6 +166,7 @@ def write_off_(
         raise UsageError("--id and --only-unknown need a definition file", remedy="leave them out")
     if scope is not None and (ids or only_unknown):
         raise UsageError("--scope excludes --id and --only-unknown", remedy="leave them out")
+
     parts = () if scope is None else parse_scope(scope)
     return _write_off(invocation, reason, parts, ids, only_unknown=only_unknown, yes=yes, dry_run=dry_run)
 
@@ -175,17 +181,24 @@ def _write_off(
     yes: bool,
     dry_run: bool,
 ) -> CommandResult:
-    """Write off the losses that are stored in the database, and then those on this machine."""
-    local = {} if ids or only_unknown else _local_gaps(invocation.definition(), parts)
-    local_gaps = tuple(chain.from_iterable(local.values()))
-    tables = [part for part in parts if part.kind is LossKind.TABLE and local_gaps]
-    here = {*tables, *(gap.scope for gap in local_gaps)}
-    in_database = [part for part in parts if part not in here]
-    if invocation.observes and in_database:
+    """Write off the losses that are stored in the database, and then those on this machine.
+
+    `parts` is the parsed --scope, and empty without it. Unless a scope, ids, `yes` or `dry_run` is given, the
+    losses are shown first and the user is asked. Raises Refused if they differ from what was shown.
+    """
+    gaps_by_folder = {} if ids or only_unknown else _read_local_gaps(invocation.load_definition(), parts)
+    local_gaps = tuple(chain.from_iterable(gaps_by_folder.values()))
+
+    # Divide the scope between this machine and the database. Its tables go with the local gaps, if any.
+    table_parts = [part for part in parts if part.kind is LossKind.TABLE and local_gaps]
+    local_parts = {*table_parts, *(gap.scope for gap in local_gaps)}
+    database_parts = [part for part in parts if part not in local_parts]
+    if invocation.observes and database_parts:
         raise missing_rows.out_of_date()
 
-    def write_off(*, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
-        if invocation.observes or (parts and not in_database):
+    def write_off_in_database(*, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
+        """Write off the losses in the database; do nothing if it is only observed or not in the scope."""
+        if invocation.observes or (parts and not database_parts):
             return WriteOff()
         with invocation.open_pipeline() as pipeline:
             return missing_rows.write_off(
@@ -193,29 +206,31 @@ def _write_off(
                 reason,
                 ids=ids,
                 only_unknown=only_unknown,
-                scope=in_database,
+                scope=database_parts,
                 shown=shown,
                 dry_run=dry_run,
             )
 
     shown = None
     if not (parts or ids or yes or dry_run):  # no lock and no snapshot is held while a person thinks
-        shown = write_off(dry_run=True)
+        shown = write_off_in_database(dry_run=True)
         if shown != WriteOff() or local_gaps:
             invocation.show(
                 CommandResult(None, _write_off_lines(invocation, shown, local_gaps, dry_run=True))
             )
             invocation.confirm("Give these up?", "write-off", yes=False)
-        if not only_unknown and local != _local_gaps(invocation.definition(), parts):
+        if not only_unknown and gaps_by_folder != _read_local_gaps(invocation.load_definition(), parts):
             raise missing_rows.out_of_date()
-    done = write_off(dry_run=dry_run, shown=shown)
+
+    done = write_off_in_database(dry_run=dry_run, shown=shown)
     if not dry_run:
-        _write_off_here(local, tables, reason)
+        _write_off_here(gaps_by_folder, table_parts, reason)
+
     document = replace(done, gaps=(*done.gaps, *local_gaps)).document()
     lines = _write_off_lines(invocation, done, local_gaps, dry_run=dry_run)
-    if tables:
+    if table_parts:
         lines.append(
-            f"and the changes without a record that were shown for {count(len(tables), 'table')}, "
+            f"and the changes without a record that were shown for {count(len(table_parts), 'table')}, "
             "unless more have been counted since"
         )
     return CommandResult({**document, "dry_run": dry_run}, lines)
@@ -224,6 +239,7 @@ def _write_off(
 def _write_off_lines(
     invocation: Invocation, done: WriteOff, local_gaps: tuple[Gap, ...], *, dry_run: bool
 ) -> list[str | output.Line]:
+    """Return the lines that list what was or would be written off: `done` in the database, and the gaps."""
     gaps = (*done.gaps, *local_gaps)
     what = f"{done.events:,} events"
     if gaps and done.events:
@@ -239,22 +255,30 @@ def _write_off_lines(
     return lines
 
 
-def _local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict[GapFiles, tuple[Gap, ...]]:
-    """Return the gaps on this machine that may be written off, by folder. An empty scope selects all."""
-    found = {}
+def _read_local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict[GapFiles, tuple[Gap, ...]]:
+    """Read the gaps on this machine that may be written off, by folder. An empty scope selects all.
+
+    A gap that only a recovery can repair is left out, unless the pipeline is only observed. Raises
+    UnknownFormat if the file of a selected gap has another format number.
+    """
+    gaps_by_folder = {}
     for shard in definition.shards:
         files = GapFiles.of(os.environ, shard)
         gaps = (gap for gap in files.read() if shard.observed or not gap.needs_repair)
-        found[files] = tuple(gap for gap in gaps if not scope or gap.scope in scope)
-        for gap in found[files]:
+        gaps_by_folder[files] = tuple(gap for gap in gaps if not scope or gap.scope in scope)
+        for gap in gaps_by_folder[files]:
             files.check_format(gap)  # before anything is written off in the database
-    return {files: gaps for files, gaps in found.items() if gaps}
+    return {files: gaps for files, gaps in gaps_by_folder.items() if gaps}
 
 
 def _write_off_here(
-    local: Mapping[GapFiles, tuple[Gap, ...]], tables: Sequence[ScopePart], reason: str
+    gaps_by_folder: Mapping[GapFiles, tuple[Gap, ...]], tables: Sequence[ScopePart], reason: str
 ) -> None:
-    for files, gaps in local.items():
+    """Log the write-off in each folder on this machine, and remove its gaps. Raises Failed if it cannot.
+
+    `tables` name the changes without a record that were shown with the gaps.
+    """
+    for files, gaps in gaps_by_folder.items():
         try:
             files.write_off(gaps, reason, tables)
         except OSError as error:

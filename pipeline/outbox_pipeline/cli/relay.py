@@ -112,13 +112,15 @@ def relay_(
     if stripes or no_notify or archive or moved or dry_run:
         raise UsageError("--stripes, --no-notify, --archive, --moved and --dry-run require --init")
     settings = relay.RelaySettings(
-        mode=relay.Mode(mode) if mode else _stored_mode(invocation),
+        mode=relay.Mode(mode) if mode else _read_stored_mode(invocation),
         transactions=transactions == "on",
         on_poison=relay.OnPoison(on_poison),
         **given,
     )
     if not settings.transactions:
-        output.warning("transactions are off: after a crash up to one batch per stripe is published again")
+        output.print_warning(
+            "transactions are off: after a crash up to one batch per stripe is published again"
+        )
     stop, waiter, began = Event(), Waiter(), time.monotonic()
 
     def end() -> None:
@@ -127,25 +129,25 @@ def relay_(
 
     with Stopping(end) as stopping:
         done = relay.run(
-            invocation.definition(),
+            invocation.load_definition(),
             settings,
-            on_progress=output.progress,
+            on_progress=output.print_progress,
             stop=stop,
             waiter=waiter,
             listen=address,
         )
     if not stopping.received:
-        why, code = _left(invocation, settings, done, began)
+        why, code = _read_undelivered(invocation, settings, done, began)
     elif settings.until_empty:
         why, code = f"{stopping.received}; rows from before its start may be unpublished", ExitCode.FAILED
     else:
         why, code = stopping.received, ExitCode.OK
-    output.progress(f"the relay ended: {why}")
+    output.print_progress(f"the relay ended: {why}")
     line = ", ".join(f"{name.replace('_', ' ')} {n:,}" for name, n in done.document().items())
     return CommandResult(done.document(), [line], code)
 
 
-def _left(
+def _read_undelivered(
     invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters, began: float
 ) -> tuple[str, ExitCode]:
     """Describe what a relay that found nothing more to publish has left undelivered, with the exit code."""
@@ -162,7 +164,7 @@ def _left(
     return "no row from before its start is left", ExitCode.OK
 
 
-def _stored_mode(invocation: Invocation) -> relay.Mode:
+def _read_stored_mode(invocation: Invocation) -> relay.Mode:
     """Return ARCHIVE if the outbox has a history table: a forgotten option must not delete its events."""
     with invocation.open_pipeline() as pipeline:
         archives = relay_objects.read(pipeline.conn, relay_names(pipeline.definition)).history
@@ -172,16 +174,16 @@ def _stored_mode(invocation: Invocation) -> relay.Mode:
 def _init(
     invocation: Invocation, stripes: int | None, *, notify: bool, archive: bool, moved: bool, dry_run: bool
 ) -> CommandResult:
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
         if not moved:
             identity.refuse_other_database(conn, definition, None)
-        number = stripes or relay_objects.current_options(conn, definition).stripes
+        number = stripes or relay_objects.read_current_options(conn, definition).stripes
         options = relay_objects.SetUpOptions(number, notify=notify, archive=archive)
         if dry_run:
             found = relay_objects.plan(conn, definition, options)
         else:
-            found = relay_objects.init(conn, definition, options, on_progress=output.progress)
+            found = relay_objects.init(conn, definition, options, on_progress=output.print_progress)
             if moved:
                 origin.record(conn, definition)
     return CommandResult(

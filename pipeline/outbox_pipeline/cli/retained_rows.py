@@ -55,10 +55,13 @@ def replay_(
     """
     with invocation.open_pipeline() as pipeline:
         selection = _selection(outbox_shape.read(pipeline.conn, pipeline.definition.outbox), **conditions)
+
         relayed = publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
         identity.refuse_copy(pipeline, ask_connect=not relayed)
+
         selection = replay.add_newest_of_keys(pipeline, selection)
         published = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
+
     document = {"events": published, "published": not dry_run, "selection": str(selection)}
     events = "1 event" if published == 1 else f"{published:,} events"
     return CommandResult(document, [f"{events} {'would be ' if dry_run else ''}published again"])
@@ -73,15 +76,17 @@ def _selection(
     aggregate_type: str | None,
     aggregate: tuple[str, str] | None,
 ) -> replay.Selection:
+    """Return the selection that the options of `replay` describe. Raises UsageError if they conflict."""
     if aggregate and aggregate_type is not None:
         raise UsageError("--aggregate and --aggregate-type cannot be used together")
-    kind, key = aggregate or (aggregate_type, None)
+    selected_type, aggregate_id = aggregate or (aggregate_type, None)
     start = moment(since)
     end = moment(until, "--until")
     if start and end and end <= start:
         raise UsageError(f"--until {until} is not after --since {since}")
-    named = [shape.parse_id(event_id) for event_id in ids]
-    return replay.Selection(named or None, start, kind, key, end)
+
+    event_ids = [shape.parse_id(event_id) for event_id in ids]
+    return replay.Selection(event_ids or None, start, selected_type, aggregate_id, end)
 
 
 @click.command("prune")
@@ -102,6 +107,7 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     """
     with invocation.open_pipeline() as pipeline:
         done = maintenance.run(pipeline, dry_run=dry_run)
+
     document = {**done.pruned.document(), "created_partitions": list(done.created), "dry_run": dry_run}
     lines = list(_pruned_lines(done.pruned, dry_run))
     if done.created:
@@ -110,16 +116,18 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
 
 
 def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
+    """Yield what `prune` has removed, with warnings if it stopped early or kept old rows."""
     verb = "would be removed" if dry_run else "removed"
     yield (
         f"{done.rows:,} rows {verb}, {len(done.partitions)} daily partitions dropped, "
         f"{done.freed_bytes:,} bytes freed, {done.reusable_bytes:,} bytes reusable for new rows"
     )
+
     if done.stopped:
         yield output.warning_line(f"stopped early: {done.stopped}")
-    if others := done.unverified - done.expired:
+    if undecided := done.unverified - done.expired:
         yield output.warning_line(
-            f"{others:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
+            f"{undecided:,} old rows are kept: they are not known to be delivered; run outboxctl audit"
         )
     if done.expired:
         yield output.warning_line(

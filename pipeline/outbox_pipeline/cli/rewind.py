@@ -60,7 +60,7 @@ def rewind_(
         warnings = list(_warnings(consumer, plan))
         invocation.show(CommandResult(None, _plan_lines(plan, event_type, forgotten)))
         for text in warnings:
-            output.warning(text)
+            output.print_warning(text)
         if not dry_run:
             if plan.gives_up_lost_events:
                 invocation.confirm("Go on without the earlier lost events?", "this rewind", yes=yes)

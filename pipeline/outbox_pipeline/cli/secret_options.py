@@ -29,12 +29,17 @@ _LIBPQ_SECRETS: Final = (
 _URL_SECRET = re.compile(r"[@?]|(?<!/)/[^/]{20}")
 
 
-def _file_content(reference: str, option: str) -> str:
+def _read_value_file(reference: str, option: str) -> str:
+    """Return the stripped text of the file that `reference`, written as `@FILE`, names.
+
+    Raises a UsageError that names `option` if the file is unreadable, empty or too large.
+    """
     try:
         with Path(reference[1:]).open("rb") as file:
             content = file.read(_MAX_FILE_BYTES + 1)
     except OSError as error:
         raise UsageError(f"cannot be read: {error.strerror}", where=f"{option} {reference}") from None
+
     if not content.strip() or len(content) > _MAX_FILE_BYTES:
         problem = "is too large" if content.strip() else "is empty"
         raise UsageError(problem, where=f"{option} {reference}", remedy="write only the value into the file")
@@ -47,12 +52,14 @@ def connection_string(given: str, option: str) -> str:
     Raises UsageError if the string is invalid, or if a password is given directly on the command line.
     """
     from_file = given.startswith("@")
-    dsn = _file_content(given, option) if from_file else given
+    dsn = _read_value_file(given, option) if from_file else given
+
     try:
         settings = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeError):
         remedy = "write host=… port=… user=… or postgresql://user@host:port/database"
         raise UsageError(f"{option} is not a connection string that libpq can read", remedy=remedy) from None
+
     if not from_file and any(settings.get(name) for name in _LIBPQ_SECRETS):
         raise UsageError(
             f"{option} contains a password that every user of this machine can read",
@@ -62,6 +69,7 @@ def connection_string(given: str, option: str) -> str:
 
 
 def _dsn(context: click.Context, parameter: click.Parameter, given: str) -> str:
+    """Return the connection string of --dsn. Under manage.py, the default is the project's database."""
     project = project_of(context)
     if project is not None and not given:
         return project.dsn.value
@@ -69,8 +77,12 @@ def _dsn(context: click.Context, parameter: click.Parameter, given: str) -> str:
 
 
 def _webhook(context: click.Context, parameter: click.Parameter, given: str) -> str:
+    """Return the URL of --notify, reading it from the file if it is given as `@FILE`.
+
+    Raises UsageError if a URL on the command line, not one in the environment, seems to contain a secret.
+    """
     if given.startswith("@"):
-        return _file_content(given, "--notify")
+        return _read_value_file(given, "--notify")
     if context.get_parameter_source("notify") is ParameterSource.COMMANDLINE and _URL_SECRET.search(given):
         raise UsageError(
             "--notify seems to contain a token that every user of this machine can read",

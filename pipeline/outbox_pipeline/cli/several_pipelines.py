@@ -30,12 +30,17 @@ Answer = TypeVar("Answer")
 
 
 def load(invocation: Invocation) -> DefinitionSet:
-    """Load the definitions, and prepare the process for hundreds of threads and connections."""
+    """Load the definitions from their files, or derive them from a cluster's connectors.
+
+    This also prepares the whole process for hundreds of threads and connections: it lengthens Python's thread
+    switch interval, and raises the limit of open files if it can.
+    """
     sys.setswitchinterval(SWITCH_SECONDS)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, allowed), hard))
+
     if invocation.observes:
         loaded = invocation.observer().fetch_definitions()
     else:
@@ -46,27 +51,34 @@ def load(invocation: Invocation) -> DefinitionSet:
 def run_each(
     invocation: Invocation, work: Callable[[Definition, Turns], Answer]
 ) -> tuple[list[tuple[Definition, Answer]], dict[str, OutboxError]]:
-    """Run `work` for each pipeline in its own thread. The errors are keyed by definition file."""
-    found, turns = load(invocation), Turns(COMMANDS_AT_ONCE, COMMAND_SLOW_SECONDS)
+    """Run `work` for each pipeline in its own thread, a few at a time, and wait for all of them.
 
-    def in_turn(definition: Definition) -> Answer:
+    Return the results with their definitions, and the errors by definition file, including those of files
+    that could not be loaded. With --debug, an error of `work` is raised instead.
+    """
+    loaded = load(invocation)
+    turns = Turns(COMMANDS_AT_ONCE, COMMAND_SLOW_SECONDS)
+
+    def work_in_turn(definition: Definition) -> Answer:
         with turns:
             return work(definition, turns)
 
-    errors: dict[str, OutboxError] = dict(found.rejected)
+    errors: dict[str, OutboxError] = dict(loaded.rejected)
     results = []
-    futures = [background_thread.start(partial(in_turn, definition)) for definition in found.definitions]
-    for definition, future in zip(found.definitions, futures, strict=True):
+    futures = [
+        background_thread.start(partial(work_in_turn, definition)) for definition in loaded.definitions
+    ]
+    for definition, future in zip(loaded.definitions, futures, strict=True):
         try:
             results.append((definition, future.result()))
         except Exception as error:
             if invocation.debug:
                 raise
-            errors[definition.source] = _described(as_own_error(error))
+            errors[definition.source] = _as_outbox_error(as_own_error(error))
     return results, errors
 
 
-def _described(error: Exception) -> OutboxError:
+def _as_outbox_error(error: Exception) -> OutboxError:
     if isinstance(error, OutboxError):
         return error
     remedy = "run again for this file with --debug and report it"

@@ -48,8 +48,8 @@ NAGIOS = {Severity.OK: (0, "OK"), Severity.WARNING: (1, "WARNING"), Severity.CRI
 
 @dataclass(frozen=True, slots=True)
 class _Options:
-    interval: float
-    wait: float
+    interval_seconds: float  # between the two samples
+    wait_seconds: float  # for events that are neither found nor missing yet
     no_history: bool
 
 
@@ -93,16 +93,16 @@ def status(
 
     options = _Options(interval, wait, no_history)
     if invocation.several:
-        return _status_of_several(invocation, options)
+        return _assess_several(invocation, options)
 
-    answer = _look(invocation.definition(), options)
+    assessment = _look(invocation.load_definition(), options)
     if nagios:
-        return _nagios(answer)
+        return _nagios(assessment)
 
-    report = document.status(answer.facts, answer.verdict)
+    report = document.status(assessment.facts, assessment.verdict)
     if evidence:
-        report = report | {"sample": _raw_sample(answer)}
-    return CommandResult(report, _lines(answer, evidence), _exit_code(answer))
+        report = report | {"sample": _raw_sample(assessment)}
+    return CommandResult(report, _lines(assessment, evidence), _exit_code(assessment))
 
 
 def assess(definition: Definition) -> Assessment:
@@ -124,10 +124,10 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
             return look(
                 sampler,
                 thresholds_of(shard.watch),
-                interval_seconds=options.interval,
+                interval_seconds=options.interval_seconds,
                 history_file=history.of_shard(file, shard.shard),
                 sleep=sleep,
-                wait_seconds=options.wait,
+                wait_seconds=options.wait_seconds,
                 note_gaps=GapMemory(shard, store=store).record_gaps,
             )
 
@@ -138,38 +138,44 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
         return assess_all([*looks, *(partial(look_at, other, time.sleep) for other in others)])
 
 
-def _status_of_several(invocation: Invocation, options: _Options) -> CommandResult:
+def _assess_several(invocation: Invocation, options: _Options) -> CommandResult:
+    """Assess each pipeline, and return a table with the worst first.
+
+    Without definition files, the next step for each pipeline that has a problem follows the table.
+    """
     results, errors = several_pipelines.run_each(
         invocation, lambda definition, turns: _look(definition, options, turns)
     )
-    answers = overview.worst_first(answer for _, answer in results)
+    assessments = overview.worst_first(assessment for _, assessment in results)
 
-    table = output.table([overview.row(answer) for answer in answers], overview.HEADER)
-    steps = _steps(answers) if invocation.observes else ()
-    lines = [*table, *steps, overview.summary(answers, len(errors))] if answers else []
+    table = output.table([overview.row(assessment) for assessment in assessments], overview.HEADER)
+    steps = _steps(assessments) if invocation.observes else ()
+    lines = [*table, *steps, overview.summary(assessments, len(errors))] if assessments else []
 
-    code = several_pipelines.exit_code(map(_exit_code, answers), errors)
+    code = several_pipelines.exit_code(map(_exit_code, assessments), errors)
     return CommandResult(
-        overview.statuses(answers, errors), lines, code, several_pipelines.error_lines(errors)
+        overview.statuses(assessments, errors), lines, code, several_pipelines.error_lines(errors)
     )
 
 
-def _steps(answers: list[Assessment]) -> Lines:
-    for answer in answers:
-        if answer.verdict.severity is not Severity.OK and (step := answer.verdict.next_step):
-            yield f"{answer.facts.names.pipeline}:"
+def _steps(assessments: list[Assessment]) -> Lines:
+    """Yield the name and the next step of each pipeline that has a problem and a step for it."""
+    for assessment in assessments:
+        if assessment.verdict.severity is not Severity.OK and (step := assessment.verdict.next_step):
+            yield f"{assessment.facts.names.pipeline}:"
             if step.advice:
                 yield from _wrapped(f"  do: {step.advice}")
             if step.commands:
                 yield f"  run: {step.command_line}"
 
 
-def _exit_code(answer: Assessment) -> int:
-    return ExitCode.UNREACHABLE if answer.nothing_seen else answer.verdict.severity.exit_code
+def _exit_code(assessment: Assessment) -> int:
+    return ExitCode.UNREACHABLE if assessment.nothing_seen else assessment.verdict.severity.exit_code
 
 
-def _raw_sample(answer: Assessment) -> dict[str, Any]:
-    postgres, connect = answer.facts.postgres, answer.facts.connect
+def _raw_sample(assessment: Assessment) -> dict[str, Any]:
+    """Return the state of PostgreSQL and Kafka Connect for --evidence; None for one that was not seen."""
+    postgres, connect = assessment.facts.postgres, assessment.facts.connect
     return {
         # Without the figures of each table, of which there may be thousands.
         "postgres": asdict(replace(postgres, listing=None, counts={})) if postgres else None,
@@ -177,8 +183,9 @@ def _raw_sample(answer: Assessment) -> dict[str, Any]:
     }
 
 
-def _lines(answer: Assessment, evidence: bool) -> Lines:
-    verdict = answer.verdict
+def _lines(assessment: Assessment, evidence: bool) -> Lines:
+    """Yield the text of `status`: verdict, next step, remarks, stages, shards and, if wanted, evidence."""
+    verdict = assessment.verdict
     key = f"{verdict.severity.value}: {verdict.key}"
     first, *rest = wrapped(f"{key}: {excerpt(verdict.cause)}", output.width(), "  ")
     yield Line(first[len(key) :], first[: len(key)], COLOURS[verdict.severity], bold=True)
@@ -203,17 +210,17 @@ def _lines(answer: Assessment, evidence: bool) -> Lines:
         yield from _wrapped(f"  note: {note}")
 
     yield ""
-    yield from stages.lines(answer.facts, output.width())
-    if answer.shards:
+    yield from stages.lines(assessment.facts, output.width())
+    if assessment.shards:
         yield ""
         rows = [
             (str(number), shard.facts.names.slot, shard.verdict.key)
-            for number, shard in enumerate(answer.shards, 1)
+            for number, shard in enumerate(assessment.shards, 1)
         ]
         yield from output.table(rows, ("SHARD", "SLOT", "VERDICT"))
     if evidence:
         yield ""
-        yield from _evidence(_raw_sample(answer), "")
+        yield from _evidence(_raw_sample(assessment), "")
 
 
 def _wrapped(text: str) -> Lines:
@@ -221,6 +228,7 @@ def _wrapped(text: str) -> Lines:
 
 
 def _evidence(value: object, path: str) -> Lines:
+    """Yield a line `path = value` for each value in nested dictionaries and lists, with a dotted path."""
     if isinstance(value, dict):
         for name, inner in value.items():
             yield from _evidence(inner, f"{path}.{name}" if path else str(name))
@@ -231,23 +239,25 @@ def _evidence(value: object, path: str) -> Lines:
         yield f"{path} = {'-' if value in (None, ()) else value}"
 
 
-def _nagios(answer: Assessment) -> CommandResult:
-    verdict, facts = answer.verdict, answer.facts
-    code, word = (3, "UNKNOWN") if answer.nothing_seen else NAGIOS[verdict.severity]
+def _nagios(assessment: Assessment) -> CommandResult:
+    """Return the line and the exit code of a Nagios plugin. Unknown numbers are left out."""
+    verdict, facts = assessment.verdict, assessment.facts
+    code, word = (3, "UNKNOWN") if assessment.nothing_seen else NAGIOS[verdict.severity]
 
-    left = facts.left.earliest if facts.left else None
+    seconds_left = facts.left.earliest if facts.left else None
     limits = facts.thresholds
+    # Each has a label, a value, and the rest of Nagios's format: unit;warning;critical;minimum.
     numbers = [
         ("retained", facts.retained, "B;;;0"),
         ("unconfirmed", facts.unconfirmed, "B;;;0"),
-        ("seconds_left", left, f"s;{limits.warn_left:.0f}:;{limits.critical_left:.0f}:;0"),
+        ("seconds_left", seconds_left, f"s;{limits.warn_left:.0f}:;{limits.critical_left:.0f}:;0"),
         *((f"lag_{group.group.name}", group.lag, ";;;0") for group in facts.groups),
     ]
     performance = " ".join(
         f"'{name}'={value:.0f}{tail}" for name, value, tail in numbers if value is not None
     )
 
-    cause = verdict.cause.replace("|", "/")
+    cause = verdict.cause.replace("|", "/")  # for Nagios, a bar begins the performance data
     line = f"OUTBOX {word} - {verdict.key}: {cause}" + (f" | {performance}" if performance else "")
     return CommandResult(None, [line], code)
 
@@ -269,10 +279,10 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
 
     The estimate in the `left` column assumes that the slot does not advance from now on. Changes nothing.
     """
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     with Sampler.of(definition, only_postgres=True) as sampler:
         first = sampler.take(longest_seconds=FIRST_SECONDS)
-        _require_postgres(first)
+        _require_postgres(first)  # fail before the wait
         time.sleep(interval)
         sample = sampler.take(longest_seconds=FIRST_SECONDS)
     postgres = _require_postgres(sample)
@@ -297,6 +307,7 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
 
 
 def _require_postgres(sample: Sample) -> PostgresSample:
+    """Return PostgreSQL's part of the sample. Raises Unreachable if the server could not be read."""
     if isinstance(sample.postgres, UnreachableSource):
         raise Unreachable(sample.postgres.reason, remedy=sample.postgres.remedy)
     assert sample.postgres is not None
@@ -304,9 +315,14 @@ def _require_postgres(sample: Sample) -> PostgresSample:
 
 
 def _cells(row: dict[str, Any], slot: Slot, nearest: SecondsLeft | None) -> list[str]:
+    """Return a slot's cells for the columns of HEADER.
+
+    `row` is its JSON document, and `nearest` the forecast that leaves it the least time, if there is one.
+    """
     held = f"{slot.active_pid} {row['held_by'] or ''}".strip() if slot.active_pid else "nobody"
     if not slot.active_pid and slot.inactive_seconds is not None and not slot.lost:
         held += f" for {duration(slot.inactive_seconds)}"
+
     ages = [age for age in (row["xmin_age"], row["catalog_xmin_age"]) if age is not None]
     reason = f" ({slot.invalidation_reason})" if slot.invalidation_reason else ""
     return [

@@ -14,7 +14,7 @@ from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_consumers.failures import administration
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
-from outbox_pipeline.cli.consumer_database import AuditedConsumer, audited_consumer
+from outbox_pipeline.cli.consumer_database import AuditedConsumer, load_audited_consumer
 from outbox_pipeline.cli.options import FiniteRange, moment
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.operations.trace import Trace, Wanted, trace
@@ -84,8 +84,8 @@ def trace_(
         raise UsageError("--inbox-table needs --inbox", remedy="add --inbox DSN")
     if not _is_text(event_id, *conditions.values()):
         raise UsageError("the id, the key or the aggregate type is not valid text")
-    consumer = audited_consumer(inbox, inbox_table=inbox_table) if inbox else None
-    definition, start = invocation.definition(), moment(since)
+    consumer = load_audited_consumer(inbox, inbox_table=inbox_table) if inbox else None
+    definition, start = invocation.load_definition(), moment(since)
     with postgres.connect_as_admin(definition, "outboxctl trace") as conn:
         shape = outbox_shape.read(conn, definition.outbox)
         wanted = Wanted(None if event_id is None else shape.parse_id(event_id), since=start, **conditions)
@@ -111,14 +111,14 @@ def _is_text(*values: object) -> bool:
 
 
 def _read_inbox_states(consumer: AuditedConsumer, events: Sequence[Trace]) -> Sequence[list[Document] | None]:
-    def states(event: Trace) -> list[Document]:
+    def read_states(event: Trace) -> list[Document]:
         ids = consumer.inbox_ids(event.message, event.packed_id) if event.message else [event.packed_id]
         absent = {"consumer": consumer.name, "state": "not applied" if ids else "ignored", "at": None}
-        found = administration.states_of(conn, ids, consumer.table, consumer.name)
+        found = administration.read_event_states(conn, ids, consumer.table, consumer.name)
         return [one | {"at": _time(one["at"])} for one in found] or [absent | {"attempts": 0, "error": ""}]
 
     with consumer_database.connect(consumer.dsn.value, "trace", consumer.table) as conn:
-        return list(map(states, events))
+        return list(map(read_states, events))
 
 
 def _document(event: Trace, inbox: list[Document] | None) -> Document:

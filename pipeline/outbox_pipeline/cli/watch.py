@@ -183,7 +183,7 @@ def _check_options(
 
 def _run_heartbeat_only(invocation: Invocation, options: WatchOptions, once: bool) -> CommandResult:
     invocation.refuse_for_several({"--heartbeat-only": True})
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     invocation.require("--heartbeat-only")
     if definition.watch.heartbeat_interval is None:
         raise UsageError(
@@ -197,10 +197,10 @@ def _run_heartbeat_only(invocation: Invocation, options: WatchOptions, once: boo
         wait(sent)  # let every shard finish before raising the error of any one shard
         counts = heartbeat_sender.total([one.result() for one in sent])
     else:
-        watch = RunningWatch(definition, options, output.progress)
+        watch = RunningWatch(definition, options, output.print_progress)
         with Stopping(watch.stop):
             _run(watch, lambda answer: None)
-        output.progress("stopped")
+        output.print_progress("stopped")
         counts = watch.heartbeat_counts()
     line = f"heartbeats sent: {counts.sent}, failed: {counts.failed}, last at {counts.last_lsn or '-'}"
     return CommandResult(asdict(counts), [line])
@@ -222,7 +222,7 @@ def _watch(
 
     if invocation.several:
         return _watch_several(invocation, options_for, options.serve)
-    definition = invocation.definition()
+    definition = invocation.load_definition()
     return _watch_one(invocation, definition, options_for(definition))
 
 
@@ -231,23 +231,23 @@ def _watch_several(
 ) -> CommandResult:
     def new_watch(definition: Definition) -> tuple[RunningWatch, Callable[[Assessment], None]]:
         prefix, options = f"{definition.pipeline}: ", replace(options_for(definition), serve="")
-        watch = RunningWatch(definition, options, lambda line: output.progress(prefix + line))
+        watch = RunningWatch(definition, options, lambda line: output.print_progress(prefix + line))
         return watch, _Lines(watch, invocation, prefix).show
 
     found = several_pipelines.load(invocation)
     invocation.show(CommandResult(None, (), notes=several_pipelines.error_lines(found.rejected)))
     if found.definitions:
-        combined = CombinedWatch(found, new_watch, output.progress)
+        combined = CombinedWatch(found, new_watch, output.print_progress)
         with Stopping(combined.stop) as stopping:
             combined.run(serve)
-        output.progress(f"the watch ended: {stopping.received}")
+        output.print_progress(f"the watch ended: {stopping.received}")
     return CommandResult(None, (), several_pipelines.exit_code((), found.rejected))
 
 
 def _watch_one(invocation: Invocation, definition: Definition, options: WatchOptions) -> CommandResult:
     console = Console()
     drawn = console.is_terminal and not (invocation.json or output.logs_json())
-    watch = RunningWatch(definition, options, output.progress)
+    watch = RunningWatch(definition, options, output.print_progress)
     live = Live(console=console, auto_refresh=False, screen=False, transient=False) if drawn else None
     lines = _Lines(watch, invocation)
 
@@ -259,7 +259,7 @@ def _watch_one(invocation: Invocation, definition: Definition, options: WatchOpt
 
     with Stopping(watch.stop) as stopping, live or nullcontext():
         _run(watch, show)
-    output.progress(f"the watch ended: {stopping.received or 'it was stopped'}")
+    output.print_progress(f"the watch ended: {stopping.received or 'it was stopped'}")
     return NOTHING
 
 
@@ -307,4 +307,6 @@ class _Lines:
         self._invocation.show(CommandResult(status, lines, streamed=True))
         if reader_gone() and not self._reader_gone:
             self._reader_gone = True
-            output.progress("stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C")
+            output.print_progress(
+                "stdout was closed by its reader; the watch continues until SIGTERM or Ctrl-C"
+            )

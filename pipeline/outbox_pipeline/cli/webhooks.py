@@ -107,7 +107,7 @@ def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
     if state != "active":
         lost = ", and collects no events" if state == "gone" else ""
         resume = shell.command("outboxctl webhooks resume {}", name)
-        output.warning(f"endpoint {name} is {state}{lost}: run {resume}")
+        output.print_warning(f"endpoint {name} is {state}{lost}: run {resume}")
     if dry_run:
         return _changed(name, f"send a test event to {url}", dry_run)
     result = app.send_test(name)
@@ -137,7 +137,7 @@ def pause(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
 def resume(name: str, dsn: str, table: str, dry_run: bool) -> CommandResult:
     """Resume sending to an endpoint. Its waiting deliveries are tried at once."""
     with _open_endpoints(dsn, table, dry_run) as endpoints:
-        waiting = _backlog(endpoints, name)["waiting"]
+        waiting = _read_backlog(endpoints, name)["waiting"]
         endpoints.resume(name)
     return _changed(name, f"resume, with {waiting:,} waiting", dry_run, waiting=waiting)
 
@@ -183,7 +183,7 @@ def remove(
 ) -> CommandResult:
     """Delete an endpoint. Its waiting deliveries and dead letters are deleted too."""
     with _open_endpoints(dsn, table) as endpoints:
-        backlog = _backlog(endpoints, name)
+        backlog = _read_backlog(endpoints, name)
     change = f"remove, with {backlog['waiting']:,} waiting and {backlog['dead']:,} dead deliveries"
     if not dry_run:
         invocation.confirm(f"{name}: {change}?", "webhooks remove", yes=yes)
@@ -227,7 +227,7 @@ def deliveries(
             for row in found
         ]
 
-    found, more = options.page(read, size)
+    found, more = options.read_page(read, size)
     columns = ("at", "event_id", "event_type", "attempt", "outcome", "status", "seconds", "detail")
     rows = [[excerpt(str(row[column] or "-"), _CELL_BYTES) for column in columns] for row in found]
     return CommandResult(
@@ -262,7 +262,7 @@ def _open_endpoints(dsn: str, table: str, dry_run: bool = False) -> Iterator[End
         yield Endpoints(conn, table)
 
 
-def _backlog(endpoints: Endpoints, name: str) -> dict[str, int]:
+def _read_backlog(endpoints: Endpoints, name: str) -> dict[str, int]:
     endpoints.get(name)
     rows = [row for row in endpoints.status() if row["name"] == name]
     return {column: sum(row[column] for row in rows) for column in ("waiting", "dead")}

@@ -75,12 +75,12 @@ class ConnectClient:
     def debezium_version(self) -> Version | None:
         """Return the newest version of Debezium's PostgreSQL connector on the worker, or None."""
         answer = self._http.send("GET", "/connector-plugins", params={"connectorsOnly": "false"})
-        with self._parsing("the list of plug-ins"):
+        with self._reject_malformed("the list of plug-ins"):
             versions = [
                 plugin.get("version") for plugin in answer.body if plugin["class"] == DEBEZIUM_POSTGRES
             ]
         texts = (str(version) for version in versions if version not in (None, ""))
-        with self._parsing("the version of Debezium"):
+        with self._reject_malformed("the version of Debezium"):
             return max((Version.parse(text) for text in texts), default=None)
 
     def connect_version(self) -> Version | None:
@@ -103,13 +103,13 @@ class ConnectClient:
 
     def names(self) -> tuple[str, ...]:
         answer = self._http.send("GET", "/connectors")
-        with self._parsing("the list of connectors"):
+        with self._reject_malformed("the list of connectors"):
             return tuple(sorted(map(str, answer.body)))
 
     def statuses(self) -> tuple[ConnectorStatus, ...]:
         """Read the state of every connector, in alphabetical order, with one request."""
         body = self._http.send("GET", "/connectors", params={"expand": "status"}).body
-        with self._parsing("the list of connectors"):
+        with self._reject_malformed("the list of connectors"):
             return tuple(answers.status(body[name]["status"]) for name in sorted(body))
 
     def stored_configs(self) -> dict[str, dict[str, str]]:
@@ -118,7 +118,7 @@ class ConnectClient:
         Unlike `stored_config`, this is answered from the worker's memory, also while Kafka is down.
         """
         body = self._http.send("GET", "/connectors", params={"expand": "info"}).body
-        with self._parsing("the list of connectors"):
+        with self._reject_malformed("the list of connectors"):
             return {str(name): _texts(body[name]["info"]["config"]) for name in sorted(body)}
 
     # One connector
@@ -173,7 +173,7 @@ class ConnectClient:
         answer = self._http.send("GET", f"{_path(name)}/config")
         if answer.status == 404:
             return None
-        with self._parsing(f"the configuration of {name}"):
+        with self._reject_malformed(f"the configuration of {name}"):
             return _texts(answer.body)
 
     def create(self, name: str, config: Mapping[str, str], initial_state: str = "RUNNING") -> None:
@@ -232,7 +232,7 @@ class ConnectClient:
         if answer.status >= 400:
             return (FieldError("connector.class", answer.message),)
 
-        with self._parsing("the result of a validation"):
+        with self._reject_malformed("the result of a validation"):
             field_errors = answers.field_errors(answer.body)
         return tuple(
             FieldError(invalid.field, explained(invalid.message, config)) for invalid in field_errors
@@ -247,7 +247,7 @@ class ConnectClient:
         for _ in self._http.pace_attempts(time_limits.CONNECT_VISIBLE):
             answer = self._http.send("GET", f"{_path(name)}/status")
             if answer.status != 404:
-                with self._parsing(f"the status of {name}"):
+                with self._reject_malformed(f"the status of {name}"):
                     return answers.status(answer.body)
             if self.config(name) is None:
                 return None
@@ -289,9 +289,11 @@ class ConnectClient:
         )
 
     def absent(self, name: str) -> Failed:
-        """Build a "no such connector" error that lists the existing connectors."""
-        there = ", ".join(self.names()) or "none"
-        return Failed(f"there is no connector {name}", where=self.where, remedy=f"connectors there: {there}")
+        """Ask Connect for its connectors, and return a "no such connector" error that lists them."""
+        existing = ", ".join(self.names()) or "none"
+        return Failed(
+            f"there is no connector {name}", where=self.where, remedy=f"connectors there: {existing}"
+        )
 
     # Offsets
 
@@ -309,7 +311,7 @@ class ConnectClient:
             raise NotOffered(OFFSET_NOT_OFFERED, where=self.where) from error
         if answer.status >= 400:
             return None
-        with self._parsing(f"the offsets of {name}"):
+        with self._reject_malformed(f"the offsets of {name}"):
             return answers.source_offset(answer.body, versions.topic_prefix(config))
 
     def set_offset(self, name: str, lsn: int) -> None:
@@ -332,7 +334,8 @@ class ConnectClient:
         self._change_offsets(name, "DELETE", None)
 
     @contextmanager
-    def _parsing(self, what: str) -> Iterator[None]:
+    def _reject_malformed(self, what: str) -> Iterator[None]:
+        """Raise NotKafkaConnect if the block fails to parse an answer. `what` names it in the message."""
         try:
             yield
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError, RecursionError) as error:
@@ -350,6 +353,11 @@ class ConnectClient:
             raise Unsupported(problem, where=self.where, remedy=instead)
 
     def _change_offsets(self, name: str, method: str, body: object) -> None:
+        """Send a change of offsets, and repeat it while Connect refuses it for a stopped connector.
+
+        Raises Failed after CONNECT_VISIBLE seconds, or at once if the connector is not stopped. Raises
+        Unsupported if the worker is too old.
+        """
         instead = "to start without an offset, delete the connector and register it under a new name"
         self._require(versions.CHANGES_OFFSETS, "change an offset", instead)
         for _ in self._http.pace_attempts(time_limits.CONNECT_VISIBLE):

@@ -54,7 +54,9 @@ def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[
     """
     entries: list[ConnectorFile | UsageError] = []
     for path in dict.fromkeys(paths):
-        entries += _read_folder(path, name, warn) if os.path.isdir(path) else _connectors_or_error(path, name)
+        entries += (
+            _read_folder(path, name, warn) if os.path.isdir(path) else _read_or_return_error(path, name)
+        )
 
     if name and len(entries) > 1:
         raise UsageError(f"NAME is for one connector, and there are {len(entries)}", remedy="leave it out")
@@ -85,7 +87,7 @@ def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[Conne
     skipped = []
     for path in paths:
         # Another suffix often marks a file that must not be deployed, as in orders.json.disabled.
-        of_file = _connectors_or_error(path, name) if path.suffix.lower() in _SUFFIXES else []
+        of_file = _read_or_return_error(path, name) if path.suffix.lower() in _SUFFIXES else []
         if of_file and not isinstance(of_file[0], _NoConnector):
             entries += of_file
         else:
@@ -99,7 +101,7 @@ def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[Conne
     return entries
 
 
-def _connectors_or_error(path: Path, name: str | None) -> Sequence[ConnectorFile | UsageError]:
+def _read_or_return_error(path: Path, name: str | None) -> Sequence[ConnectorFile | UsageError]:
     """Return a file's connectors, or else its one error. An unexpanded shell variable is an error too."""
     try:
         connectors = _read(path, name)

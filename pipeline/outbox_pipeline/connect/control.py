@@ -45,14 +45,15 @@ class Target:
             raise self.client.absent(self.name)
         return status
 
-    def positions(self, config: Mapping[str, str]) -> Positions:
+    def read_positions(self, config: Mapping[str, str]) -> Positions:
+        """Read the slot, the stored offset and the end of the WAL, in a new session on its database."""
         with self.open_database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
             if (
                 self.definition is not None
                 and config.get("slot.name", "debezium") == self.definition.postgres.slot
             ):
-                known = gap_table.diverged_offsets(conn, self.definition)
+                known = gap_table.read_diverged_offsets(conn, self.definition)
             return offsets.read(conn, config, lambda: self.client.offsets(self.name), diverged=known)
 
     def config(self) -> dict[str, str]:
@@ -138,7 +139,7 @@ def _check_start(target: Target, action: str) -> None:
     config = target.config()
     try:
         target.protect(action)
-        positions = target.positions(config)
+        positions = target.read_positions(config)
     except Unreachable as error:
         raise Refused(
             f"{action} of connector {target.name} refused: slot and offset cannot be compared: {error}",

@@ -116,7 +116,7 @@ class HeartbeatCheck:
     def _ask_servers(self) -> None:
         """Read the connector's configuration, and whether its topic exists unless that was seen recently."""
         try:
-            self._live = registration.expected_config(self._definition, self._client)
+            self._live = registration.read_expected_config(self._definition, self._client)
             self._seen = True
         except OutboxError as error:
             self._connect_error = str(error)

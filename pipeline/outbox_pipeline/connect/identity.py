@@ -65,7 +65,10 @@ def advice(*, relayed: bool) -> str:
 
 
 def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
-    """Build the error of a command that was run on another database than the pipeline's."""
+    """Build the error of a command that was run on another database than the pipeline's.
+
+    Queries PostgreSQL for the publisher, on which the remedy depends.
+    """
     return Refused(
         f"is not the database of pipeline {definition.pipeline}, so nothing was changed: {reason}",
         where=f"database {definition.postgres.database}",
@@ -100,7 +103,7 @@ def refuse_other_database(conn: Connection, definition: Definition, client: Conn
 def refuse_other_address(conn: Connection, definition: Definition, client: ConnectClient | None) -> None:
     """Raise Refused if the definition would point a live connector at another database than this one."""
     for shard in definition.shards:
-        live = _live_config(client, shard)
+        live = _read_live_config(client, shard)
         if client is None or live is None or not is_readdressed(shard, live):
             continue
         wanted = {key: render_for_oldest(shard)[key] for key in ADDRESS}
@@ -131,7 +134,7 @@ def why_connector_is_elsewhere(
 
     Takes up to one heartbeat interval if only the heartbeat topic can tell.
     """
-    name, live = shard.connect.connector, _live_config(client, shard)
+    name, live = shard.connect.connector, _read_live_config(client, shard)
     readdressed = live is not None and is_readdressed(shard, live)
     if _reads_our_slot(conn, shard) and not readdressed:
         return None
@@ -201,7 +204,7 @@ def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str,
     return LoginPlace.HERE if is_here else LoginPlace.ELSEWHERE
 
 
-def _live_config(client: ConnectClient | None, shard: Definition) -> Mapping[str, str] | None:
+def _read_live_config(client: ConnectClient | None, shard: Definition) -> Mapping[str, str] | None:
     """Return the connector's configuration; None without an API or a Debezium connector of that name."""
     if client is None or not shard.connect.has_api:
         return None
@@ -232,7 +235,7 @@ def _heartbeat_arrives(shard: Definition) -> bool:
     topic = re.compile(re.escape(shard.heartbeat_topic))
     try:
         with Reader(shard.kafka) as reader:
-            if not reader.topics(topic):
+            if not reader.list_topics(topic):
                 return False
 
             reader.follow_last(topic, 2)  # the last offset may be the marker of a transaction

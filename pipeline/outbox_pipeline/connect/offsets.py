@@ -23,6 +23,7 @@ import psycopg
 from psycopg.rows import class_row
 
 from outbox_connectors.connector.config_view import View
+from outbox_connectors.connector.versions import MODES_WITHOUT_SNAPSHOT
 from outbox_connectors.definition import Capture, Definition
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
@@ -108,7 +109,7 @@ def read(
     they are read in that order. In another order, a healthy slot could appear to be ahead of the offset.
 
     `diverged` lists offsets that a restore or failover is known to have made invalid (see
-    `gap_table.diverged_offsets`). Runs up to three queries and takes no locks.
+    `gap_table.read_diverged_offsets`). Runs up to three queries and takes no locks.
     """
     name = config.get("slot.name", "debezium")
     slot = catalog.read_slot(conn, name)
@@ -350,7 +351,7 @@ def plan_reset(
     start = lsn.text(positions.confirmed) if positions.confirmed is not None else "the end of the log"
     text = f"delete the stored offset ({_have(positions) or 'none'}): the connector then starts at {start}"
     mode = positions.config.get("snapshot.mode", "initial")
-    if mode not in ("no_data", "never"):
+    if mode not in MODES_WITHOUT_SNAPSHOT:
         text += f"; snapshot.mode {mode} sends every row of the table again"
     return OffsetChange("reset", _have(positions), None, None, None, text)
 

@@ -344,7 +344,7 @@ def explain(status: ConnectorStatus) -> str:
     return ""
 
 
-def expected_config(shard: Definition, client: ConnectClient) -> dict[str, str] | None:
+def read_expected_config(shard: Definition, client: ConnectClient) -> dict[str, str] | None:
     """Return the live connector's configuration, or None if there is no such connector.
 
     An external connector cannot be asked, and is taken to have the configuration of the definition.
@@ -366,7 +366,7 @@ def refuse_other_form(definition: Definition, client: ConnectClient | None) -> N
     """
     for shard in definition.shards:
         refuse_form(render_for_oldest(shard), shard, "connect.config")
-        live = expected_config(shard, client) if client is not None else None
+        live = read_expected_config(shard, client) if client is not None else None
         if live is not None:
             refuse_form(live, shard, f"connector {shard.connect.connector}")
 

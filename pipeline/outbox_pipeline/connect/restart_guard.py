@@ -58,7 +58,9 @@ def step_back(offset: SourceOffset) -> int | None:
     return None if offset.resume_at is None else offset.resume_at - 1
 
 
-def open_transactions(conn: psycopg.Connection[Any], publication: str | None) -> tuple[OpenTransaction, ...]:
+def read_open_transactions(
+    conn: psycopg.Connection[Any], publication: str | None
+) -> tuple[OpenTransaction, ...]:
     """Find the open or prepared transactions that have written to a published table, oldest first.
 
     Without a `publication`, every table counts.
@@ -130,7 +132,7 @@ def protect_offset(
         _protect_unknown_offset(client.config(name) or {}, f"{action} of connector {name}", database)
         return
 
-    debezium = running_version(client, name)
+    debezium = read_running_version(client, name)
     if offset is None or offset.message_type not in risky_types(debezium):
         return
 
@@ -139,7 +141,7 @@ def protect_offset(
     if not reason:
         config = client.config(name) or {}
         with database(config.get("database.dbname", "")) as conn:
-            transactions = open_transactions(conn, publication_of(config))
+            transactions = read_open_transactions(conn, publication_of(config))
         reason = reason_to_wait(offset, debezium, transactions)
 
     if reason:
@@ -162,7 +164,7 @@ def _protect_unknown_offset(
         )
 
     with database(config.get("database.dbname", "")) as conn:
-        transactions = open_transactions(conn, publication_of(config))
+        transactions = read_open_transactions(conn, publication_of(config))
     if transactions:
         raise Refused(
             f"{refused}, and a transaction is still open: {transactions[0]}",
@@ -170,7 +172,7 @@ def _protect_unknown_offset(
         )
 
 
-def running_version(client: ConnectClient, name: str) -> Version | None:
+def read_running_version(client: ConnectClient, name: str) -> Version | None:
     """Return the Debezium version that the connector runs.
 
     Kafka Connect reports this only from version 4.1 on. For older workers, returns the newest Debezium

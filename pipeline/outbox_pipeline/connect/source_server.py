@@ -56,7 +56,7 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
     """
     view = View({**_DEFAULTS, **connect.config})
     ((own_ip, own_port, system_identifier, in_recovery),) = conn.execute(sql.get("read_server_address"))
-    named = _named_address(view, connect.url)
+    named = _resolve_named_address(view, connect.url)
     if _is_at(named, conn, own_ip, own_port):
         return
 
@@ -84,7 +84,7 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
 def has_address(conn: Connection, view: View, connect_url: str) -> bool:
     """Return whether the session's server has the address that a connector names. Raises psycopg errors."""
     ((own_ip, own_port, _, _),) = conn.execute(sql.get("read_server_address"))
-    return _is_at(_named_address(view, connect_url), conn, own_ip, own_port)
+    return _is_at(_resolve_named_address(view, connect_url), conn, own_ip, own_port)
 
 
 def _is_at(named: Address, conn: Connection, own_ip: str | None, own_port: int) -> bool:
@@ -157,7 +157,7 @@ def _ask_connect_for_doubt(conn: Connection, connect: Connect, view: View) -> st
             return f"the stored offset cannot be compared with its slot ({error.problem})"
 
 
-def _named_address(view: View, connect_url: str) -> Address:
+def _resolve_named_address(view: View, connect_url: str) -> Address:
     """Resolve the connector's address. To a worker on another machine, `localhost` is that machine."""
     ips = _resolve(view.get("database.hostname").strip("[]"))
     if _is_this_machine(ips):

@@ -72,7 +72,7 @@ class TimedSession(requests.Session):
         """
 
 
-def limited_content(response: requests.Response) -> bytes | None:
+def read_limited_content(response: requests.Response) -> bytes | None:
     """Read and close a streamed response. Return its body, or None if it is too large to parse safely."""
     content = bytearray()
     with response:
@@ -206,12 +206,12 @@ class Transport:
         if not self._has_api:
             raise NoConnectApi
         for _ in self.pace_attempts(self._patience):
-            answer = self._once(method, path, body, params, timeout or self._timeout)
+            answer = self._send_once(method, path, body, params, timeout or self._timeout)
             if not _is_temporary(answer):
-                return self._checked(answer)
+                return self._raise_for_status(answer)
         raise self._unreachable(_temporary_problem(answer), _remedy_of(answer))
 
-    def _once(
+    def _send_once(
         self, method: str, path: str, body: object, params: Mapping[str, str] | None, timeout: float
     ) -> HttpAnswer:
         """Send a request without retrying it. Raises Unreachable if no answer comes; see also `_read`."""
@@ -227,7 +227,7 @@ class Transport:
                 verify=self._verify,
                 headers={"Accept": "application/json"},
             )
-            content = limited_content(response)
+            content = read_limited_content(response)
         except requests.exceptions.SSLError as error:
             raise self._unreachable(
                 f"TLS failed: {_reason(error)}",
@@ -283,7 +283,8 @@ class Transport:
             remedy="another service listens there: check the address and its path prefix",
         )
 
-    def _checked(self, answer: HttpAnswer) -> HttpAnswer:
+    def _raise_for_status(self, answer: HttpAnswer) -> HttpAnswer:
+        """Return the answer if its status is 2xx, 400 or Connect's own 404. Raise for any other."""
         if answer.status == 404 and answer.message == _NO_SUCH_PATH:
             problem = "there is no Kafka Connect under this path"
             raise NoSuchPath(problem, where=self.where, remedy="check the path in the address")

@@ -130,21 +130,26 @@ def audit(
 ) -> AuditReport:
     """Compare the events that occurred from `since` on, and lie `after` a position, and return a report.
 
-    Waits up to `settle_seconds` for rows in flight. Where the role may write, what is missing is remembered,
-    and a complete audit that finds everything closes the gaps with the reason `by`. Raises Unreachable.
+    Waits up to `settle_seconds` each for open transactions (if there are gaps), for rows in flight, and for
+    the consumer of `inbox`. Where the role may write, it sends heartbeats and stores what is missing.
+
+    An audit without `since` and `after` that finds nothing missing also closes gaps, with the reason `by`:
+    those that need no repair, and date from a time at which rows were kept. Raises Unreachable.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("outboxctl audit", "id")
     if since is not None:
         shape.require("outboxctl audit --since", "occurred_at")
-    checked = gap_table.await_checkable(conn, definition, settle_seconds)
+
+    checkable_gaps = gap_table.await_checkable(conn, definition, settle_seconds)
     complete = since is None and after is None
     holder, send_heartbeat = conn.info.backend_pid, delivery.heartbeat_sender(conn, definition)
     with ExitStack() as opened:
         rowless_ids, pruned_ids, *spools = (opened.enter_context(open_spool()) for _ in range(5))
         expected = ExpectedEvents(inbox.inbox_ids, *spools) if inbox else None
         records = _Records(pipeline, shape, expected, rowless_ids, pruned_ids)
+
         if not publisher.outbox_is_empty(conn, definition):
             pipeline.on_progress("comparing the rows with the topics")
         with compare(
@@ -158,26 +163,29 @@ def audit(
             other_topics=records.topics,
             lock_holder=holder,
         ) as comparison:
-            report = _report(comparison)
+            report = _read_report(comparison)
+
         with suppress(*_MAY_NOT_WRITE):
             _remember(pipeline, comparison, report, complete=complete)
         records.count(report)
+
         if inbox and expected:
             if shape.id_kind is IdKind.NUMBER and comparison.earliest is not None:
+                # A serial id can be used again, so entries from before the oldest row do not count.
                 inbox = replace(inbox, since=comparison.earliest - INBOX_SKEW_SECONDS)
             _await_applied(conn, shape, report, inbox, expected, settle_seconds)
 
     report.why_open = _why_gaps_stay_open(report, complete=complete)
     if not report.why_open:
-        decided = [gap for gap in checked if comparison.status.had_rows_at(gap.seen_at)]
+        decided = [gap for gap in checkable_gaps if comparison.status.had_rows_at(gap.seen_at)]
         with suppress(*_MAY_NOT_WRITE):
             gap_table.close(conn, definition, (gap for gap in decided if not gap.needs_repair), by)
-        if len(decided) < len(checked):
+        if len(decided) < len(checkable_gaps):
             report.why_open = _NOT_KEPT
 
     with suppress(psycopg.errors.InsufficientPrivilege):
         report.dead_letters = dead_letters.count(conn, definition)
-    report.gaps = gap_table.open_gaps(conn, definition)
+    report.gaps = gap_table.read_open_gaps(conn, definition)
     return report
 
 
@@ -189,33 +197,34 @@ def _why_gaps_stay_open(report: AuditReport, *, complete: bool) -> str:
     return ""
 
 
-def _report(found: Comparison) -> AuditReport:
-    counts = found.status
+def _read_report(comparison: Comparison) -> AuditReport:
+    counts = comparison.status
     return AuditReport(
-        written=found.written,
+        written=comparison.written,
         delivered=counts.delivered,
         missing=counts.missing + counts.in_flight,
         in_flight=counts.in_flight,
         superseded=counts.superseded,
         unknown=counts.unknown,
         written_off=counts.written_off,
-        duplicated=found.duplicated,
-        missing_ids=delivery.first_ids(found.rows(Outcome.MISSING, Outcome.IN_FLIGHT), MAX_LISTED),
-        unknown_ids=delivery.first_ids(found.rows(Outcome.UNKNOWN), MAX_LISTED),
+        duplicated=comparison.duplicated,
+        missing_ids=delivery.first_ids(comparison.rows(Outcome.MISSING, Outcome.IN_FLIGHT), MAX_LISTED),
+        unknown_ids=delivery.first_ids(comparison.rows(Outcome.UNKNOWN), MAX_LISTED),
         reasons=delivery.reasons(counts),
     )
 
 
-def _remember(pipeline: Pipeline, found: Comparison, report: AuditReport, *, complete: bool) -> None:
-    """Correct the checkpoint, and add its events without a row to the report of a complete audit.
+def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *, complete: bool) -> None:
+    """Store the comparison's result in the checkpoint, or else record its missing events as a gap.
 
-    What the checkpoint cannot hold becomes a gap.
+    If the audit is `complete`, this also adds to `report` the lost events that only the checkpoint knows,
+    because their rows are gone.
     """
     conn, definition = pipeline.conn, pipeline.definition
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
-        remembered = found.update_checkpoint(reconciler)
-        rowless = reconciler.count_without_row(reconciler.losses(Outcome.MISSING)) if complete else 0
-        unknown = reconciler.losses(Outcome.UNKNOWN) if complete else []
+        remembered = comparison.update_checkpoint(reconciler)
+        rowless = reconciler.count_without_row(reconciler.read_losses(Outcome.MISSING)) if complete else 0
+        unknown = reconciler.read_losses(Outcome.UNKNOWN) if complete else []
 
     for group in unknown:
         if group.reason is ReasonCode.TOPIC_DELETED_WITHOUT_ROWS:
@@ -224,13 +233,16 @@ def _remember(pipeline: Pipeline, found: Comparison, report: AuditReport, *, com
     if rowless:
         report.missing += rowless
         report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
-    if found.status.missing and not remembered:
-        gap = Gap(EVENTS_MISSING, f"an audit found {found.status.missing:,} events missing")
+    if comparison.status.missing and not remembered:
+        gap = Gap(EVENTS_MISSING, f"an audit found {comparison.status.missing:,} events missing")
         gap_table.record(conn, definition.shards[0], gap)
 
 
 class _Records:
-    """Collects the records that have no row, and those that a consumer should have applied."""
+    """Collects the records that have no row, and those that a consumer should have applied.
+
+    Creating it queries PostgreSQL, and may list Kafka's topics.
+    """
 
     def __init__(
         self,
@@ -243,50 +255,68 @@ class _Records:
         definition, names = pipeline.definition, relay_names(pipeline.definition)
         live = relay_objects.read(pipeline.conn, names)
         tables = [names.outbox, *([names.history] if live.history else [])]
-        self.conn, self.expected, self.rowless = pipeline.conn, expected, rowless
-        self.id_kind, self.pruned = shape.id_kind, pruned
+        self.conn = pipeline.conn
+        self.id_kind = shape.id_kind
+        self.expected = expected
+        self.rowless = rowless  # the ids of records without a row, except those in `pruned`
+        self.pruned = pruned  # the ids of records without a row that are older than outbox.retention
         self.header_names = HeaderNames.of(render_for_oldest(definition), shape)
+
         kept_since = datetime.now(UTC) - definition.outbox.retention
         self.kept_since_ms = kept_since.timestamp() * 1000
         self.kept_since_text = time_text(kept_since).encode()
+
         self.lookups = [shape.statement("ids_find", table=names.qualified(table)) for table in tables]
         self.rows_stay = live.history or not live.settings  # False: a relay deletes what it has published
+
         self.topics = frozenset[str]()  # to be read although no row is routed to them
         if not (self.rows_stay or definition.kafka.only_aggregates):
-            existing = preflight.existing_topics(open_administrator(definition.kafka), definition)
+            existing = preflight.list_existing_topics(open_administrator(definition.kafka), definition)
             self.topics = frozenset(existing) - internal_topics(definition)
 
     def note(self, records: RecordIds, with_row: list[int]) -> None:
-        """Take records with an id. `with_row` are the indexes of those of the compared rows."""
+        """Sort a batch of records into `rowless`, `pruned` and `expected`. May query the outbox.
 
-        def packed(at: int) -> bytes:
-            text = records.ids[at]
+        `with_row` holds the indexes of the records that the comparison has matched with a row.
+        """
+
+        def packed(index: int) -> bytes:
+            text = records.ids[index]
             return outbox_shape.packed(self.id_kind, text) or unhexlify(text.replace(b"-", b""))
 
-        others = sorted(set(range(len(records.ids))).difference(with_row))
-        if others and self.rows_stay:  # a row may be outside the range, or written since the comparison began
-            known = self._with_rows([records.ids[at] for at in others])
+        unmatched = sorted(set(range(len(records.ids))).difference(with_row))
+        if unmatched and self.rows_stay:
+            # A row may be outside the range, or written since the comparison began.
+            known = self._find_ids_with_rows([records.ids[index] for index in unmatched])
             if self.expected:
                 self.expected.add_earlier(
-                    [(records.messages[at], packed(at)) for at in others if packed(at) in known]
+                    [
+                        (records.messages[index], packed(index))
+                        for index in unmatched
+                        if packed(index) in known
+                    ]
                 )
-            others = [at for at in others if packed(at) not in known]
-        old = {at for at in others if self.rows_stay and self._is_old(records, at)}
-        self.pruned.add(map(packed, old))
-        young = [at for at in others if at not in old]
-        self.rowless.add(map(packed, young))
-        if self.expected:
-            self.expected.add([(records.messages[at], packed(at)) for at in (*others, *with_row)])
+            unmatched = [index for index in unmatched if packed(index) not in known]
 
-    def _is_old(self, records: RecordIds, at: int) -> bool:
-        if records.times[at] < self.kept_since_ms:
+        old = {index for index in unmatched if self.rows_stay and self._is_old(records, index)}
+        self.pruned.add(map(packed, old))
+        young = [index for index in unmatched if index not in old]
+        self.rowless.add(map(packed, young))
+
+        if self.expected:
+            self.expected.add([(records.messages[index], packed(index)) for index in (*unmatched, *with_row)])
+
+    def _is_old(self, records: RecordIds, index: int) -> bool:
+        """Return whether a record's timestamp, or the time in its header, is beyond outbox.retention."""
+        if records.times[index] < self.kept_since_ms:
             return True
-        date = records.dates[at]
+        date = records.dates[index]
         return date is not None and outbox_shape.occurred_before(
             [date], self.header_names, self.kept_since_text
         )
 
     def count(self, report: AuditReport) -> None:
+        """Add the records without a row to the report. Where a relay deletes rows, they are delivered."""
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
         report.pruned = sum(len(set(bucket)) for bucket in self.pruned.buckets())
         report.duplicated += self.rowless.count - distinct + self.pruned.count - report.pruned
@@ -295,9 +325,11 @@ class _Records:
         else:
             report.delivered += distinct
 
-    def _with_rows(self, texts: list[bytes]) -> set[bytes]:
+    def _find_ids_with_rows(self, texts: list[bytes]) -> set[bytes]:
+        """Return, packed into 16 bytes, those of these ids that have a row in the outbox or its history."""
         encoding = self.conn.info.encoding
         ids = [text.decode(errors="replace").replace("\0", "?") for text in texts]
+        # What the database's encoding cannot hold is the id of no row, and must not fail the query.
         asked = {"ids": [event_id.encode(encoding, "replace").decode(encoding) for event_id in ids]}
         rows = (row for query in self.lookups for row in self.conn.execute(query, asked))
         return {outbox_shape.packed_value(self.id_kind, event_id) for (event_id,) in rows}
@@ -311,6 +343,10 @@ def _await_applied(
     expected: ExpectedEvents,
     seconds: float,
 ) -> None:
+    """Read the inbox until it has every expected event, or `seconds` have passed, and update `report`.
+
+    Running out of time raises nothing: `report.unapplied` is then above 0.
+    """
     deadline = time.monotonic() + seconds
     while True:
         with open_spool() as stored:
@@ -331,14 +367,15 @@ def count_applied(
         report.applied += len(applied)
         report.unapplied += len(unapplied)
         listed += sorted(unapplied)[: MAX_LISTED - len(listed)]
-    report.unapplied_ids = id_texts(conn, shape, listed)
+
+    report.unapplied_ids = read_id_texts(conn, shape, listed)
     on_kafka = report.delivered + report.unexpected + report.pruned
     report.ignored = max(0, on_kafka - report.applied - report.unapplied)
 
 
-def id_texts(conn: Connection, shape: OutboxShape, packed: Sequence[bytes]) -> list[str]:
+def read_id_texts(conn: Connection, shape: OutboxShape, packed: Sequence[bytes]) -> list[str]:
     """Return packed ids as the id column has them. Text ids are looked up by a scan of the outbox."""
-    known = outbox_shape.texts(conn, shape, packed) if shape.id_kind is IdKind.TEXT else {}
+    known = outbox_shape.read_text_ids(conn, shape, packed) if shape.id_kind is IdKind.TEXT else {}
     return [outbox_shape.id_text(shape.id_kind, packed_id, known) for packed_id in packed]
 
 
@@ -353,7 +390,8 @@ def audit_confirms(
     """Audit a pipeline without Kafka, and return the report. Changes nothing.
 
     Only PostgreSQL is read, because reading a queue would consume its messages. A row that is still in the
-    outbox, or is a dead letter, counts as missing.
+    outbox, or is a dead letter, counts as missing. While an event is missing or unapplied, it looks again for
+    up to `settle_seconds`.
 
     `types` lists the event types that the consumer of `inbox` handles; empty means all.
 
@@ -365,10 +403,11 @@ def audit_confirms(
     live = relay_objects.read(conn, names)
     if not live.dead_letter:
         raise Failed(f"outbox {shape.table} is not set up for a relay", remedy="run outboxctl apply")
-    if other := publisher.other_relay(conn, definition):
+    if other := publisher.find_other_relay(conn, definition):
         raise Failed(other, where=f"table {shape.table}", remedy="run audit with its definition file")
     if inbox and not live.history:
         raise UsageError("--inbox needs the published rows, but the relay deletes them", remedy=_ARCHIVE)
+
     limits = _LIMITS.format(
         title=definition.destination.title, holder=destination_of(definition).names().holder
     )
@@ -378,39 +417,47 @@ def audit_confirms(
         spool.read_events(conn, shape, tables, since, (), written)
         if inbox:
             spool.read_events(conn, shape, tables, since, types, handled)
+
         deadline = time.monotonic() + settle_seconds
         while True:
             report = AuditReport(limits=limits)
             with open_spool() as waiting:
                 spool.read_events(conn, shape, unpublished, since, (), waiting)
-                report.missing_ids = id_texts(conn, shape, _count_waiting(report, written, waiting))
+                report.missing_ids = read_id_texts(conn, shape, _count_waiting(report, written, waiting))
                 if inbox:
-                    count_applied(conn, shape, report, _applied(inbox, written, waiting, handled))
+                    count_applied(conn, shape, report, _compare_with_inbox(inbox, written, waiting, handled))
             if not report.exit_code or time.monotonic() >= deadline:
                 return report
             time.sleep(POLL_SECONDS)
 
 
 def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[bytes]:
+    """Count the written, missing and delivered events in `report`, and return some missing ids.
+
+    A written event is missing if it is still `waiting`. At most MAX_LISTED ids are returned.
+    """
     listed: list[bytes] = []
-    for rows, left in zip(map(set, written.buckets()), map(set, waiting.buckets()), strict=True):
-        report.written += len(rows)
-        report.missing += len(rows & left)
-        listed += sorted(rows & left)[: MAX_LISTED - len(listed)]
+    for written_ids, waiting_ids in zip(
+        map(set, written.buckets()), map(set, waiting.buckets()), strict=True
+    ):
+        report.written += len(written_ids)
+        report.missing += len(written_ids & waiting_ids)
+        listed += sorted(written_ids & waiting_ids)[: MAX_LISTED - len(listed)]
     report.delivered = report.written - report.missing
     return listed
 
 
-def _applied(
+def _compare_with_inbox(
     inbox: InboxTable, written: Spool, waiting: Spool, handled: Spool
 ) -> Iterator[tuple[set[bytes], set[bytes]]]:
     """Yield pairs of sets: the delivered ids that are in the inbox, and those that are not.
 
-    Each pair covers a fraction of the ids, to limit memory use.
+    Only the ids in `handled` count: the events of the types that the consumer handles. Each pair covers a
+    fraction of the ids, to limit memory use.
     """
     with open_spool() as stored:
         spool.read_applied(inbox.conn, identifier(inbox.table), inbox.consumer, stored)
-        buckets = (map(set, spool.buckets()) for spool in (written, waiting, handled, stored))
-        for rows, left, wanted, claimed in zip(*buckets, strict=True):
-            expected = (rows - left) & wanted
-            yield expected & claimed, expected - claimed
+        buckets = (map(set, ids.buckets()) for ids in (written, waiting, handled, stored))
+        for written_ids, waiting_ids, handled_ids, inbox_ids in zip(*buckets, strict=True):
+            expected = (written_ids - waiting_ids) & handled_ids
+            yield expected & inbox_ids, expected - inbox_ids

@@ -27,7 +27,7 @@ from outbox_pipeline.operations import delivery, record_sample
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
 from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.worker_session import highest_position
+from outbox_pipeline.relay.worker_session import read_highest_position
 from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
 from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
 from outbox_pipeline.servers.postgres import (
@@ -48,7 +48,8 @@ BATCH_ROWS = 5000
 def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
     """Wait for the open transactions that a cutover would wait for. Call it before changing anything.
 
-    A `new_slot` waits for the whole server. Raises TransactionStaysOpen.
+    These are the outbox's writers. If the cutover needs a `new_slot`, they are those of the whole server,
+    because creating a slot waits for them all. Raises TransactionStaysOpen.
     """
     open_writers.wait(
         pipeline.conn, pipeline.definition.outbox.table, pipeline.on_progress, whole_server=new_slot
@@ -59,20 +60,23 @@ def establish(pipeline: Pipeline, *, check: Callable[[], None] | None = None) ->
     """Make the idle slots skip what has been committed, and return a `position` that no skipped row exceeds.
 
     Every skipped row is visible then. Rows up to that position may also commit later, and those the slots
-    keep: see `slot_events.held_ids`. `check` is called while the slots still hold what would be skipped, and
-    they are advanced only if it returns.
+    keep: see `slot_events.read_held_ids`. `check` is called while the slots still hold what would be skipped,
+    and they are advanced only if it returns.
 
     Raises TransactionStaysOpen before a slot is advanced, Refused if a slot is in use, and Unreachable.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
     shape.require("the cutover", "position")
+
     # A transaction that wrote before the table was published must not commit after the cutover.
     await_writers(pipeline, new_slot=False)
     end = read_log_end(conn)
+
     # A commit is in the WAL before its rows are visible, for long if it waits for a standby.
     await_writers(pipeline, new_slot=False)
-    until = highest_position(conn, shape)
+    until = read_highest_position(conn, shape)
+
     if check is not None:
         check()
     advance_slots(conn, definition, end)
@@ -98,7 +102,8 @@ def advance_slots(conn: Connection, definition: Definition, end: str) -> None:
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:
     """Start the pipeline's connectors, and wait until a canary reaches Kafka.
 
-    A connector whose stored offset is `outdated` resumes from the position of its slot instead.
+    A connector whose stored offset is `outdated` resumes from the position of its slot instead. Unless every
+    connector was stopped or paused, this also runs `provision.apply`, which registers the missing ones.
     """
     resumed = [resume(shard, outdated) for shard in pipeline.shards]
     if not all(resumed):
@@ -107,11 +112,15 @@ def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | N
 
 
 def resume(shard: Pipeline, outdated: Callable[[SourceOffset | None], bool]) -> bool:
-    """Resume the connector if it is stopped or paused, and return whether it was resumed."""
+    """Resume the connector if it is stopped or paused, and return whether it was resumed.
+
+    If its stored offset is `outdated`, the offset is first removed, or moved to the slot's position.
+    """
     client, name = shard.client, shard.connector
     status = client.status(name) if client.config(name) is not None else None
     if status is None or status.state not in HALTED:
         return False
+
     if outdated(client.offsets(name)):
         if not status.stopped:
             client.stop(name)  # offsets can be changed only while the connector is stopped
@@ -157,6 +166,7 @@ def wait_for_canary(pipeline: Pipeline) -> None:
         name = pipeline.connector
         pipeline.on_progress(f"connector {name} is running; it is not set up for canaries, so none was sent")
         return
+
     for shard in pipeline.shards:
         seconds = delivery_check.send_canary(shard).seconds
         pipeline.on_progress(f"connector {shard.connector} works: a canary took {seconds * 1000:.0f} ms")
@@ -170,7 +180,8 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     no more records. A STOPPED status and an inactive slot are not enough to guarantee this.
 
     It is safe to call twice. If the connector does not exist, this function only waits for the slot. Raises
-    Failed if one of the two waits exceeds time_limits.SLOT_DETACH.
+    Failed if one of the two waits exceeds time_limits.SLOT_DETACH. `again` is the name of the command that
+    the error tells the user to run again.
     """
     client, name = shard.client, shard.connector
     registered = client.config(name) is not None
@@ -185,7 +196,9 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
 def stop_if_slot_lacks_failover(shard: Pipeline) -> None:
     """Stop a connector whose slot should be a failover slot and is none, so that it can become one.
 
-    A slot that Debezium has created anew is like that. Does nothing if a restart could lose rows.
+    A slot that Debezium has created anew is like that. Waits until the slot is released, or raises Failed;
+    the caller changes the slot and resumes the connector. Does nothing if the slot is idle, if outboxctl
+    does not manage the connector, or if a restart could lose rows.
     """
     definition = shard.definition
     slot = catalog.read_slot(shard.conn, shard.slot)
@@ -194,17 +207,20 @@ def stop_if_slot_lacks_failover(shard: Pipeline) -> None:
         return
     if definition.connect.managed_by is not ManagedBy.OUTBOXCTL:
         return
+
     try:
         connect = partial(postgres.open_admin_session, definition.postgres.admin)
         restart_guard.protect(shard.client, shard.connector, "restart", connect)
     except Refused:
         return
+
     shard.on_progress(f"stopping connector {shard.connector}, so that its slot can become a failover slot")
     shard.client.stop(shard.connector)
     _await_release(shard, "recover")
 
 
 def _await_release(shard: Pipeline, again: str) -> None:
+    """Wait until the slot is idle or gone. Raises Failed, which advises to run the command `again`."""
     awaited = f"slot {shard.slot} to be released"
     for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, shard.on_progress):
         slot = catalog.read_slot(shard.conn, shard.slot)
@@ -219,6 +235,7 @@ def _await_release(shard: Pipeline, again: str) -> None:
 
 
 def _retry(action: Callable[[], None], awaited: str, on_progress: OnProgress) -> None:
+    """Call `action` until it does not raise Failed. After SLOT_DETACH seconds, a last call may raise."""
     for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, on_progress):
         with suppress(Failed):
             action()
@@ -235,21 +252,23 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
     definition = pipeline.definition
     if definition.ownership.our_connector:
         return None
-    captured = captured_table.captured_by(pipeline.conn, render_for_oldest(definition))
+
+    captured = captured_table.list_captured_by(pipeline.conn, render_for_oldest(definition))
     if others := [table for table in captured if table != definition.outbox.table]:
         return f"the connector also captures table {others[0]}"
     return _why_records_differ(pipeline)
 
 
 def _why_records_differ(pipeline: Pipeline) -> str | None:
-    """Compare the newest records with those that we would make of their rows."""
+    """Return why the newest records on Kafka are not known to match those made of their rows, or None."""
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     used = filter(topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(pipeline.connector))
-    sample = record_sample.newest(
+    sample = record_sample.read_newest(
         definition.kafka, {*used, *(spec.name for spec in definition.kafka.aggregates.values())}
     )
     if not sample:
         return "the connector's topics are empty, so its record format cannot be checked against a row"
+
     rows = row_format.read(conn, definition)
     return record_sample.compare(conn, rows, sample, _read_row_tables(conn, definition)).problem or None
 
@@ -273,7 +292,7 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
         return f"rows may have been deleted, and the events in a slot of {slot.plugin} cannot be listed"
 
     try:
-        held = list(slot_events.held_ids(conn, definition))
+        ids_in_slot = list(slot_events.read_held_ids(conn, definition))
     except psycopg.errors.ObjectInUse:
         return "the slot is still in use, so its events cannot be compared with the table"
     except psycopg.errors.UndefinedObject:
@@ -281,8 +300,8 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
 
     shape = outbox_shape.read(conn, definition.outbox)
     lookups = [shape.statement("ids_find", table=table) for table in _read_row_tables(conn, definition)]
-    for start in range(0, len(held), BATCH_ROWS):
-        without_row = set(held[start : start + BATCH_ROWS])
+    for start in range(0, len(ids_in_slot), BATCH_ROWS):
+        without_row = set(ids_in_slot[start : start + BATCH_ROWS])
         for query in lookups:
             without_row -= {event_id for (event_id,) in conn.execute(query, {"ids": list(without_row)})}
         if without_row:

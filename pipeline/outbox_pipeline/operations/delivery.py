@@ -30,7 +30,8 @@ def heartbeat_sender(conn: Connection, definition: Definition) -> Callable[[], N
     """
 
     @cache
-    def shards() -> list[Definition]:
+    def find_shards() -> list[Definition]:
+        """Read, at the first heartbeat only, which shards have a slot and may be sent heartbeats."""
         live = (
             shard for shard in definition.shards if catalog.read_slot(conn, shard.postgres.slot) is not None
         )
@@ -39,7 +40,7 @@ def heartbeat_sender(conn: Connection, definition: Definition) -> Callable[[], N
     def send_heartbeat() -> None:
         errors = psycopg.errors
         with suppress(errors.InsufficientPrivilege, errors.ReadOnlySqlTransaction, errors.UndefinedTable):
-            for shard in shards():
+            for shard in find_shards():
                 heartbeats.write(conn, shard)
 
     return send_heartbeat
@@ -54,19 +55,21 @@ def catch_up(
     """Move the checkpoint to the present, and say every few seconds what that waits for.
 
     Waits up to `seconds` for the publisher and for open transactions, and for the comparison itself as long
-    as it makes progress. Raises Unreachable.
+    as it makes progress. Returns the last status, also if the time is up or rows cannot be compared: see its
+    `waiting_for` and `unavailable`. Raises Unreachable.
     """
     deadline = time.monotonic() + seconds
-    began: float | None = None  # by the server's clock
+    began: float | None = None  # the time of the first step, by the server's clock
     previous: ReconciliationStatus | None = None
     while True:
-        left = deadline - time.monotonic()
-        waits = left > 1
-        step_seconds = min(STEP_SECONDS, left) if waits else STEP_SECONDS
-        status = reconciler.step(step_seconds, wait=waits, send_heartbeat=send_heartbeat)
+        seconds_left = deadline - time.monotonic()
+        may_wait = seconds_left > 1
+        step_seconds = min(STEP_SECONDS, seconds_left) if may_wait else STEP_SECONDS
+        status = reconciler.step(step_seconds, wait=may_wait, send_heartbeat=send_heartbeat)
         began = began or status.at
         if status.unavailable or not status.waiting_for or (status.compared_until or 0.0) >= began:
             return status
+
         on_progress(f"{status.delivered:,} events found on Kafka; waiting for {status.waiting_for}")
         advanced = (
             previous is None or status.position != previous.position or status.delivered != previous.delivered

@@ -102,7 +102,7 @@ def create_partitions(
     if outbox.partition is not Partitioning.DAILY:
         return ()
     live, today = tables.read(conn, outbox.table), now.date()
-    taken = tables.days_in_default(conn, live, outbox, today)
+    taken = tables.read_days_in_default(conn, live, outbox, today)
     rights = catalog.read_rights(conn, outbox.table.schema)
     planned = tables.plan(live, outbox, rights, today, taken, require_spare=True)
     if live is None or planned.state is State.BLOCKED:

@@ -68,7 +68,11 @@ def find(
 
 
 def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
-    """Return the rows of a comparison that a recovery publishes, in order."""
+    """Return the rows of a comparison that a recovery publishes, in order.
+
+    These are the missing rows, and the unknown ones that the stored checkpoint calls missing; with
+    `include_unknown`, all unknown ones. May query PostgreSQL and Kafka.
+    """
     missing = list(chain.from_iterable(comparison.rows(Outcome.MISSING)))
     if not comparison.status.unknown:
         return missing
@@ -153,13 +157,13 @@ def publish(
     if not rows:
         return 0
 
-    held = {row.id for row in compaction.find_possibly_superseded(pipeline.conn, definition, rows)}
-    if held:
+    held_back = {row.id for row in compaction.find_possibly_superseded(pipeline.conn, definition, rows)}
+    if held_back:
         on_progress(
-            f"warning: {len(held):,} of them are not published: their compacted topic has a record of the "
-            "key that may be newer; decide with outboxctl replay or outboxctl write-off"
+            f"warning: {len(held_back):,} of them are not published: their compacted topic has a record of "
+            "the key that may be newer; decide with outboxctl replay or outboxctl write-off"
         )
-        rows = [row for row in rows if row.id not in held]
+        rows = [row for row in rows if row.id not in held_back]
     if not rows:
         return 0
 
@@ -187,6 +191,7 @@ def publish(
 
 
 def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: OnProgress) -> None:
+    """Create the topics of these rows that do not exist, except those whose names Kafka would refuse."""
     kafka = definition.kafka
     names = topics.TopicNames(open_administrator(kafka))
     declared = {spec.name: spec for spec in kafka.aggregates.values()}
@@ -200,7 +205,10 @@ def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: O
 
 
 def publish_all(shard: Pipeline, cause: str, *, since: datetime | None) -> int:
-    """Publish the missing rows of a shard whose connector is stopped, and return their number."""
+    """Publish the missing rows of a shard whose connector is stopped, and return their number.
+
+    A row that can never be published is moved to the dead letters.
+    """
     return publish(shard, cause, find(shard, since=since), dead={})
 
 
@@ -234,6 +242,9 @@ def write_off(
     dry run to which somebody has agreed. Raises Refused, before anything is written off, if the losses are no
     longer those of `scope` or `shown`, if one of `ids` is neither missing nor unknown, or if only unknown
     events are to be written off while a recovery would still publish missing ones.
+
+    It holds the pipeline's lock, and may compare all rows with Kafka, waiting up to SETTLE_SECONDS for those
+    in flight. A `dry_run` returns the same result and stores nothing.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not reason.strip():
@@ -245,17 +256,22 @@ def write_off(
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
 
     with pipeline.hold_lock(), Reconciler(definition, store=not dry_run) as reconciler, ExitStack() as opened:
-        gaps = [gap for gap in gap_table.open_gaps(conn, definition, of_groups=True) if not gap.needs_repair]
+        gaps = [
+            gap for gap in gap_table.read_open_gaps(conn, definition, of_groups=True) if not gap.needs_repair
+        ]
+
+        # First the losses that are stored: the gaps, and the checkpoint's alarms.
         if scope:
-            losses = _in_scope(reconciler, gaps, scope)
+            losses = _read_losses_in_scope(reconciler, gaps, scope)
         elif wanted:
             losses = WriteOff()
         else:
             losses = WriteOff(
-                gaps=() if only_unknown else tuple(gaps), alarms=tuple(reconciler.losses(*outcomes))
+                gaps=() if only_unknown else tuple(gaps), alarms=tuple(reconciler.read_losses(*outcomes))
             )
         losses = replace(losses, events=reconciler.count_without_row(losses.alarms))
 
+        # Then the events that have a row, for which Kafka itself is read.
         comparison = None
         has_rows = "id" in shape.columns and tables.read(conn, definition.outbox.table) is not None
         if has_rows and (only_unknown or not scope):
@@ -263,8 +279,8 @@ def write_off(
             opened.callback(comparison.update_checkpoint, reconciler)  # also what a refusal has found out
             numbers = comparison.numbers(*outcomes)
             if scope:
-                numbers &= _numbers_of(losses.alarms, comparison, reconciler)
-            losses = _with_rows(losses, comparison, numbers, wanted, only_unknown=only_unknown)
+                numbers &= _read_numbers_of(losses.alarms, comparison, reconciler)
+            losses = _add_rows(losses, comparison, numbers, wanted, only_unknown=only_unknown)
             if only_unknown and (losses.rows or losses.alarms):
                 _refuse_while_recoverable(comparison, reconciler)
 
@@ -291,16 +307,18 @@ def out_of_date() -> Refused:
     )
 
 
-def _in_scope(reconciler: Reconciler, gaps: Sequence[Gap], scope: Sequence[ScopePart]) -> WriteOff:
+def _read_losses_in_scope(
+    reconciler: Reconciler, gaps: Sequence[Gap], scope: Sequence[ScopePart]
+) -> WriteOff:
     """Return the losses that a scope names. Raises Refused if one of them is no longer as it was shown."""
-    named = tuple(gap for gap in gaps if gap.scope in scope)
+    named_gaps = tuple(gap for gap in gaps if gap.scope in scope)
     alarms: list[OutcomeGroup] = []
-    for part in set(scope).difference(gap.scope for gap in named):
-        losses = reconciler.losses_in(part) if part.kind in (LossKind.MISSING, LossKind.UNKNOWN) else []
+    for part in set(scope).difference(gap.scope for gap in named_gaps):
+        losses = reconciler.read_losses_in(part) if part.kind in (LossKind.MISSING, LossKind.UNKNOWN) else []
         if not losses or (part.kind is LossKind.MISSING and _count_with_row(reconciler, losses)):
             raise out_of_date()
         alarms += losses
-    return WriteOff(gaps=named, alarms=tuple(alarms))
+    return WriteOff(gaps=named_gaps, alarms=tuple(alarms))
 
 
 def _count_with_row(reconciler: Reconciler, losses: Sequence[OutcomeGroup]) -> int:
@@ -316,18 +334,21 @@ def _open_comparison(pipeline: Pipeline, *, dry_run: bool) -> AbstractContextMan
     )
 
 
-def _numbers_of(
+def _read_numbers_of(
     losses: Sequence[OutcomeGroup], comparison: Comparison, reconciler: Reconciler
 ) -> PositionSet:
-    """Return the numbers that unknown events of the checkpoint have in a comparison."""
+    """Return the numbers that the rows of the checkpoint's unknown `losses` have in a comparison.
+
+    They are their positions, unless the comparison numbers rows by physical location. See `Rows`.
+    """
     positions = PositionSet.union(group.positions for group in losses)
     if comparison.session().state.sequence is not None:
         return positions
     rows = chain.from_iterable(reconciler.rows(Outcome.UNKNOWN))
-    return comparison.session().numbers_of([row.id for row in rows if (row.position or 0) in positions])
+    return comparison.session().read_numbers_of([row.id for row in rows if (row.position or 0) in positions])
 
 
-def _with_rows(
+def _add_rows(
     losses: WriteOff,
     comparison: Comparison,
     numbers: PositionSet,
@@ -335,17 +356,23 @@ def _with_rows(
     *,
     only_unknown: bool,
 ) -> WriteOff:
-    """Add the rows with these numbers. If some ids are `wanted`, add only those, or raise Refused."""
+    """Return `losses` with the rows that have these numbers added. Reads the ids of these rows.
+
+    If ids are `wanted`, only their rows are added, and one that is not among `numbers` raises Refused.
+    `only_unknown` only chooses the wording of that error.
+    """
     if wanted:
-        numbers &= comparison.session().numbers_of(list(wanted))
-    listed = delivery.first_ids(comparison.session().listed(numbers), max(MAX_LISTED, len(wanted)))
+        numbers &= comparison.session().read_numbers_of(list(wanted))
+    listed = delivery.first_ids(comparison.session().read_batches(numbers), max(MAX_LISTED, len(wanted)))
     _refuse_others(set(map(str, wanted)).difference(listed), only_unknown=only_unknown)
     return replace(losses, events=losses.events + len(numbers), ids=tuple(listed), rows=numbers)
 
 
 def _refuse_while_recoverable(comparison: Comparison, reconciler: Reconciler) -> None:
     """Refuse while rows are missing: the checkpoint or the comparison may call the same rows unknown."""
-    missing = comparison.status.missing or _count_with_row(reconciler, reconciler.losses(Outcome.MISSING))
+    missing = comparison.status.missing or _count_with_row(
+        reconciler, reconciler.read_losses(Outcome.MISSING)
+    )
     if missing:
         raise Refused(
             f"{count(missing, 'event is', 'events are')} known to be missing, and can still be published",
@@ -355,6 +382,7 @@ def _refuse_while_recoverable(comparison: Comparison, reconciler: Reconciler) ->
 
 
 def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
+    """Raise Refused if the table of write-offs does not exist, and check the role's rights on it."""
     table = auxiliary_tables.name(pipeline.definition.outbox.table, "write_off")
     if "write_off" not in comparison.session().state.present:
         remedy = "run outboxctl apply, or for a relay outboxctl relay --init"
@@ -363,6 +391,7 @@ def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
 
 
 def _refuse_others(ids: Collection[str], *, only_unknown: bool) -> None:
+    """Raise Refused if there are any `ids`: events that the user named, but that cannot be written off."""
     if ids:
         raise Refused(
             f"is not {'unknown' if only_unknown else 'missing'}, so it cannot be written off",

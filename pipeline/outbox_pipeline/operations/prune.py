@@ -22,7 +22,7 @@ from outbox_connectors.shared.text.formatting import RunningTotal
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
-from outbox_pipeline.operations.spool import page_ranges
+from outbox_pipeline.operations.spool import read_page_ranges
 from outbox_pipeline.provision import auxiliary, preflight, tables
 from outbox_pipeline.reconciliation import Reconciler, compare
 from outbox_pipeline.reconciliation.position_set import PositionSet
@@ -113,7 +113,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
         return run.done
     deletable = _find_deletable(run)
     run = replace(run, deletable=deletable)
-    for name, _, _ in _partitions(run, run.names.history) if old_history else ():
+    for name, _, _ in _read_partitions(run, run.names.history) if old_history else ():
         _delete(run, name, RELAYED_AT)
     if old_outbox:
         _prune_outbox(run)
@@ -202,14 +202,14 @@ def _find_deletable(run: _Run) -> _Deletable:
 
 
 def _prune_outbox(run: _Run) -> None:
-    for name, end, size in _partitions(run, run.names.outbox):
+    for name, end, size in _read_partitions(run, run.names.outbox):
         if end is None:  # a plain table or the default partition
             _delete(run, name, run.occurred_at)
         elif end <= run.before and not run.done.stopped:
             _drop(run, name, size)
 
 
-def _partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, int]]:
+def _read_partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, int]]:
     """Return (name, upper bound, size in bytes) for each partition of a table.
 
     For an unpartitioned table, the only entry is (table, None, 0).
@@ -260,7 +260,7 @@ def _drop(run: _Run, name: str, size: int) -> None:
 
 def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
     """Delete from an unpartitioned table, a few pages at a time. `moment` gives the time of a row."""
-    for pages in page_ranges(run.pipeline.conn, run.names.qualified(name).as_string(None), BATCH_PAGES):
+    for pages in read_page_ranges(run.pipeline.conn, run.names.qualified(name).as_string(None), BATCH_PAGES):
         old, condition = run.select(name, moment, pages)
         if condition is None:
             run.done.unverified += old

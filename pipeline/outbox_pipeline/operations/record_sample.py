@@ -42,39 +42,44 @@ class SampleComparison:
     problem: str = ""
 
 
-def newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
+def read_newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
     """Return the last few events of each partition, newest first.
 
+    Reads for about READ_SECONDS at most, and returns up to MAX_RECORDS records, only those with an id header.
     Does not join a consumer group. Raises Unreachable.
     """
-    found: list[Arrival] = []
+    records: list[Arrival] = []
     with Reader(kafka) as reader:
         reader.follow_last(re.compile("|".join(map(re.escape, topics))), PER_PARTITION)
         deadline = time.monotonic() + READ_SECONDS
-        while len(found) < MAX_RECORDS and time.monotonic() < deadline and reader.behind():
+        while len(records) < MAX_RECORDS and time.monotonic() < deadline and reader.behind():
             more = reader.read(1.0)
-            if found and not more:
+            if records and not more:
                 break  # only Kafka transaction markers are left
-            found += more
-    events = [arrived for arrived in found if arrived.header("id")]
+            records += more
+
+    events = [arrived for arrived in records if arrived.header("id")]
     return sorted(events, key=_written_at, reverse=True)[:MAX_RECORDS]
 
 
 def compare(
-    conn: Connection, rows: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
+    conn: Connection, row_format: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> SampleComparison:
     """Check that the relay would write the same Kafka records as those in `sample`, from rows in `tables`.
 
-    As a side effect, this sets the session's time zone to UTC.
+    Records without a row are skipped, but it is a problem if none has one. An empty sample passes. As a side
+    effect, this sets the session's time zone to UTC and its date style to ISO.
     """
-    by_id = _rows_of(conn, rows, sample, tables)
+    by_id = _read_rows_of(conn, row_format, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]
     if sample and not pairs:
-        problem = f"the newest records have no row in {rows.shape.table}, so their format cannot be checked"
+        problem = (
+            f"the newest records have no row in {row_format.shape.table}, so their format cannot be checked"
+        )
         return SampleComparison(0, problem)
 
     for equal, (arrived, row) in enumerate(pairs):
-        if part := _differing_part(arrived, row, rows):
+        if part := _differing_part(arrived, row, row_format):
             place = f"offset {arrived.offset} of {arrived.topic}, partition {arrived.partition}"
             return SampleComparison(equal, f"the {part} of the record at {place} cannot be reproduced")
     return SampleComparison(len(pairs))
@@ -84,14 +89,16 @@ def _written_at(arrived: Arrival) -> datetime:
     return arrived.written_at or datetime.now(UTC)
 
 
-def _rows_of(
-    conn: Connection, rows: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
+def _read_rows_of(
+    conn: Connection, row_format: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> dict[str, Row]:
+    """Read the rows that have the ids of the sampled records, by id. Sets the session's time formats."""
     ids = []
     for arrived in sample:
         with suppress(UsageError):
-            ids.append(rows.shape.parse_id((arrived.header("id") or "").replace("\0", "")))
-    wanted = {
+            ids.append(row_format.shape.parse_id((arrived.header("id") or "").replace("\0", "")))
+
+    parameters = {
         "ids": ids,
         "since": None,
         "until": None,
@@ -105,23 +112,26 @@ def _rows_of(
         return {
             row.id: row
             for table in tables
-            for row in cursor.execute(query.format(**rows.places(table)), wanted)
+            for row in cursor.execute(query.format(**row_format.places(table)), parameters)
         }
 
 
-def _differing_part(arrived: Arrival, row: Row, rows: RowFormat) -> str:
+def _differing_part(arrived: Arrival, row: Row, row_format: RowFormat) -> str:
+    """Name the first part in which a record differs from the one made of its row, or return ""."""
     try:
-        ours = rows.record(row)
+        ours = row_format.record(row)
     except NoRecord:
         return "content"
+
     same_value = ours.value == arrived.value
-    if not same_value and rows.definition.record.expand_json:
+    if not same_value and row_format.definition.record.expand_json:
         with suppress(ValueError, RecursionError):  # Debezium's order of members can be arbitrary
             same_value = json.loads(ours.value or "") == json.loads(arrived.value or "")
+
     same = {
         "topic": ours.topic == arrived.topic,
         "key": ours.key == arrived.key,
-        "list of headers": _same_headers(ours.headers, arrived.headers, rows.definition),
+        "list of headers": _same_headers(ours.headers, arrived.headers, row_format.definition),
         "value": same_value,
     }
     return next((part for part, is_same in same.items() if not is_same), "")
@@ -132,12 +142,17 @@ def _same_headers(
     arrived: Sequence[tuple[str, bytes | None]],
     definition: Definition,
 ) -> bool:
-    """Compare headers in order. A record from before `apply` may lack later ones, and be null where unset."""
+    """Return whether a record's headers are those that we would write, in the same order.
+
+    A record from before `apply` may lack the headers that were added later, and have null where we write
+    the value for an unset column. The value of the header RUN_ID is not compared.
+    """
     later = {CONTENT_TYPE_HEADER, *(header.name for header in later_headers(definition))}
     lacking = later - {name for name, _ in arrived}
     expected = [(name, value) for name, value in ours if name not in lacking]
     if [name for name, _ in expected] != [name for name, _ in arrived]:
         return False
+
     for (name, our_value), (_, value) in zip(expected, arrived, strict=True):
         was_null = value is None and our_value in _UNSET
         if value != our_value and not was_null and name != RUN_ID:

@@ -192,7 +192,7 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
 
 def _with_missing_events(pipeline: Pipeline, recovery: RecoveryPlan) -> RecoveryPlan:
     """Name recorded losses as the cause, unless something is broken."""
-    if not recovery.broken and (cause := auxiliary.missing_events(pipeline)):
+    if not recovery.broken and (cause := auxiliary.find_missing_events(pipeline)):
         return replace(recovery, code=EVENTS_MISSING, cause=cause)
     return recovery
 
@@ -204,14 +204,14 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     """
     client, definition, name = pipeline.client, pipeline.definition, pipeline.connector
     config = client.config(name)
-    positions = pipeline.positions(config)
+    positions = pipeline.read_positions(config)
     worst = offsets.verdicts(positions)[0]
     can_resume = worst.severity is not Severity.CRITICAL
     if not can_resume and worst.code not in RECOVERABLE:
         raise Refused(worst.cause, remedy=str(worst.next_step))
 
     status = client.status(name) if config is not None else None
-    gaps = gap_table.open_gaps(pipeline.conn, definition)
+    gaps = gap_table.read_open_gaps(pipeline.conn, definition)
     connector_fault = _connector_fault(pipeline, config, status) if can_resume else None
     if connector_fault is not None:
         worst = connector_fault
@@ -448,7 +448,7 @@ def _repair(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPubl
     """Stop the broken shards, advance their slots, and publish the missing rows that these have passed."""
     for shard, last_position in _skip_slots(pipeline, recovery):
         rows = missing.find(shard, until=last_position)
-        in_slot = slot_events.held_ids(shard.conn, shard.definition)  # they committed after the cutover
+        in_slot = slot_events.read_held_ids(shard.conn, shard.definition)  # they committed after the cutover
         missing.publish(shard, recovery.cause, [row for row in rows if row.id not in in_slot])
         _create_stopped(shard)
 
@@ -607,7 +607,7 @@ def _record_unseen_fault(pipeline: Pipeline) -> None:
     definition = pipeline.definition
     if definition.outbox.rows is RowPolicy.DELETED or delivery.read_rows_kept(definition):
         return
-    if not gap_table.open_gaps(pipeline.conn, definition):
+    if not gap_table.read_open_gaps(pipeline.conn, definition):
         _record_gap(
             pipeline.shards[0], Gap(EVENTS_MISSING, "events were skipped while rows could be deleted")
         )

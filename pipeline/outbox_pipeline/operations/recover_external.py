@@ -13,6 +13,7 @@ from typing import Final
 import psycopg
 
 from outbox_connectors.connector.profile import render_for_oldest
+from outbox_connectors.connector.versions import MODES_WITHOUT_SNAPSHOT
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, Severity
@@ -41,7 +42,9 @@ _WITHOUT_OFFSET: Final = (
 def diagnose(shard: Pipeline) -> Finding:
     """Judge a shard by its slot alone. One that nobody reads is critical: its task may have failed for good.
 
-    Changes nothing. Raises Refused if the repair would skip events that cannot be published from the table.
+    Waits up to READER_SECONDS for the connector to read the slot, and changes nothing.
+
+    Raises Refused if the repair would skip events that cannot be published from the table.
     """
     name, slot = shard.slot, catalog.read_slot(shard.conn, shard.slot)
     if slot is None:
@@ -84,16 +87,22 @@ def repair(
     with slots.hold(conn, definition):
         rows = find_missing(until=until)
 
+    # The slot cannot be decoded while it is held, so it is released for this query.
     try:
-        later = slot_events.held_ids(conn, definition)  # they committed after the cutover
+        ids_in_slot = slot_events.read_held_ids(conn, definition)  # they committed after the cutover
     except psycopg.errors.ObjectInUse as error:
         raise slots.in_use(shard.slot) from error
 
     with slots.hold(conn, definition):
-        return publish([row for row in rows if row.id not in later])
+        return publish([row for row in rows if row.id not in ids_in_slot])
 
 
 def _skip_slot(shard: Pipeline) -> int:
+    """Advance the slot to the end of the WAL, and return a position that no skipped row exceeds.
+
+    First it drops a lost slot, and creates what is missing in PostgreSQL. Raises Refused if an existing slot
+    may hold an event without a row, and TransactionStaysOpen; neither advances the slot.
+    """
     conn = shard.conn
     if slots.is_lost(conn, shard.slot):
         slots.drop(conn, shard.slot)
@@ -108,7 +117,7 @@ def _skip_slot(shard: Pipeline) -> int:
     try:
         return cutover.establish(shard, check=None if is_new else check)
     except TransactionStaysOpen:
-        if is_new:  # it would hide the loss
+        if is_new:  # left in place, the new slot would hide the loss of the old one
             slots.drop(conn, shard.slot)
         raise
 
@@ -131,6 +140,6 @@ def instructions(definition: Definition) -> list[str]:
         *(f"  {how}" for how in _WITHOUT_OFFSET),
         "  give it the properties that outboxctl render prints",
     ]
-    if render_for_oldest(definition).get("snapshot.mode") not in ("no_data", "never"):
+    if render_for_oldest(definition).get("snapshot.mode") not in MODES_WITHOUT_SNAPSHOT:
         lines.append("  but set snapshot.mode=no_data, or it publishes every row of the outbox again")
     return [*lines, "then: when it runs, run outboxctl recover again, which verifies that nothing is missing"]

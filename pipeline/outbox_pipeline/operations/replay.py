@@ -59,6 +59,7 @@ class Selection:
     until: datetime | None = None
 
     def __str__(self) -> str:
+        """Describe the selection for the replay log, or return "" if it selects nothing."""
         parts = [
             f"{len(self.ids)} ids ({', '.join(map(str, self.ids[:3]))}…)" if self.ids else "",
             f"since {self.since.isoformat()}" if self.since else "",
@@ -81,7 +82,9 @@ def replay(
 ) -> int:
     """Republish the selected events in outbox order, and return how many were published.
 
-    Before publishing, logs the user, selection, time and reason in the table `<outbox>_replay`.
+    Before publishing, logs the user, selection, time and reason in the table `<outbox>_replay`, which it
+    creates if necessary. A `dry_run` only counts the events. If one of their topics is compacted,
+    `selection.until` is ignored, so that no key is left with an older value.
 
     Raises Failed if Kafka rejects an event, in which case earlier events remain published. With
     `undeliverable`, a row that is itself at fault is passed to that function instead, and the rows after it
@@ -97,51 +100,65 @@ def replay(
         raise UsageError("no events are selected", remedy="give --id, --since, --until or --aggregate")
     if not reason.strip():
         raise UsageError("a replay needs a reason", remedy="give --reason")
+
     _refuse_other_record_format(conn, definition)
     names = relay_names(definition)
-    rows = row_format.read(conn, definition)
+    record_format = row_format.read(conn, definition)
     if selection.since or selection.until:
-        rows.shape.require(
+        record_format.shape.require(
             "outboxctl replay --since" if selection.since else "outboxctl replay --until", "occurred_at"
         )
-    types = _preflight(conn, definition, names, selection)
-    keyed = compaction.find_compacted_topics(definition, map(definition.kafka.topic_of, types))
-    if selection.until and keyed:
+
+    types = _check_and_read_types(conn, definition, names, selection)
+    compacted = compaction.find_compacted_topics(definition, map(definition.kafka.topic_of, types))
+    if selection.until and compacted:
         pipeline.on_progress(
-            f"topic {keyed[0]} is compacted: later events are published too, so that no key goes back"
+            f"topic {compacted[0]} is compacted: later events are published too, so that no key goes back"
         )
         selection = replace(selection, until=None)
-        _preflight(conn, definition, names, selection)
+        _check_and_read_types(conn, definition, names, selection)
+
     wide_publications.refuse_new_tables(conn, definition.outbox.table, "replay")
-    by_time = bool(keyed) and compaction.is_ordered_by_time(conn, definition)
-    chunks = _rows(conn, rows, names, selection, by_time=by_time)
+    by_time = bool(compacted) and compaction.is_ordered_by_time(conn, definition)
+    chunks = _read_chunks(conn, record_format, names, selection, by_time=by_time)
     if dry_run:
         return sum(len(chunk) for chunk in chunks)
+
     log = {"replay_log": names.qualified(f"{names.outbox}_replay")}
     conn.execute(statements.compose("replay_create_log", **log))
     entry = {"reason": reason, "selection": str(selection)}
     ((entry_id,),) = conn.execute(statements.compose("replay_begin", **log), entry)
-    producer, sent, started = _RowProducer(rows, undeliverable or _fail), 0, time.monotonic()
+
+    producer = _RowProducer(record_format, undeliverable or _fail)
+    sent = 0
+    started = time.monotonic()
     for chunk in chunks:
         sent += producer.publish(chunk)
         pipeline.on_progress(RunningTotal(f"sent so far: {sent:,}"))
         time.sleep(max(0.0, sent / rate - (time.monotonic() - started)))
+
     conn.execute(statements.compose("replay_end", **log), {"events": sent, "id": entry_id})
     return sent
 
 
 def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:
-    """Add to a selection by id the newest event of each key in a compacted topic, so that none goes back."""
+    """Return a selection by id, extended by the newest event of each of its keys in a compacted topic.
+
+    Otherwise the replay would leave such a key with an older value. A selection without ids is returned as it
+    is. Queries PostgreSQL and Kafka, and raises Refused if a privilege or a topic is missing.
+    """
     conn, definition = pipeline.conn, pipeline.definition
     if not selection.ids:
         return selection
-    types = _preflight(conn, definition, relay_names(definition), selection)
-    keyed = compaction.find_compacted_topics(definition, map(definition.kafka.topic_of, types))
-    if not keyed:
+
+    types = _check_and_read_types(conn, definition, relay_names(definition), selection)
+    compacted = compaction.find_compacted_topics(definition, map(definition.kafka.topic_of, types))
+    if not compacted:
         return selection
-    newest = compaction.newest_of_keys(conn, definition, selection.ids)
+
+    newest = compaction.read_newest_of_keys(conn, definition, selection.ids)
     given = set(selection.ids)
-    added = [row for row in newest if row.topic in keyed and row.id not in given]
+    added = [row for row in newest if row.topic in compacted and row.id not in given]
     if added:
         pipeline.on_progress(
             f"topic {added[0].topic} is compacted: the newest event of each key is published too, "
@@ -151,6 +168,10 @@ def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:
 
 
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
+    """Raise Refused if the connector's record format is not the definition's.
+
+    Kafka Connect is asked only if the connector is the outbox's publisher.
+    """
     if publisher.read_current(conn, definition) is not Publisher.CDC:
         registration.refuse_other_form(definition, None)
         return
@@ -160,20 +181,28 @@ def _refuse_other_record_format(conn: Connection, definition: Definition) -> Non
         registration.refuse_other_form(definition, client)
 
 
-def _preflight(conn: Connection, definition: Definition, names: RelayNames, selection: Selection) -> set[str]:
+def _check_and_read_types(
+    conn: Connection, definition: Definition, names: RelayNames, selection: Selection
+) -> set[str]:
     """Return the selected aggregate types. Raises Refused if a privilege or a topic is missing."""
-    retained = _tables_with_published_events(conn, definition, names)
-    wanted: dict[str, Sequence[str]] = dict.fromkeys(retained, ("SELECT",))
+    tables = _find_tables_with_published_events(conn, definition, names)
+    wanted: dict[str, Sequence[str]] = dict.fromkeys(tables, ("SELECT",))
     wanted[f"{names.outbox}_replay"] = ("SELECT", "INSERT", "UPDATE")
     preflight.check_table_rights(conn, names.schema, wanted)
-    values = _values(selection)
+
+    values = _query_parameters(selection)
     shape = outbox_shape.read(conn, definition.outbox)
-    types = [preflight.aggregate_types(conn, shape, names.qualified(table), **values) for table in retained]
+    types = [
+        preflight.read_aggregate_types(conn, shape, names.qualified(table), **values) for table in tables
+    ]
     preflight.check_event_topics(definition, set().union(*types))
     return set().union(*types)
 
 
-def _tables_with_published_events(conn: Connection, definition: Definition, names: RelayNames) -> list[str]:
+def _find_tables_with_published_events(
+    conn: Connection, definition: Definition, names: RelayNames
+) -> list[str]:
+    """Return the relay's history if there is one, and then the outbox unless a relay publishes it."""
     live = relay_objects.read(conn, names)
     tables = [names.history] if live.history else []
     if not live.settings or publisher.read_current(conn, definition) is Publisher.CDC:
@@ -181,17 +210,22 @@ def _tables_with_published_events(conn: Connection, definition: Definition, name
     return tables
 
 
-def _values(selection: Selection) -> dict[str, Any]:
+def _query_parameters(selection: Selection) -> dict[str, Any]:
     ids = None if selection.ids is None else list(selection.ids)
     return asdict(replace(selection, ids=None)) | {"ids": ids}
 
 
-def _rows(
-    conn: Connection, rows: RowFormat, names: RelayNames, selection: Selection, *, by_time: bool
+def _read_chunks(
+    conn: Connection, record_format: RowFormat, names: RelayNames, selection: Selection, *, by_time: bool
 ) -> Iterator[list[Row]]:
-    values = _values(selection) | {"by_time": by_time}
-    for table in _tables_with_published_events(conn, rows.definition, names):
-        places = rows.places(names.qualified(table))
+    """Yield the selected rows, up to CHUNK at a time: first those of the history, then those of the outbox.
+
+    Each table is read in the order of its positions, or with `by_time` of its times. Sets the session's time
+    zone to UTC and its date style to ISO.
+    """
+    values = _query_parameters(selection) | {"by_time": by_time}
+    for table in _find_tables_with_published_events(conn, record_format.definition, names):
+        places = record_format.places(names.qualified(table))
         query = statements.compose("replay_read_rows", **places)
         conn.execute(statements.get("replay_set_session"))
         # WITH HOLD: the server keeps the result, so that a slow replay holds no snapshot.
@@ -207,45 +241,53 @@ def _fail(event_id: str, cause: str) -> None:
 
 
 class _RowProducer:
-    def __init__(self, rows: RowFormat, undeliverable: Undeliverable) -> None:
-        self._rows, self._undeliverable = rows, undeliverable
-        self._topics = TopicNames(open_administrator(rows.definition.kafka))
-        self._groups, self._singles = self._open_producer(gapless=True), self._open_producer(gapless=False)
+    """Publishes rows to Kafka in order, and singles out those that can never be published."""
+
+    def __init__(self, record_format: RowFormat, undeliverable: Undeliverable) -> None:
+        self._format, self._undeliverable = record_format, undeliverable
+        self._topics = TopicNames(open_administrator(record_format.definition.kafka))
+        self._group_producer = self._open_producer(gapless=True)
+        self._single_producer = self._open_producer(gapless=False)
 
     def publish(self, rows: Sequence[Row]) -> int:
         """Publish `rows`, wait for the broker, and return how many it accepted. Raises Failed.
 
         One bad record fails its whole request, and the answer does not say which. So after a refusal the
         rest is sent in groups of 1, 2, 4 and so on, until a record is refused alone. A record whose
-        acknowledgement is lost in such a refusal is published twice.
+        acknowledgement is lost in such a refusal is published twice. A row that is itself at fault is passed
+        to `undeliverable`.
         """
-        waiting = [(row.id, made) for row in rows if (made := self._record(row))]
+        waiting = [(row.id, record) for row in rows if (record := self._make_record(row))]
         published, size = 0, len(waiting)
         while waiting:
-            some, waiting = waiting[:size], waiting[size:]
-            producer = self._groups if len(some) > 1 else self._singles
-            accepted, error = _send(producer, [made for _, made in some])
+            group, waiting = waiting[:size], waiting[size:]
+            producer = self._group_producer if len(group) > 1 else self._single_producer
+            accepted, error = _send(producer, [record for _, record in group])
             published += len(accepted)
-            size = size * 2 if len(accepted) == len(some) else 1
-            if len(accepted) == len(some):
+            size = size * 2 if len(accepted) == len(group) else 1
+            if len(accepted) == len(group):
                 continue
-            if len(some) > 1:
-                self._groups = self._open_producer(gapless=True)
-                waiting = [row_record for at, row_record in enumerate(some) if at not in accepted] + waiting
+
+            if len(group) > 1:
+                self._group_producer = self._open_producer(gapless=True)  # a refusal stops it for good
+                waiting = [
+                    row_record for index, row_record in enumerate(group) if index not in accepted
+                ] + waiting
             elif error is not None and fault_of(error.code()) is Fault.ROW:
-                self._undeliverable(some[0][0], f"topic {some[0][1].topic} refuses it: {error.str()}")
+                self._undeliverable(group[0][0], f"topic {group[0][1].topic} refuses it: {error.str()}")
             else:
                 problem = f"was not published: {error.str() if error else 'the producer has failed'}"
-                raise Failed(problem, where=f"row {some[0][0]}", remedy="run the command again")
+                raise Failed(problem, where=f"row {group[0][0]}", remedy="run the command again")
         return published
 
-    def _record(self, row: Row) -> Record | None:
-        cause = self._rows.why_undeliverable(row)
+    def _make_record(self, row: Row) -> Record | None:
+        """Return a row's record. If it cannot have one, pass the row to `undeliverable` and return None."""
+        cause = self._format.why_undeliverable(row)
         try:
             if not cause:
-                made = self._rows.record(row)
-                if not (cause := self._topics.why_impossible(made.topic)):
-                    return made
+                record = self._format.record(row)
+                if not (cause := self._topics.why_impossible(record.topic)):
+                    return record
         except NoRecord as error:
             cause = str(error)
         self._undeliverable(row.id, cause)
@@ -257,7 +299,7 @@ class _RowProducer:
         That stop is a fatal error, with which confluent-kafka drops delivery reports (measured), so only
         the other kind reliably says why a record was refused.
         """
-        definition = self._rows.definition
+        definition = self._format.definition
         config = producer_config(definition, 0, transactions=False)
         config |= {"enable.gapless.guarantee": gapless, "max.in.flight.requests.per.connection": 1}
         return new_client(Producer, config)
@@ -271,24 +313,25 @@ def _send(producer: Producer, records: Sequence[Record]) -> tuple[set[int], Kafk
     accepted: set[int] = set()
     errors: list[KafkaError] = []
 
-    def delivered(at: int, error: KafkaError | None, _: object) -> None:
+    def note_report(index: int, error: KafkaError | None, _: object) -> None:
         if error is None:
-            accepted.add(at)
+            accepted.add(index)
         else:
             errors.append(error)
 
     try:
-        for at, made in enumerate(records):
+        for index, record in enumerate(records):
             producer.produce(
-                made.topic,
-                made.value,
-                made.key,
-                timestamp=made.timestamp_ms,
-                headers=list(made.headers),
-                on_delivery=partial(delivered, at),
+                record.topic,
+                record.value,
+                record.key,
+                timestamp=record.timestamp_ms,
+                headers=list(record.headers),
+                on_delivery=partial(note_report, index),
             )
     except KafkaException as error:
         errors.append(error.args[0])
+
     _await_reports(producer)
     if len(producer):
         producer.purge()

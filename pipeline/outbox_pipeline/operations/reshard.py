@@ -152,12 +152,12 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
         wanted,
         abandoned=tuple(one.definition(live) for one in prepared if one.shard.count != count),
         retired=tuple(one.definition(live) for one in retired),
-        open_transactions=restart_guard.open_transactions(conn, live.shards[0].postgres.publication),
+        open_transactions=restart_guard.read_open_transactions(conn, live.shards[0].postgres.publication),
     )
 
 
 def _check_old(live: Pipeline) -> None:
-    lost = auxiliary.missing_events(live)
+    lost = auxiliary.find_missing_events(live)
     for shard in live.shards:
         found, name = recover.diagnose(shard), shard.definition.postgres.publication
         if found.broken or lost:
@@ -228,16 +228,16 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
         pipeline.on_progress(
             f"new rows go to the new slots; writers waited for at most {waited * 1000:.0f} ms"
         )
-    for shard in _shards_in(wanted, ShardPhase.DRAINING):
+    for shard in _read_shards_in(wanted, ShardPhase.DRAINING):
         _drain(shard, since)
         gap_table.move(conn, shard.definition, planned.wanted.shards[0])
         _store_phase(conn, shard.definition, ShardPhase.DRAINED)
-    for shard in _shards_in(wanted, ShardPhase.DRAINED):
+    for shard in _read_shards_in(wanted, ShardPhase.DRAINED):
         destroy.remove_shard(shard)
     for shard in wanted.shards:
         _start(shard)
     cutover.wait_for_canary(wanted)
-    for text in auxiliary.loss_warnings(wanted):
+    for text in auxiliary.read_loss_warnings(wanted):
         pipeline.on_progress(f"warning: {text}")
     return waited
 
@@ -355,7 +355,7 @@ def _start(shard: Pipeline) -> None:
         debezium_connector.register(shard)
 
 
-def _shards_in(pipeline: Pipeline, phase: ShardPhase) -> list[Pipeline]:
+def _read_shards_in(pipeline: Pipeline, phase: ShardPhase) -> list[Pipeline]:
     found = shard_layout.read(pipeline.conn, pipeline.definition).having(phase)
     return [pipeline.of(one.definition(pipeline.definition)) for one in found]
 

@@ -29,7 +29,7 @@ def write_to_custom_table(
 ) -> tuple[str, dict[str, object]]:
     """Commit `event` to an outbox with custom columns, and return the table's name and the row."""
     shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
-    table = _mapping(pipeline, shape, own_id=own_id)
+    table = _read_mapping(pipeline, shape, own_id=own_id)
     values = parameters(event, table)
     if not dry_run:
         write(pipeline, event, table)
@@ -39,7 +39,7 @@ def write_to_custom_table(
     }
 
 
-def _mapping(pipeline: Pipeline, shape: OutboxShape, *, own_id: bool) -> OutboxTable:
+def _read_mapping(pipeline: Pipeline, shape: OutboxShape, *, own_id: bool) -> OutboxTable:
     fields = {one.name: shape.columns[one.name] for one in WRITTEN if one.name in shape.columns}
     if shape.id_kind is IdKind.NUMBER:
         if own_id:

@@ -38,20 +38,22 @@ class Spool:
     def __init__(self, folder: Path) -> None:
         self.count = 0
         self._buffers = [bytearray() for _ in range(BUCKETS)]
-        # Opened only while in use: an audit has six spools, and a process may be limited to 256 files.
+        # Opened only while in use: an audit has several spools, and a process may be limited to 256 files.
         self._files = [folder / f"{number}" for number in range(BUCKETS)]
 
     def add(self, ids: Iterable[bytes]) -> None:
         """Add 16-byte ids to the collection.
 
-        The last byte is random in a UUID, so the buckets fill evenly.
+        The last byte chooses the bucket. It is random in a UUID, so the buckets fill evenly. `ids` may also
+        be longer entries that begin with an id: see the `width` of `buckets`.
         """
         buffers = self._buffers
         count = 0
-        for one in ids:
-            buffers[one[15] & 127].extend(one)
+        for packed_id in ids:
+            buffers[packed_id[15] & 127].extend(packed_id)
             count += 1
         self.count += count
+
         for number, buffer in enumerate(buffers):
             if len(buffer) >= _FLUSH_BYTES:
                 self._flush(number, buffer)
@@ -65,6 +67,7 @@ class Spool:
             self._flush(bucket, buffer)
 
     def _flush(self, number: int, buffer: bytearray) -> None:
+        """Append a bucket's buffer to its file, and empty the buffer. Raises Failed."""
         try:
             with self._files[number].open("ab") as file:
                 file.write(buffer)
@@ -104,13 +107,21 @@ class ExpectedEvents:
     reused: Spool  # ids in the inbox that another event has had as well
 
     def add(self, records: Sequence[tuple[Message, bytes]]) -> None:
-        pairs = [stored + one for message, one in records for stored in self.inbox_ids(message, one)]
+        """Expect these records in the inbox. Each comes with its id in the outbox, packed into 16 bytes."""
+        pairs: list[bytes] = []
+        for message, outbox_id in records:
+            pairs += [inbox_id + outbox_id for inbox_id in self.inbox_ids(message, outbox_id)]
         self.pairs.add(pairs)
         self.ids.add(pair[ID_BYTES:] for pair in pairs)
 
     def add_earlier(self, records: Sequence[tuple[Message, bytes]]) -> None:
-        """Take records that have the id of a row, but are not its records. An inbox applies an id once."""
-        self.reused.add(stored for message, one in records for stored in self.inbox_ids(message, one))
+        """Note records that have the id of a row, but are not its records.
+
+        An inbox applies an id only once, so `compare` does not count an entry with such an id as applied.
+        """
+        self.reused.add(
+            inbox_id for message, outbox_id in records for inbox_id in self.inbox_ids(message, outbox_id)
+        )
 
     def compare(self, inbox: Spool) -> Iterator[tuple[set[bytes], set[bytes]]]:
         """Check which of the expected events the consumer has applied. `inbox` holds the ids in its inbox.
@@ -123,6 +134,7 @@ class ExpectedEvents:
             for pairs, entries, reused in zip(*buckets, strict=True):
                 stored = set(entries).difference(reused)
                 applied.add(pair[ID_BYTES:] for pair in pairs if pair[:ID_BYTES] in stored)
+
             for expected, done in zip(self.ids.buckets(), applied.buckets(), strict=True):
                 yield set(done), set(expected).difference(done)
 
@@ -148,7 +160,7 @@ def read_applied(
 ) -> None:
     """Read the ids that a consumer has applied, from the epoch time `since` on if that is given.
 
-    Raises Failed if the inbox does not exist.
+    They are added to `into`. A `consumer` of None stands for all. Raises Failed if the inbox does not exist.
     """
     recent = sql.SQL("true") if since is None else sql.SQL("received_at >= to_timestamp({})").format(since)
     query = statements.compose("ids_read_inbox", inbox=inbox, recent=recent)
@@ -164,12 +176,12 @@ def _read(conn: Connection, queries: Mapping[str, sql.Composed], values: dict[st
     with conn.transaction(), conn.cursor(binary=True) as cursor:
         cursor.execute(statements.get("audit_set_snapshot"))
         for table, query in queries.items():
-            for pages in page_ranges(conn, table, PAGES):
+            for pages in read_page_ranges(conn, table, PAGES):
                 for bucket, packed in cursor.execute(query, values | pages, binary=True):
                     into.put(bucket, packed)
 
 
-def page_ranges(conn: Connection, table: str, size: int) -> Iterator[dict[str, str]]:
+def read_page_ranges(conn: Connection, table: str, size: int) -> Iterator[dict[str, str]]:
     """Yield the parameters `from_row` and `to_row` for every `size` pages of a table, which is quoted."""
     row = conn.execute(statements.get("ids_read_pages"), {"name": table}).fetchone()
     for page in range(0, row[0] if row else 0, size):

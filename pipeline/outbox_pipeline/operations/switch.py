@@ -37,7 +37,7 @@ from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import preflight, tables
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
-from outbox_pipeline.reconciliation import Comparison, Outcome, compare, in_outbox
+from outbox_pipeline.reconciliation import Comparison, Outcome, compare, find_in_outbox
 from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
@@ -108,7 +108,7 @@ def _record_events_without_rows(shard: Pipeline) -> None:
     conn, definition = shard.conn, shard.definition
     if delivery.read_rows_kept(definition):
         return
-    if _lost_slots(shard) or cutover.why_slot_has_more(conn, definition):
+    if _find_lost_slots(shard) or cutover.why_slot_has_more(conn, definition):
         cause = f"slot {shard.slot} was given up while it may have held events without a row"
         gap_table.record(conn, definition, gap_table.Gap(gap_table.EVENTS_MISSING, cause))
 
@@ -132,12 +132,12 @@ def check_to_relay(pipeline: Pipeline) -> None:
     check_relay(pipeline)
     if is_relayed(pipeline):
         # Only rows are moved, as after a restore. Such a pipeline may have no Kafka Connect at all.
-        _preflight(pipeline, changes_slots=False)
+        _check_preconditions(pipeline, changes_slots=False)
         return
 
     refuse_old_versions(pipeline)
     registration.refuse_other_form(definition, pipeline.client)
-    _preflight(pipeline)
+    _check_preconditions(pipeline)
     if reason := cutover.why_table_is_not_enough(pipeline):
         raise Refused(
             f"a relay cannot replace this connector: {reason}",
@@ -170,10 +170,10 @@ def check_to_cdc(pipeline: Pipeline) -> None:
     provision.check(pipeline, error=Refused)
     if is_relayed(pipeline):
         _refuse_waiting_rows(pipeline, "relay_count_blocked")
-    _preflight(pipeline)
+    _check_preconditions(pipeline)
 
 
-def _preflight(pipeline: Pipeline, *, changes_slots: bool = True) -> None:
+def _check_preconditions(pipeline: Pipeline, *, changes_slots: bool = True) -> None:
     names = relay_names(pipeline.definition)
     wanted = {
         names.outbox: ("SELECT", "DELETE"),
@@ -260,7 +260,7 @@ def _archive_published(pipeline: Pipeline, *, refuses: bool) -> int:
 
 
 def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -> None:
-    rows = in_outbox(pipeline.conn, pipeline.definition, found.rows(Outcome.UNKNOWN))
+    rows = find_in_outbox(pipeline.conn, pipeline.definition, found.rows(Outcome.UNKNOWN))
     if positions := [row.position for row in rows]:
         raise Refused(
             f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "
@@ -314,7 +314,7 @@ def move_to_cdc(pipeline: Pipeline) -> int:
                 _return_to_relay(pipeline)
                 raise
             on_progress(f"the relay publishes the rows up to position {until}")
-        elif lost := _lost_slots(pipeline):
+        elif lost := _find_lost_slots(pipeline):
             raise Refused(
                 "the slot was lost during a switch",
                 where=f"slot {lost[0]}",
@@ -326,7 +326,7 @@ def move_to_cdc(pipeline: Pipeline) -> int:
     return published_rows
 
 
-def _lost_slots(pipeline: Pipeline) -> list[str]:
+def _find_lost_slots(pipeline: Pipeline) -> list[str]:
     live = {shard.slot: catalog.read_slot(pipeline.conn, shard.slot) for shard in pipeline.shards}
     return [name for name, slot in live.items() if slot is None or slot.lost]
 
@@ -379,7 +379,8 @@ def _set_cutover(pipeline: Pipeline) -> int:
     conn, definition = pipeline.conn, pipeline.definition
     until = cutover.establish(pipeline)
     cutover.await_writers(pipeline, new_slot=False)  # they may hold rows below the position
-    held, shape = list(slot_events.held_ids(conn, definition)), outbox_shape.read(conn, definition.outbox)
+    held = list(slot_events.read_held_ids(conn, definition))
+    shape = outbox_shape.read(conn, definition.outbox)
     with conn.transaction():
         below = conn.execute(shape.statement("switch_read_ids_among"), {"ids": held, "until": until})
         _archive(pipeline, shape, [event_id for (event_id,) in below])
@@ -397,7 +398,7 @@ def _return_to_relay(pipeline: Pipeline) -> None:
 
 def _relay_remaining(pipeline: Pipeline, until: int) -> int:
     definition = pipeline.definition
-    stripes = relay_objects.current_options(pipeline.conn, definition).stripes
+    stripes = relay_objects.read_current_options(pipeline.conn, definition).stripes
     settings = RelaySettings(until_empty=True, mode=Mode.ARCHIVE)
     worker = RelayWorker(
         definition,

@@ -104,7 +104,7 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
     shape = outbox_shape.read(conn, definition.outbox)
     events = [
         Trace(row.id, outbox_shape.packed_value(shape.id_kind, shape.parse_id(row.id)), row)
-        for row in _rows(conn, definition, shape, wanted)
+        for row in _read_rows(conn, definition, shape, wanted)
     ]
     if not definition.has_kafka:
         return Traces(tuple(events), "")
@@ -121,7 +121,7 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
         return Traces(tuple(events), "unknown: Kafka cannot be read", complete=False, unreachable=error)
 
 
-def _rows(conn: Connection, definition: Definition, shape: OutboxShape, wanted: Wanted) -> list[Written]:
+def _read_rows(conn: Connection, definition: Definition, shape: OutboxShape, wanted: Wanted) -> list[Written]:
     """Read the wanted rows, in the order in which the relay moves them, so that none slips through."""
     names, null, found = relay_names(definition), sql.NULL, dict[str, Written]()
     standard = {name: sql.Identifier(name) for name in ("aggregate_type", "aggregate_id", "event_type")}
@@ -273,8 +273,10 @@ def _look_up_groups(definition: Definition, events: Sequence[Trace]) -> tuple[Tr
     committed: dict[str, dict[Partition, int]] = {}
     for group in definition.watch.groups if topics else ():
         reader = OffsetReader(definition.kafka, group)
-        listed = reader.partitions()
-        committed[group] = reader.committed((t, number) for t in topics for number in listed.get(t, ()))
+        listed = reader.read_partitions()
+        committed[group] = reader.read_group_offsets(
+            (t, number) for t in topics for number in listed.get(t, ())
+        )
     return tuple(
         replace(event, groups={group: _has_read(found, event.records) for group, found in committed.items()})
         if event.records

@@ -45,7 +45,9 @@ def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | 
     if live is None:
         return None, False
     have, want = [column["name"] for column in live.columns], auxiliary_tables.columns(suffix)
-    return live, have != want if suffix in (HEARTBEAT, DEDUP) else not set(have) >= set(want)
+    if suffix in (HEARTBEAT, DEDUP):
+        return live, have != want
+    return live, not set(have) >= set(want)  # the other tables may have further columns
 
 
 def _plan(
@@ -248,20 +250,24 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
         trust.refuse_untrusted(conn, outbox)
 
 
-def missing_events(pipeline: Pipeline) -> str | None:
-    """Describe in one line the events that the checkpoint or a gap records as missing, if there are any."""
+def find_missing_events(pipeline: Pipeline) -> str | None:
+    """Read the checkpoint and the gaps, and describe the missing events in one line; None if none."""
     if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
-    gaps = gap_table.open_gaps(pipeline.conn, pipeline.definition)
+    gaps = gap_table.read_open_gaps(pipeline.conn, pipeline.definition)
     return gap_table.described(gaps) if gaps else None
 
 
-def loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
-    """Return that line with the command that recovers the events, or nothing."""
+def read_loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
+    """Return a warning about events that are recorded as missing, with the command that recovers them.
+
+    The result is empty if there are none, and during a recovery. A checkpoint in an unknown format is a
+    warning too.
+    """
     if pipeline.recovering:
         return ()
     try:
-        cause = missing_events(pipeline)
+        cause = find_missing_events(pipeline)
     except UnknownFormat as error:
         return (str(error),)
     return (f"{cause}; then: {RECOVER}",) if cause else ()

@@ -62,7 +62,7 @@ def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
 
     view = View(config)
     is_listed = bool(view.names("table.include.list"))
-    names = _passing_filters(conn, config) if is_listed else captured_by(conn, config)
+    names = _list_passing_filters(conn, config) if is_listed else list_captured_by(conn, config)
     if len(names) == 1:
         return describe(conn, names[0], config)
 
@@ -101,39 +101,39 @@ def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> C
         partitioned=live.kind == "p",
         publishes_via_root=publication is None or publication.via_root,
         partitions=tuple(
-            str(name) for name, root, holds_rows in _tables(conn) if holds_rows and name != root == table
+            str(name) for name, root, holds_rows in _list_tables(conn) if holds_rows and name != root == table
         ),
         name=str(table),
     )
 
 
-def captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
+def list_captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     """List the tables that match a connector's filters and belong to its publication.
 
     A partitioned table is listed instead of its partitions. If the publication does not exist, only the
     filters apply.
     """
-    wanted = _passing_filters(conn, config)
+    wanted = _list_passing_filters(conn, config)
     publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
     if publication is None or publication.all_tables or publication_of(config) is None:
         return wanted
 
     named = {TableName(entry["schema"], entry["name"]) for entry in publication.tables}
-    named |= {root for name, root, _ in _tables(conn) if name in named}
+    named |= {root for name, root, _ in _list_tables(conn) if name in named}
     return [table for table in wanted if table in named or table.schema in publication.schemas]
 
 
-def _passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
+def _list_passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     """List the tables that pass the filters, by their own name or that of a published partition."""
     publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
     via_root = publication is not None and publication.via_root
-    published = [(name, root) for name, root, _ in _tables(conn) if name == root or not via_root]
+    published = [(name, root) for name, root, _ in _list_tables(conn) if name == root or not via_root]
     heartbeats = {TableName(name.schema, name.name + HEARTBEAT_SUFFIX) for name, _ in published}
     roots = (root for name, root in published if name not in heartbeats and passes_filters(config, str(name)))
     return list(dict.fromkeys(roots))
 
 
-def _tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
+def _list_tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
     """List each table with its partition root or itself, and whether it holds rows of its own."""
     rows = conn.execute(statements.get("list_tables"))
     return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in rows]

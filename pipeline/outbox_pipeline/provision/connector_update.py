@@ -13,7 +13,7 @@ import psycopg
 
 from outbox_connectors.connector import changes, profile
 from outbox_connectors.connector.config_view import View
-from outbox_connectors.connector.versions import CHANGES_OFFSETS, PROVISIONING
+from outbox_connectors.connector.versions import CHANGES_OFFSETS, MODES_WITHOUT_SNAPSHOT, PROVISIONING
 from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
@@ -184,7 +184,7 @@ def _judge_inherited_offset(target: Target, plan: Registration, options: Sequenc
         )
 
     cause += "; its slot has kept the changes since then, and it resumes there"
-    if plan.config.get("snapshot.mode") in ("no_data", "never") or target.pipeline is not None:
+    if plan.config.get("snapshot.mode") in MODES_WITHOUT_SNAPSHOT or target.pipeline is not None:
         return Finding("inherited_offset", Severity.OK, cause)
 
     commands = (
@@ -211,7 +211,7 @@ def _doubt_offset(target: Target, plan: Registration) -> str | None:
     """Return why the connector may skip changes if it resumes at its stored offset; None if it will not."""
     if plan.login is not None:
         with suppress(OutboxError, psycopg.Error):
-            positions = _with_login(target, plan).positions(plan.config)
+            positions = _with_login(target, plan).read_positions(plan.config)
             if positions.slot is None:
                 return f"slot {positions.slot_name} is gone, and with it the changes since that offset"
             worst = offsets.verdicts(positions)[0]

@@ -161,7 +161,7 @@ def refuse_old_versions(pipeline: Pipeline) -> None:
         pipeline.client.refuse_below(PROVISIONING)
 
 
-def version_findings(client: ConnectClient, definition: Definition) -> list[Finding]:
+def check_versions(client: ConnectClient, definition: Definition) -> list[Finding]:
     """Return the one warning about the worker's versions, if there is any."""
     if not definition.connect.has_api:
         return []
@@ -177,7 +177,7 @@ def compare_registered(pipeline: Pipeline) -> ObjectPlan:
 
     Raises Failed if another client has deleted or reconfigured the connector in the meantime.
     """
-    wanted = wanted_config(pipeline)
+    wanted = fetch_wanted_config(pipeline)
     return plan(refuse_undone(pipeline, wanted), None, wanted, pipeline.connector)
 
 
@@ -214,7 +214,7 @@ def check(pipeline: Pipeline, *, logs_in: bool) -> None:
     if is_left_to_operator(definition):
         return
 
-    name, wanted = pipeline.connector, wanted_config(pipeline)
+    name, wanted = pipeline.connector, fetch_wanted_config(pipeline)
     live = client.config(name)
     status = client.status(name) if live is not None else None
 
@@ -240,7 +240,7 @@ def check_start(pipeline: Pipeline) -> None:
         return
 
     restart_guard.protect_slot(client, name, "apply")
-    positions = pipeline.positions(client.config(name) or {})
+    positions = pipeline.read_positions(client.config(name) or {})
     if not never_started(offsets.state_of(positions)):
         offsets.refuse_unsafe_start("apply", positions, may_force=False)
 
@@ -255,7 +255,7 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
     configuration is unchanged.
     """
     client, definition = pipeline.client, pipeline.definition
-    name, wanted = pipeline.connector, wanted_config(pipeline)
+    name, wanted = pipeline.connector, fetch_wanted_config(pipeline)
     _refuse_invalid(client, client.to_store(name, wanted))
 
     live = client.config(name)
@@ -277,7 +277,7 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
         await_restart(client, name)
 
 
-def wanted_config(pipeline: Pipeline) -> dict[str, str]:
+def fetch_wanted_config(pipeline: Pipeline) -> dict[str, str]:
     """Render the connector configuration for the Debezium version installed on the worker.
 
     Raises Failed if Debezium is not installed.

@@ -70,7 +70,7 @@ def check_delivery(
         return _check_canary_alone(pipeline)
 
     started = time.monotonic()
-    shards = [(shard, debezium_connector.wanted_config(shard)) for shard in pipeline.shards]
+    shards = [(shard, debezium_connector.fetch_wanted_config(shard)) for shard in pipeline.shards]
     since: dict[tuple[str, int], float] = {}  # when each session of a slot was first seen
     for _ in time_limits.poll(
         timeout_seconds, POLL_SECONDS, "the task to hold its slot", pipeline.on_progress
@@ -113,7 +113,7 @@ def _check_canary_alone(pipeline: Pipeline) -> DeliveryCheck:
 
 def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START) -> canary.CanaryArrival:
     """Send a canary through one connector. Waits and raises as `canary.send_and_wait`."""
-    diverged = gap_table.diverged_offsets(shard.conn, shard.definition)
+    diverged = gap_table.read_diverged_offsets(shard.conn, shard.definition)
     return canary.send_and_wait(
         shard.conn,
         shard.definition,

@@ -94,12 +94,12 @@ def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
         )
 
     if slots.KIND in goes and not definition.connect.has_api:
-        for shard in _all_shards(conn, definition):
+        for shard in _read_all_shards(conn, definition):
             external_connector.check_removal(pipeline.of(shard))
     if slots.KIND in goes:
         preflight.check_slot_rights(conn, definition)
 
-    named = (shard.postgres.publication for shard in _all_shards(conn, definition))
+    named = (shard.postgres.publication for shard in _read_all_shards(conn, definition))
     published = {name: catalog.read_publication(conn, name) for name in named}
     table = tables.read(conn, definition.outbox.table)
     heartbeat = tables.read(conn, definition.heartbeat_table)
@@ -178,7 +178,7 @@ def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[Re
     Raises Refused if the definition has no Kafka although a slot reads its outbox.
     """
     conn, definition = pipeline.conn, pipeline.definition
-    shards = _all_shards(conn, definition)
+    shards = _read_all_shards(conn, definition)
     if definition.has_kafka:
         for shard in shards:
             yield from _capture_steps(pipeline.of(shard), skip)
@@ -201,7 +201,7 @@ def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[Re
     yield from _table_steps(conn, definition, data)
 
 
-def _all_shards(conn: Connection, definition: Definition) -> list[Definition]:
+def _read_all_shards(conn: Connection, definition: Definition) -> list[Definition]:
     """Return the shards to remove: those in the definition, plus any others found in PostgreSQL.
 
     A slot that was left behind would keep retaining WAL.
@@ -286,10 +286,14 @@ def _remove_publication(shard: Pipeline) -> None:
 def _plan_heartbeat(conn: Connection, definition: Definition) -> Removal:
     live, foreign = auxiliary.read(conn, definition.outbox.table, auxiliary.HEARTBEAT)
     _, named_by = auxiliary.read_heartbeat(conn, definition)
-    own = {shard.postgres.publication for shard in _all_shards(conn, definition)}
+    own = {shard.postgres.publication for shard in _read_all_shards(conn, definition)}
     others = [name for name in named_by if name not in own]
-    keep = f"publication {others[0]} publishes it too" if others else ""
-    keep = "apply did not create it" if foreign else keep
+
+    keep = ""
+    if foreign:
+        keep = "apply did not create it"
+    elif others:
+        keep = f"publication {others[0]} publishes it too"
     return removal_of(auxiliary.HEARTBEAT, str(definition.heartbeat_table), live is not None, keep)
 
 
@@ -331,7 +335,7 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
         if live is not None and any(existing["name"] == column for existing in live.columns):
             names.append(name)
 
-    keep = _other_user(conn, definition, {name.name for name in names}) if data else HOLDS_EVENTS
+    keep = _find_other_publisher(conn, definition, {name.name for name in names}) if data else HOLDS_EVENTS
     if not definition.ownership.our_table and tables.read(conn, outbox) is not None:
         keep = "apply did not create the outbox"
 
@@ -341,16 +345,18 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
         )
 
 
-def _other_user(conn: Connection, definition: Definition, our_tables: Collection[str]) -> str:
+def _find_other_publisher(conn: Connection, definition: Definition, our_tables: Collection[str]) -> str:
     """Say who else still publishes the outbox; empty if nobody does."""
-    own = [shard.postgres.publication for shard in _all_shards(conn, definition)]
+    own = [shard.postgres.publication for shard in _read_all_shards(conn, definition)]
     values = {"table": tables.identifier(definition.outbox.table).as_string(None), "own": own}
     if row := conn.execute(statements.get("publication_find_other"), values).fetchone():
         return f"publication {row[0]} publishes the outbox too"
 
     if publisher.relay_runs(conn, definition):
         return "a relay runs on the outbox: stop it first"
-    return publisher.other_relay(conn, definition) if relay_names(definition).settings in our_tables else ""
+    return (
+        publisher.find_other_relay(conn, definition) if relay_names(definition).settings in our_tables else ""
+    )
 
 
 def _plan_table(conn: Connection, definition: Definition, name: TableName, keep: str) -> Removal:

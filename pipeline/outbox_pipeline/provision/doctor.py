@@ -141,7 +141,7 @@ def examine(pipeline: Pipeline) -> Report:
     findings += message_rights.findings(message_rights.read(conn))
     findings += role_reach.findings(role_reach.read(conn, definition), definition)
     for shard in pipeline.shards:
-        findings += _slot_findings(conn, shard.definition)
+        findings += _check_slot(conn, shard.definition)
     findings += _transport_findings(conn, definition)
 
     unreachable = [
@@ -154,22 +154,22 @@ def examine(pipeline: Pipeline) -> Report:
     findings += checks.retention(definition)
     if kafka_answers:
         try:
-            findings += _topic_findings(definition)
+            findings += _check_topics(definition)
         except OutboxError as error:
             unreachable.append(str(error))
 
     connect_answers = not any(
         planned.unreachable for planned in plan.objects if planned.kind == debezium_connector.KIND
     )
-    connector_findings = _connector_findings if definition.connect.has_api else external_connector.findings
+    connector_findings = _check_connector if definition.connect.has_api else external_connector.findings
     if connect_answers:
         try:
-            findings += debezium_connector.version_findings(client, definition)
+            findings += debezium_connector.check_versions(client, definition)
         except OutboxError as error:
             unreachable.append(str(error))
 
     for shard in pipeline.shards:
-        findings += _heartbeat_findings(conn, client if connect_answers else None, shard.definition)
+        findings += _check_heartbeat_sender(conn, client if connect_answers else None, shard.definition)
         if connect_answers:
             try:
                 findings += connector_findings(shard)
@@ -197,7 +197,7 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     if definition.has_kafka and not unreachable:
         findings += checks.retention(definition)
         try:
-            findings += _topic_findings(definition)
+            findings += _check_topics(definition)
         except OutboxError as error:
             unreachable.append(str(error))
 
@@ -229,17 +229,17 @@ def _inspect_tables(definition: Definition) -> Iterator[Finding]:
         of_config = checks.check(config, debezium=client.debezium_version(), own_format=True)
         # captured_table judges the heartbeat query below.
         yield from (finding for finding in of_config if finding.code != "heartbeat_query_unused")
-        yield from debezium_connector.version_findings(client, definition)
+        yield from debezium_connector.check_versions(client, definition)
 
         with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
-            yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
+            yield from (*server.findings(server.read(conn)), *_check_slot(conn, definition))
             yield from captured_table.check_router(conn, config)
             yield from captured_table.findings(captured_tables.read(conn, config))
             positions = offsets.read(conn, config, lambda: client.offsets(name), diverged=())
     yield from _position_findings(positions)
 
 
-def _topic_findings(definition: Definition) -> Iterator[Finding]:
+def _check_topics(definition: Definition) -> Iterator[Finding]:
     yield from event_topics.replica_findings(event_topics.read_cluster(definition))
     if not checks.retention(definition):  # a topic may have the broker's default
         yield from checks.retention(definition, event_topics.read_retentions(definition))
@@ -258,7 +258,7 @@ def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:
 
 def _inspect_slot(definition: Definition) -> Iterator[Finding]:
     with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
-        yield from (*server.findings(server.read(conn)), *_slot_findings(conn, definition))
+        yield from (*server.findings(server.read(conn)), *_check_slot(conn, definition))
 
 
 def _report(definition: Definition, findings: list[Finding], unreachable: list[str]) -> Report:
@@ -295,7 +295,7 @@ def _plan_findings(planned: ObjectPlan) -> Iterator[Finding]:
     )
 
 
-def _slot_findings(conn: Connection, definition: Definition) -> Iterator[Finding]:
+def _check_slot(conn: Connection, definition: Definition) -> Iterator[Finding]:
     live = catalog.read_slot(conn, definition.postgres.slot)
     if live is None or live.lost:
         return  # status reports it
@@ -323,7 +323,7 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
     yield from value_rules.plain_http_findings(definition.connect)
 
 
-def _heartbeat_findings(
+def _check_heartbeat_sender(
     conn: Connection, client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
     """Warn if the watch should send heartbeats and none does. `client` is None if Connect is unreachable."""
@@ -367,7 +367,7 @@ def _with_heartbeat_query(
             yield replace(finding, next_step=replace(missing.next_step, advice=advice))
 
 
-def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
+def _check_connector(shard: Pipeline) -> Iterator[Finding]:
     """Check the connector's definition and, if it is registered, its live configuration and its offset."""
     conn, client, definition = shard.conn, shard.client, shard.definition
     name, major, version = definition.connect.connector, server_major(conn), client.debezium_version()
@@ -388,5 +388,5 @@ def _connector_findings(shard: Pipeline) -> Iterator[Finding]:
     )
     yield from _with_heartbeat_query(shard, config, findings)
 
-    for verdict in _position_findings(shard.positions(config)):
+    for verdict in _position_findings(shard.read_positions(config)):
         yield replace(verdict, cause=definition.about(verdict.cause), source="offset against slot")

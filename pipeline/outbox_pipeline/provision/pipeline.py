@@ -183,7 +183,7 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     objects = compare(pipeline, add_partitions=add_partitions).objects
     if connector := _seen_connector(objects):
         debezium_connector.refuse_old_versions(pipeline)
-        losses = debezium_connector.version_findings(pipeline.client, pipeline.definition)
+        losses = debezium_connector.check_versions(pipeline.client, pipeline.definition)
         version_warnings = [f"{loss.cause}; {loss.next_step}" for loss in losses]
         objects = _with_warnings(objects, connector, version_warnings)
 
@@ -191,7 +191,7 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     if first_slot is None:
         return Plan(objects)
 
-    warnings = list(auxiliary.loss_warnings(pipeline))
+    warnings = list(auxiliary.read_loss_warnings(pipeline))
     needs_sender = pipeline.definition.watch.heartbeat_interval is not None
     if needs_sender and not slots.has_heartbeat_sender(pipeline.conn):
         warnings.append(
@@ -227,7 +227,7 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The plan
     then reports only this mismatch.
     """
-    if layout_mismatch := server.other_layout(pipeline.conn, pipeline.definition):
+    if layout_mismatch := server.find_other_layout(pipeline.conn, pipeline.definition):
         return Plan((layout_mismatch,))
 
     all_steps = tuple(steps(pipeline, add_partitions=add_partitions))
@@ -296,7 +296,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
             auxiliary.add_checkpoint(pipeline)
             origin.record_if_missing(pipeline.conn, definition, on_progress)
             auxiliary.add_gaps(pipeline)
-            for text in auxiliary.loss_warnings(pipeline):
+            for text in auxiliary.read_loss_warnings(pipeline):
                 pipeline.on_progress(f"warning: {text}")
 
         # The monitoring roles also need grants on the tables that were just added.
@@ -564,7 +564,7 @@ def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
     if live is None and (renamed := tables.block_renamed(conn, definition)):
         return renamed
 
-    days_in_default = tables.days_in_default(conn, live, definition.outbox, today)
+    days_in_default = tables.read_days_in_default(conn, live, definition.outbox, today)
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     planned = tables.plan(live, definition.outbox, rights, today, days_in_default)
     return dotted_types.with_check(conn, definition, live, planned)

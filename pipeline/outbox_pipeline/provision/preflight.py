@@ -50,7 +50,7 @@ def check_before_cutover(
     conn, definition, outbox = pipeline.conn, pipeline.definition, pipeline.definition.outbox
 
     def check_topics() -> None:
-        types = aggregate_types(conn, outbox_shape.read(conn, outbox), identifier(outbox.table))
+        types = read_aggregate_types(conn, outbox_shape.read(conn, outbox), identifier(outbox.table))
         check_event_topics(definition, types, creates=creates_topics)
 
     def check_slots() -> None:
@@ -116,7 +116,7 @@ def check_table_rights(conn: Connection, schema: str, wanted: Mapping[str, Seque
         )
 
 
-def aggregate_types(
+def read_aggregate_types(
     conn: Connection, shape: OutboxShape, table: sql.Identifier, **selection: object
 ) -> set[str]:
     """Return the aggregate types of the rows that match the fields of a replay's selection, by one scan."""
@@ -139,7 +139,9 @@ def check_event_topics(definition: Definition, types: Iterable[str] = (), *, cre
     topics = sorted(definition.kafka.topic_of(aggregate_type) for aggregate_type in types if aggregate_type)
     written = {topic for topic in topics if not names.why_impossible(topic)}
     named = {spec.name for spec in definition.kafka.aggregates.values()}  # Kafka hides forbidden topics
-    allowed = _allowed(admin, sorted(existing_topics(admin, definition) | written | named))
+    allowed = _read_allowed_operations(
+        admin, sorted(list_existing_topics(admin, definition) | written | named)
+    )
 
     missing = sorted(name for name in written if allowed[name] is None)
     if missing and not (creates or _creates_topics(admin)):
@@ -168,7 +170,7 @@ def check_event_topics(definition: Definition, types: Iterable[str] = (), *, cre
             )
 
 
-def existing_topics(admin: Administrator, definition: Definition) -> set[str]:
+def list_existing_topics(admin: Administrator, definition: Definition) -> set[str]:
     """Return the names of the topics that match `kafka.topic`."""
     future = admin.client.describe_cluster(request_timeout=ANSWER_SECONDS)
     admin.wait(future, ANSWER_SECONDS)  # raises an error with the reason if there is no answer
@@ -178,7 +180,9 @@ def existing_topics(admin: Administrator, definition: Definition) -> set[str]:
     }
 
 
-def _allowed(admin: Administrator, names: Sequence[str]) -> dict[str, Sequence[AclOperation] | None]:
+def _read_allowed_operations(
+    admin: Administrator, names: Sequence[str]
+) -> dict[str, Sequence[AclOperation] | None]:
     """Return the ACL operations that this user is allowed to perform on each topic.
 
     The value is None if the topic does not exist, and empty if the broker does not report the operations.
@@ -229,7 +233,7 @@ def check_room_for_ids(conn: Connection, definition: Definition, *, free_bytes: 
     name = {"name": sql.Identifier(table.schema, table.name).as_string(conn)}
     row = conn.execute(statements.get("preflight_read_size"), name).fetchone()
     rows = (row[0] if row else 0) // SMALLEST_ROW_BYTES
-    needed = ID_BYTES * (rows + _records(admin, definition))
+    needed = ID_BYTES * (rows + _estimate_records(admin, definition))
 
     free = shutil.disk_usage(place).free if free_bytes is None else free_bytes
     if needed > free:
@@ -240,12 +244,12 @@ def check_room_for_ids(conn: Connection, definition: Definition, *, free_bytes: 
         )
 
 
-def _records(admin: Administrator, definition: Definition) -> int:
+def _estimate_records(admin: Administrator, definition: Definition) -> int:
     """Estimate the number of records in the event topics from their first and last offsets.
 
     The estimate can be too high, because transaction markers also take up offsets.
     """
-    names = sorted(existing_topics(admin, definition))
+    names = sorted(list_existing_topics(admin, definition))
     described = admin.client.describe_topics(TopicCollection(names)) if names else {}
     parts = [
         (name, part.id)
@@ -253,5 +257,5 @@ def _records(admin: Administrator, definition: Definition) -> int:
         for part in admin.wait(future, ANSWER_SECONDS, "READ", f"topic {name}").partitions
     ]
     reader = OffsetReader(definition.kafka, f"outboxctl-preflight-{definition.pipeline}")
-    ends, starts = reader.offsets(parts, OFFSET_END), reader.offsets(parts, OFFSET_BEGINNING)
+    ends, starts = reader.read_offsets(parts, OFFSET_END), reader.read_offsets(parts, OFFSET_BEGINNING)
     return sum(end - starts.get(part, end) for part, end in ends.items())

@@ -52,14 +52,20 @@ def admitting(
         rule
         for rule in rules
         if rule.type != "local"
-        and any(name[1:] in groups if name.startswith("+") else _names(name, role) for name in rule.users)
+        and any(_names_role(name, role, groups) for name in rule.users)
         and any(_names_database(name, database, role, groups) for name in rule.databases)
     ]
-    return [
-        rule
-        for at, rule in enumerate(matching)
-        if rule.method != "reject" and not any(_covers(earlier, rule) for earlier in matching[:at])
-    ]
+
+    admitting_rules = []
+    for index, rule in enumerate(matching):
+        if rule.method != "reject" and not any(_covers(earlier, rule) for earlier in matching[:index]):
+            admitting_rules.append(rule)
+    return admitting_rules
+
+
+def _names_role(word: str, role: str, groups: Collection[str]) -> bool:
+    """Return whether an entry in a rule's user field matches `role`. `+name` means that role's members."""
+    return word[1:] in groups if word.startswith("+") else _names(word, role)
 
 
 def _names_database(word: str, database: str | None, role: str, groups: Collection[str]) -> bool:

@@ -47,7 +47,7 @@ def _find(shard: Pipeline) -> str | None:
     if not slots:
         return None
 
-    connectors = _connectors_of(shard, slots)
+    connectors = _read_connectors_of(shard, slots)
     for name, config in connectors.items():
         if _does_the_same(definition, name, config):
             return (
@@ -72,7 +72,7 @@ def _find(shard: Pipeline) -> str | None:
     return None
 
 
-def _connectors_of(shard: Pipeline, slots: Collection[str]) -> dict[str, dict[str, str]]:
+def _read_connectors_of(shard: Pipeline, slots: Collection[str]) -> dict[str, dict[str, str]]:
     """Return the configurations of the connectors that name this database and one of its slots."""
     if shard.definition.connect.has_api:
         with suppress(AccessDenied):  # a proxy may offer our own connector only

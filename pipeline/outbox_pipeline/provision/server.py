@@ -191,7 +191,7 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
             )
 
 
-def other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
+def find_other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
     """Check that the shards in PostgreSQL match the definition, and return None if they do.
 
     If they differ, return a plan that has the state BLOCKED and explains the difference.

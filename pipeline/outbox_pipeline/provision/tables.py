@@ -116,7 +116,9 @@ def refuse_referenced(conn: Connection, table: TableName) -> None:
         )
 
 
-def days_in_default(conn: Connection, live: LiveTable | None, outbox: Outbox, today: date) -> frozenset[str]:
+def read_days_in_default(
+    conn: Connection, live: LiveTable | None, outbox: Outbox, today: date
+) -> frozenset[str]:
     """Return the days (YYYYMMDD), from `today` onwards, that have rows in the default partition.
 
     PostgreSQL cannot create a partition for such a day.
@@ -142,7 +144,7 @@ def plan(
     Daily partitions are created DAYS_AHEAD days in advance. Every midnight, one more partition becomes
     due, and it is missing until maintenance next runs. If only that partition is missing, the table
     counts as up to date, unless `require_spare` is set. The days in `taken` get no partition; see
-    `days_in_default`.
+    `read_days_in_default`.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)

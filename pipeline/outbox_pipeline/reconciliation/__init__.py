@@ -5,7 +5,7 @@
 
 from outbox_pipeline.reconciliation.comparison import Comparison, compare
 from outbox_pipeline.reconciliation.reconciler import Reconciler
-from outbox_pipeline.reconciliation.rows import in_outbox
+from outbox_pipeline.reconciliation.rows import find_in_outbox
 from outbox_pipeline.reconciliation.status import (
     OutboxRow,
     Outcome,
@@ -23,5 +23,5 @@ __all__ = [
     "Reconciler",
     "ReconciliationStatus",
     "compare",
-    "in_outbox",
+    "find_in_outbox",
 ]

@@ -31,7 +31,7 @@ def find_compacted_topics(definition: Definition, names: Iterable[str]) -> list[
     with kafka_lender(definition)() as kafka:
         described = kafka.describe(set(names))
         existing = (name for name, state in described.items() if state.id)
-        return [name for name in existing if kafka.retention(name, required=True).may_compact]
+        return [name for name in existing if kafka.read_retention(name, required=True).may_compact]
 
 
 def find_possibly_superseded(
@@ -49,7 +49,7 @@ def find_possibly_superseded(
         keys = {(row.key or "").encode() for row, _ in ranked}
         with kafka_lender(definition)() as kafka:
             form = Routing.of(definition, session.shape).form
-            newest = _read_newest_ranks(kafka, form, name, keys, session.ranks)
+            newest = _read_newest_ranks(kafka, form, name, keys, session.read_ranks)
 
         for row, rank in ranked:  # in the order in which they would be published
             key = (row.key or "").encode()
@@ -73,14 +73,14 @@ def find_followed_by_others(
         return []
 
     session = _read_rows(conn, definition)
-    latest = session.latest_others(keyed)
+    latest = session.read_latest_others(keyed)
     ranked = _read_ranks(session, keyed)
     return [row for row, rank in ranked if rank is None or latest.get((row.topic, row.key), -inf) > rank]
 
 
-def newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[object]) -> list[OutboxRow]:
+def read_newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[object]) -> list[OutboxRow]:
     """Return the newest row of each aggregate that has one of these ids. Reads all rows."""
-    return _read_rows(conn, definition).newest_of_keys(ids)
+    return _read_rows(conn, definition).read_newest_of_keys(ids)
 
 
 def is_ordered_by_time(conn: Connection, definition: Definition) -> bool:
@@ -94,15 +94,15 @@ def _read_rows(conn: Connection, definition: Definition) -> Rows:
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
 
     count, numbers = 0, PositionSet()
-    for group in rows.groups(-MAX_BIGINT, MAX_BIGINT):
+    for group in rows.read_groups(-MAX_BIGINT, MAX_BIGINT):
         count += group.count
         numbers |= group.numbers
-    return rows.if_renumbered(share_positions=count > len(numbers))
+    return rows.detect_renumbering(share_positions=count > len(numbers))
 
 
 def _read_ranks(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRow, Rank | None]]:
     """Return each row with its rank, which is None if the row is gone or nothing tells its order."""
-    ranks = session.ranks([str(row.id).encode() for row in rows])
+    ranks = session.read_ranks([str(row.id).encode() for row in rows])
     return [(row, ranks.get(index)) for index, row in enumerate(rows)]
 
 

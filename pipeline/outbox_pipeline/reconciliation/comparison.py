@@ -74,11 +74,11 @@ class Comparison:
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
         """Yield the rows with these outcomes in batches, in the order in which they were written."""
-        return self._rows.listed(self.numbers(*outcomes))
+        return self._rows.read_batches(self.numbers(*outcomes))
 
     def session(self, conn: Connection | None = None) -> Rows:
         """Return the compared rows. Another session, `conn`, sees those of them that are still the same."""
-        return self._rows if conn is None else self._rows.unchanged_in(conn)
+        return self._rows if conn is None else self._rows.read_unchanged_in(conn)
 
     def write_off(self, conn: Connection, numbers: PositionSet, reason: str) -> None:
         """Give up these rows, in one INSERT into the write-off table on the session `conn`.
@@ -153,7 +153,7 @@ def compare(
             routing = replace(routing, form=form)
 
             run = ComparisonRun(whole, rows, routing, stored)
-            renumbered = rows.if_renumbered(share_positions=run.shares_positions)
+            renumbered = rows.detect_renumbering(share_positions=run.shares_positions)
             if renumbered is not rows:  # the stored checkpoint knows rows only by their positions
                 run = ComparisonRun(whole, renumbered, routing, None)
 
@@ -187,12 +187,12 @@ class ComparisonRun:
         self._rows = rows
         self._routing = routing
         self._stored = stored or Checkpoint()
-        self._lsn = rows.log_end()
+        self._lsn = rows.read_log_end()
 
         self._by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         count = 0
         times = []
-        for group in rows.groups(-MAX_BIGINT, MAX_BIGINT):
+        for group in rows.read_groups(-MAX_BIGINT, MAX_BIGINT):
             self._by_topic[group.topic] |= group.numbers
             count += group.count
             if group.earliest is not None:
@@ -210,7 +210,7 @@ class ComparisonRun:
 
     def select_older(self, before: float) -> None:
         """Judge only the rows from before an epoch time."""
-        groups = self._rows.groups(-MAX_BIGINT, MAX_BIGINT, before=before)
+        groups = self._rows.read_groups(-MAX_BIGINT, MAX_BIGINT, before=before)
         self._wanted = PositionSet.union(group.numbers for group in groups)
 
     def observe(self, on_records: OnRecords, other_topics: Iterable[str], *, messages: bool) -> None:
@@ -312,7 +312,7 @@ class ComparisonRun:
             if first:
                 round_.note_written_off(name, numbers & checkpoint.unresolved & self._wanted)
             if checkpoint.has_read(name, mark):
-                self._delivered_earlier |= self._delivered_before(round_, name, numbers & self._wanted)
+                self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)
 
     def _read_recent_first(self, round_: Round, mark: Mark) -> None:
         """Read from the time of the oldest row on, and then the skipped records if rows are still unfound."""
@@ -327,7 +327,7 @@ class ComparisonRun:
 
         # The offset at which the first reading begins in each partition; 0 if it skips nothing.
         skipped_to = {name: [0] * len(ends) for name, ends in mark.ends.items()}
-        recent = round_.kafka.offsets_at(first_reading, self._earliest - MARGIN_SECONDS)
+        recent = round_.kafka.read_offsets_at(first_reading, self._earliest - MARGIN_SECONDS)
         for (name, index), offset in recent.items():
             progress = first_reading[name, index]
             if progress.start < offset <= mark.ends[name][index]:
@@ -369,7 +369,7 @@ class ComparisonRun:
                     return True
         return False
 
-    def _delivered_before(self, round_: Round, name: str, numbers: PositionSet) -> PositionSet:
+    def _find_delivered_before(self, round_: Round, name: str, numbers: PositionSet) -> PositionSet:
         """Return the rows that the stored checkpoint has found, and whose records must be gone by now."""
         checkpoint, stored = self._checkpoint, self._stored
         topic = checkpoint.topics[name]
@@ -384,10 +384,10 @@ class ComparisonRun:
 
         gone = found_before & checkpoint.positions(Outcome.UNKNOWN, reason=ReasonCode.KEY_DELETED)
         if found_before - gone and any(partition.expired_position for partition in topic.partitions):
-            candidates = self._rows.keys_and_times(found_before - gone, keyed=self._routing.keyed)
-            by_size = round_.kafka.retention(name).by_size
+            candidates = self._rows.read_keys_and_times(found_before - gone, keyed=self._routing.keyed)
+            by_size = round_.kafka.read_retention(name).by_size
             gone |= expiry.expired_by_now(
-                topic.partitions, candidates, round_.retained_since(name), by_size=by_size
+                topic.partitions, candidates, round_.read_retained_since(name), by_size=by_size
             )
         return gone
 
@@ -412,7 +412,7 @@ class ComparisonRun:
             missed |= unfound & expired
         return missed
 
-    def _removed_after_delivery(self, name: str) -> PositionSet:
+    def _find_removed_after_delivery(self, name: str) -> PositionSet:
         """Return the rows that the stored checkpoint has found, and whose records Kafka has removed early.
 
         Their partition must show that: it is empty, or its oldest record is younger than they are.
@@ -428,7 +428,7 @@ class ComparisonRun:
         found_before |= numbers & stored.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_AFTER_DELIVERY)
 
         missing = found_before & checkpoint.positions(Outcome.MISSING)
-        candidates = self._rows.keys_and_times(missing, keyed=self._routing.keyed)
+        candidates = self._rows.read_keys_and_times(missing, keyed=self._routing.keyed)
         older = found_before & checkpoint.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_EARLY)
         return older | expiry.in_emptied_partition(topic.partitions, candidates)
 
@@ -441,7 +441,7 @@ class ComparisonRun:
             return known
         return known | stored.delivered_among(unfound.up_to(stored.renamed_after))
 
-    def _once_delivered(self) -> list[tuple[str, ReasonCode, PositionSet]]:
+    def _find_once_delivered(self) -> list[tuple[str, ReasonCode, PositionSet]]:
         """Return, by topic and reason, the rows that are not missing if the stored checkpoint is right.
 
         It is not believed, so they are unknown. They include the rows that were not asked for, so that one
@@ -450,7 +450,7 @@ class ComparisonRun:
         groups = []
         for name in self._by_topic:
             renamed = self._under_former_name(name) - self._delivered_earlier
-            removed = self._removed_after_delivery(name) - self._delivered_earlier - renamed
+            removed = self._find_removed_after_delivery(name) - self._delivered_earlier - renamed
             groups.append((name, ReasonCode.TOPIC_RENAMED, renamed))
             groups.append((name, ReasonCode.REMOVED_AFTER_DELIVERY, removed))
         return groups
@@ -459,7 +459,7 @@ class ComparisonRun:
         """Combine the rounds' outcomes with what the stored checkpoint knows, for the wanted rows."""
         checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
-        once_delivered = self._once_delivered()
+        once_delivered = self._find_once_delivered()
 
         checkpoint.clear_outcome(self._all - self._wanted)
         for name, reason, numbers in once_delivered:
@@ -476,7 +476,7 @@ class ComparisonRun:
             )
 
         status = checkpoint.status(rows.state.at)
-        status = replace(status, missing_ids=rows.first_ids(checkpoint.positions(Outcome.MISSING)))
+        status = replace(status, missing_ids=rows.read_first_ids(checkpoint.positions(Outcome.MISSING)))
         kept_since = kept_rows.kept_since(rows.state.trigger, self._stored.late_trigger)
         status = replace(status, rows_kept=rows.state.rows_kept, kept_since=kept_since)
         return Comparison(

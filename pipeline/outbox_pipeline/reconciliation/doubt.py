@@ -21,10 +21,10 @@ def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
     """Start over if rows may have taken positions that were compared already."""
     state = rows.state
     surplus = state.inserted - (state.last or 0)
-    if sign := _sign_of_reused_positions(checkpoint, rows):
+    if sign := _find_sign_of_reused_positions(checkpoint, rows):
         for group in checkpoint.groups:
             if group.survives_start_over and group.positions:
-                group.restrict_to(_older_rows(rows, group.positions, group.judged_at))
+                group.restrict_to(_read_older_rows(rows, group.positions, group.judged_at))
         checkpoint.start_over(sign)
         checkpoint.restarted_at = state.at
 
@@ -33,12 +33,12 @@ def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
     checkpoint.numbering = list(state.numbering)
 
 
-def _older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSet:
-    groups = rows.groups(positions.first, positions.last, only=positions, before=before)
+def _read_older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSet:
+    groups = rows.read_groups(positions.first, positions.last, only=positions, before=before)
     return PositionSet.union(group.numbers for group in groups)
 
 
-def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
+def _find_sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
     """Return why positions that were compared may now belong to other rows, or None. May query the table."""
     state = rows.state
     known = checkpoint.last_known
@@ -47,10 +47,10 @@ def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
 
     last = state.last or 0
     # The checkpoint may be newer than `state`, so the sequence is read again.
-    if last < known and rows.last_position() < known:
+    if last < known and rows.read_last_position() < known:
         return "the sequence of the positions went back"
 
-    fingerprint = rows.fingerprint(checkpoint.last_row.position) if checkpoint.last_row else None
+    fingerprint = rows.read_fingerprint(checkpoint.last_row.position) if checkpoint.last_row else None
     if checkpoint.last_row and fingerprint not in (None, checkpoint.last_row.fingerprint):
         return f"the row at position {checkpoint.last_row.position} was changed or replaced"
     if fingerprint is None and _has_new_files(checkpoint.numbering, state.numbering):
@@ -58,7 +58,7 @@ def _sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
 
     # Normally each row takes a value of the sequence. PostgreSQL's count of rows can only be too low.
     has_surplus = not checkpoint.relayed and state.inserted - last > checkpoint.surplus
-    if has_surplus and state.inserted - rows.last_position() > checkpoint.surplus:
+    if has_surplus and state.inserted - rows.read_last_position() > checkpoint.surplus:
         return "rows were inserted at positions that had been passed"
     return None
 
@@ -81,7 +81,7 @@ def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) 
     return None
 
 
-def rewritten_partition(checkpoint: Checkpoint, kafka: Topics, form: RecordForm) -> Partition | None:
+def find_rewritten_partition(checkpoint: Checkpoint, kafka: Topics, form: RecordForm) -> Partition | None:
     """Return a partition that no longer has the last record that was read from it.
 
     A partition that looks idle is read too: it may have been truncated and grown again to its former end.
@@ -100,7 +100,7 @@ def rewritten_partition(checkpoint: Checkpoint, kafka: Topics, form: RecordForm)
                 answers[partition] = batch.last_record
 
     for partition, record in answers.items():
-        compacted_away = record is None and kafka.retention(partition[0]).may_compact
+        compacted_away = record is None and kafka.read_retention(partition[0]).may_compact
         if record != expected[partition] and not compacted_away:
             return partition
     return None

@@ -39,8 +39,8 @@ def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
         return
 
     if noted is None or (noted.version, noted.table_version) != (trigger.version, trigger.table_version):
-        position = rows.last_position()
-        noted = LateTrigger(trigger.version, trigger.table_version, position, rows.log_end(), since)
+        position = rows.read_last_position()
+        noted = LateTrigger(trigger.version, trigger.table_version, position, rows.read_log_end(), since)
     if noted.passed_at is None and _has_passed(checkpoint, rows, target, noted):
         noted = replace(noted, passed_at=rows.state.at)
     checkpoint.late_trigger = noted
@@ -48,7 +48,7 @@ def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
 
 def _has_passed(checkpoint: Checkpoint, rows: Rows, target: Mark, trigger: LateTrigger) -> bool:
     """Return whether the publisher is seen to have delivered everything from before the trigger."""
-    position = min(trigger.position, rows.last_position())  # the sequence may have been restarted
+    position = min(trigger.position, rows.read_last_position())  # the sequence may have been restarted
     if checkpoint.decided < position or checkpoint.positions(Outcome.MISSING):
         return False
     if checkpoint.relayed or not position:  # no earlier event can wait in a slot
@@ -61,5 +61,5 @@ def _has_passed(checkpoint: Checkpoint, rows: Rows, target: Mark, trigger: LateT
     if len(target.confirmed) > 1 and min(target.confirmed) < trigger.lsn:
         return False
 
-    later_rows = rows.by_topic(position, checkpoint.decided)
+    later_rows = rows.read_by_topic(position, checkpoint.decided)
     return any(map(checkpoint.delivered_among, later_rows.values()))

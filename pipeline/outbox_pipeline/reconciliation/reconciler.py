@@ -227,7 +227,7 @@ class Reconciler:
             if self._blocker:
                 if self._checkpoint.started_over:  # store it now: its cause may not show after the blocker
                     self._save(rows)
-                return self._status(rows)
+                return self._read_status(rows)
 
             assert self._database is not None
             began = rows.state.at
@@ -245,12 +245,12 @@ class Reconciler:
                     break
 
             self._save(rows)
-            return self._status(rows)
+            return self._read_status(rows)
 
     def status(self) -> ReconciliationStatus:
         """Return the result of the last step, whoever took it. Does not contact Kafka."""
         with self._connect_and_load() as rows:
-            return self._status(rows)
+            return self._read_status(rows)
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
         """Yield the existing rows with these outcomes (not DELIVERED) in batches, by position."""
@@ -258,7 +258,7 @@ class Reconciler:
             positions = self._checkpoint.positions(*outcomes)
             if Outcome.IN_FLIGHT in outcomes:
                 positions |= self._checkpoint.in_flight
-            yield from rows.listed(positions)
+            yield from rows.read_batches(positions)
 
     def outcome_of(self, position: int) -> Outcome:
         """Return the outcome of the existing row at `position`, as of the last step."""
@@ -301,12 +301,12 @@ class Reconciler:
                 if self._save(rows):
                     return
 
-    def losses(self, *outcomes: Outcome) -> list[OutcomeGroup]:
+    def read_losses(self, *outcomes: Outcome) -> list[OutcomeGroup]:
         """Return the events that have these outcomes now."""
         with self._connect_and_load():
             return self._checkpoint.losses(*outcomes)
 
-    def losses_in(self, part: ScopePart) -> list[OutcomeGroup]:
+    def read_losses_in(self, part: ScopePart) -> list[OutcomeGroup]:
         """Return the events that a part of a scope names; none if they are no longer as they were shown."""
         with self._connect_and_load():
             losses = self._checkpoint.losses(Outcome(part.kind), up_to=part.number)
@@ -316,7 +316,7 @@ class Reconciler:
         """Count those of these events that have no row, and that `compare` therefore misses."""
         with self._connect_and_load() as rows:
             positions = PositionSet.union(group.positions for group in losses)
-            gone = PositionSet() if self._blocker else positions - rows.existing(positions)
+            gone = PositionSet() if self._blocker else positions - rows.read_existing(positions)
             return len(gone) + sum(group.unlisted for group in losses)
 
     def write_off(self, reason: str, losses: Sequence[OutcomeGroup]) -> None:
@@ -380,7 +380,7 @@ class Reconciler:
             return Blocker(why, f"let only the sequence number the rows (setval); until then {_AUDIT}")
 
         setval = sql.SQL("SELECT setval({0}, greatest(nextval({0}), {1}))")
-        statement = setval.format(rows.state.sequence, rows.last_number()).as_string(None)
+        statement = setval.format(rows.state.sequence, rows.read_last_number()).as_string(None)
         remedy = "move the sequence past these rows; if a topic is compacted, recover missing events first"
         return Blocker(why, remedy, (psql(statement),))
 
@@ -497,7 +497,7 @@ class Reconciler:
         losses = self._checkpoint.losses(Outcome(kind))
         return str(self._checkpoint.scope_of(kind, losses)) if losses else ""
 
-    def _status(self, rows: Rows) -> ReconciliationStatus:
+    def _read_status(self, rows: Rows) -> ReconciliationStatus:
         """Return the checkpoint's status, with what is known about its missing rows and its limits.
 
         It takes `started_over` out of the checkpoint, and reports it for NOTED_SECONDS.
@@ -508,8 +508,8 @@ class Reconciler:
         missing = checkpoint.positions(Outcome.MISSING)
         outdated = missing != self._missing.positions or state.at > self._missing.read_at + ROWS_SECONDS
         if outdated and not self._blocker:
-            existing = rows.existing(missing)
-            self._missing = _MissingRows(missing, rows.first_ids(existing), len(existing), state.at)
+            existing = rows.read_existing(missing)
+            self._missing = _MissingRows(missing, rows.read_first_ids(existing), len(existing), state.at)
 
         if checkpoint.started_over:
             self._started_over = checkpoint.started_over, state.at

@@ -130,10 +130,10 @@ class Topics:
     def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
         return dict.fromkeys(names, TopicOffsets())
 
-    def offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
+    def read_offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
         return {}
 
-    def retention(self, name: str, *, required: bool = False) -> Retention:
+    def read_retention(self, name: str, *, required: bool = False) -> Retention:
         return Retention(inf, may_compact=False)
 
     def read(
@@ -166,7 +166,7 @@ class KafkaClients(Topics):
         try:
             described = topics.describe(self._admin, legal, time_limits.KAFKA_OFFSETS)
         except AccessDenied:
-            self._offsets.partitions(legal)  # names READ, which is needed and includes DESCRIBE
+            self._offsets.read_partitions(legal)  # names READ, which is needed and includes DESCRIBE
             raise
 
         live = {
@@ -180,8 +180,8 @@ class KafkaClients(Topics):
         wanted: list[Partition] = []
         for name, (_, count) in live.items():
             wanted += [(name, index) for index in range(count)]
-        starts = self._offsets.offsets(wanted, OFFSET_BEGINNING)
-        ends = self._offsets.offsets(wanted, OFFSET_END)
+        starts = self._offsets.read_offsets(wanted, OFFSET_BEGINNING)
+        ends = self._offsets.read_offsets(wanted, OFFSET_END)
         if min(len(starts), len(ends)) < len(wanted):
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
 
@@ -195,15 +195,15 @@ class KafkaClients(Topics):
             )
         return states
 
-    def offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
+    def read_offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
         """Return the offset of the first record from an epoch time on, in the partitions that have one."""
-        offsets = self._offsets.offsets(partitions, int(seconds * 1000))
+        offsets = self._offsets.read_offsets(partitions, int(seconds * 1000))
         return {partition: offset for partition, offset in offsets.items() if offset >= 0}
 
-    def retention(self, name: str, *, required: bool = False) -> Retention:
+    def read_retention(self, name: str, *, required: bool = False) -> Retention:
         """Read how a topic loses records. Raises AccessDenied only if the answer is `required`."""
         try:
-            config = topics.configs(self._admin, [name], time_limits.KAFKA_OFFSETS).get(name)
+            config = topics.read_configs(self._admin, [name], time_limits.KAFKA_OFFSETS).get(name)
         except AccessDenied:
             if required:
                 raise
@@ -388,6 +388,7 @@ class _Reading:
             batch.messages += kept
 
     def finish_partitions(self) -> None:
+        """Note in the batches how far the reading has come, and unassign the partitions that are finished."""
         for partition, offset in self._reached.items():
             if partition in self.ends:
                 self._batches[partition].next_offset = min(offset, self.ends[partition])

@@ -186,11 +186,11 @@ class Round:
             at=state.at,
             confirmed=self.confirmed(lock_holder),
             ends=self.read_ends(),
-            position=rows.last_position(),
-            writers=rows.writers(),
+            position=rows.read_last_position(),
+            writers=rows.read_writers(),
         )
         checkpoint.add_mark(mark)
-        checkpoint.settle(mark.writers, rows.log_end())
+        checkpoint.settle(mark.writers, rows.read_log_end())
 
         target = checkpoint.target
         if target is None:
@@ -231,7 +231,7 @@ class Round:
         described = self._describe()
         for name, state in described.items():
             if checkpoint.topics[name].id not in ("", state.id):
-                by_topic = self.rows.by_topic(-MAX_BIGINT, checkpoint.position)
+                by_topic = self.rows.read_by_topic(-MAX_BIGINT, checkpoint.position)
                 checkpoint.note_deleted_topic(name, by_topic, self.rows.state.at)
             if shortened := doubt.shortened_partition(checkpoint, name, state.ends):
                 self._start_over(shortened)
@@ -239,7 +239,7 @@ class Round:
 
             checkpoint.track_topic(name, state.id, state.starts)
 
-        if rewritten := doubt.rewritten_partition(checkpoint, self.kafka, self.routing.form):
+        if rewritten := doubt.find_rewritten_partition(checkpoint, self.kafka, self.routing.form):
             self._start_over(rewritten)
 
         self._present_ends = {name: list(state.ends) for name, state in described.items()}
@@ -268,8 +268,8 @@ class Round:
         """Add the rows up to the target as in flight, or as many as there is time for."""
         checkpoint = self.checkpoint
         holes = checkpoint.holes
-        if holes and (filled := self.rows.by_topic(holes.first, holes.last, holes)):
-            checkpoint.add_late_rows(filled, self.rows.log_end())
+        if holes and (filled := self.rows.read_by_topic(holes.first, holes.last, holes)):
+            checkpoint.add_late_rows(filled, self.rows.read_log_end())
 
         while checkpoint.position < target.position:
             self._add_next_rows(target.position)
@@ -283,14 +283,14 @@ class Round:
         last = min(after + WINDOW, limit)
         by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         count = 0
-        for group in self.rows.groups(after + 1, last):
+        for group in self.rows.read_groups(after + 1, last):
             by_topic[group.topic] |= group.numbers
             count += group.count
         new = PositionSet.union(by_topic.values())
 
         if not new and last < limit:  # skip a long range without rows
-            last = min((self.rows.first_after(last) or MAX_BIGINT) - 1, limit)
-        if new and (fingerprint := self.rows.fingerprint(new.last)):
+            last = min((self.rows.read_first_after(last) or MAX_BIGINT) - 1, limit)
+        if new and (fingerprint := self.rows.read_fingerprint(new.last)):
             checkpoint.last_row = RowDigest(new.last, fingerprint)
 
         checkpoint.add_rows(by_topic, last)
@@ -344,7 +344,8 @@ class Round:
         return bool(unresolved if self.wanted is None else unresolved & self.wanted)
 
     def _skip_expired(self, target: Mark) -> None:
-        retained_since = cache(self.retained_since)
+        """Move each partition's progress past the unread records that Kafka has removed."""
+        retained_since = cache(self.read_retained_since)
         for (name, index), unread in self._unread(target).items():
             progress = self.checkpoint.topics[name].partitions[index]
             if progress.start > unread.start:
@@ -370,9 +371,9 @@ class Round:
                     self._note_oldest_time(partition, batches[partition])
                     return
 
-    def retained_since(self, name: str) -> float:
+    def read_retained_since(self, name: str) -> float:
         """Return the time from which the topic's retention has removed nothing."""
-        return max(0.0, self.rows.state.at - self.kafka.retention(name).seconds)
+        return max(0.0, self.rows.state.at - self.kafka.read_retention(name).seconds)
 
     def _match(self, batches: Batches) -> None:
         """Find the rows of these records, then note that the records have been read."""
@@ -403,7 +404,7 @@ class Round:
             return
 
         span = (-MAX_BIGINT, MAX_BIGINT) if self.on_batch else (unresolved.first, unresolved.last)
-        matches, maybe_newer = self._rows_of(name, batch, span)
+        matches, maybe_newer = self._find_rows_of(name, batch, span)
         matches = one_row_each(matches, batch.times, unresolved)
         for group in (self.stored or checkpoint).groups:
             if group.outcome is Outcome.MISSING and group.topic == name:
@@ -421,7 +422,9 @@ class Round:
         if self.on_batch:
             self.on_batch(batch, matches.record_indexes)
 
-    def _rows_of(self, name: str, batch: RecordIds, span: tuple[int, int]) -> tuple[Matches, PositionSet]:
+    def _find_rows_of(
+        self, name: str, batch: RecordIds, span: tuple[int, int]
+    ) -> tuple[Matches, PositionSet]:
         """Return the rows of the records, and the rows that a record may be too old for."""
         keyed = self.rows.compares_keys and self.routing.form.key is not Encoding.OTHER
         former = self.checkpoint.topics[name].former_template
@@ -468,7 +471,7 @@ class Round:
         if not (has_use and batch.ids and self.rows.state.sequence):
             return
 
-        matches, _ = self._rows_of(name, batch, (-MAX_BIGINT, self.checkpoint.position))
+        matches, _ = self._find_rows_of(name, batch, (-MAX_BIGINT, self.checkpoint.position))
         times = [batch.times[index] for index in matches.record_indexes]
         timed_numbers = list(zip(times, matches.numbers, strict=True))
 
@@ -495,7 +498,7 @@ class Round:
 
         for part in candidates.parts(WINDOW if self.rows.state.sequence else MAX_BIGINT):
             in_flight_before = len(checkpoint.in_flight)
-            due, gone = self._due(part, target)
+            due, gone = self._find_due(part, target)
 
             for name, numbers in due.items():
                 self._decide(name, numbers)
@@ -513,8 +516,8 @@ class Round:
     def _leave_out_dead_letters(self) -> None:
         """Stop looking for the records of dead letters, which are reported as such."""
         if unresolved := self.checkpoint.unresolved:
-            dead = self.rows.dead_letters() & unresolved
-            reused = self.rows.existing(dead)  # another row may have taken the position
+            dead = self.rows.read_dead_letters() & unresolved
+            reused = self.rows.read_existing(dead)  # another row may have taken the position
             self.checkpoint.clear_outcome(dead - reused)
 
     def _note_newly_superseded(self) -> None:
@@ -536,43 +539,47 @@ class Round:
 
         partitions = self.checkpoint.topics[name].partitions
         old = due.up_to(max((partition.expired_position for partition in partitions), default=0))
-        expired = expiry.possibly_expired(partitions, self.rows.keys_and_times(old, keyed=self.routing.keyed))
+        expired = expiry.possibly_expired(
+            partitions, self.rows.read_keys_and_times(old, keyed=self.routing.keyed)
+        )
         self.checkpoint.note_not_found(name, due, expired, self.rows.state.at, self.routing.why_elsewhere)
 
-        early = self._within_retention(name, expired)
+        early = self._find_within_retention(name, expired)
         self.checkpoint.set_outcome(
             Outcome.UNKNOWN, name, ReasonCode.REMOVED_EARLY, early, self.rows.state.at
         )
 
-    def _within_retention(self, name: str, numbers: PositionSet) -> PositionSet:
+    def _find_within_retention(self, name: str, numbers: PositionSet) -> PositionSet:
         """Return the rows that are too young for the topic's present retention to explain their loss."""
         partitions = self.checkpoint.topics[name].partitions
         if not numbers or any(partition.without_ids for partition in partitions):
             return PositionSet()
-        if self.kafka.retention(name).by_size:
+        if self.kafka.read_retention(name).by_size:
             return PositionSet()
 
-        since = self.retained_since(name)
-        candidates = self.rows.keys_and_times(numbers, keyed=False)
+        since = self.read_retained_since(name)
+        candidates = self.rows.read_keys_and_times(numbers, keyed=False)
         return PositionSet.of(row.number for row in candidates if (row.occurred_at or 0.0) > since)
 
     def note_written_off(self, name: str, numbers: PositionSet) -> PositionSet:
         """Set WRITTEN_OFF for those of a topic's rows that the write-off table lists, and return them."""
-        by_reason = self.rows.written_off(numbers)
+        by_reason = self.rows.read_written_off(numbers)
         for reason, written_off in by_reason.items():
             self.checkpoint.set_outcome(
                 Outcome.WRITTEN_OFF, name, ReasonCode.OPERATOR, written_off, self.rows.state.at, reason
             )
         return PositionSet.union(by_reason.values())
 
-    def _due(self, numbers: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
+    def _find_due(self, numbers: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
         """Return those of these rows that are due, by topic, and those that no longer exist.
 
         Without Kafka, a row that the relay has archived counts as gone, which `judge` takes for delivered.
         """
         due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         gone = numbers
-        for group in self.rows.groups(numbers.first, numbers.last, only=numbers, archived_before=target.at):
+        for group in self.rows.read_groups(
+            numbers.first, numbers.last, only=numbers, archived_before=target.at
+        ):
             if group.archived and not self.definition.has_kafka:
                 continue
 
@@ -595,7 +602,7 @@ class Round:
         checkpoint, now = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id
         # Without the right to ask, the loss must still be named; `recover` asks before it publishes.
-        tombstones_ms = self.kafka.retention(name).tombstones_ms if exists else None
+        tombstones_ms = self.kafka.read_retention(name).tombstones_ms if exists else None
         if tombstones_ms is None:  # it is not compacted
             return numbers
         if not self.rows.has_ranks:
@@ -604,7 +611,7 @@ class Round:
 
         unfound = checkpoint.in_flight | checkpoint.positions(*UNRESOLVED, Outcome.WRITTEN_OFF)
         later = (after if self.rows.state.sequence else -MAX_BIGINT, checkpoint.position)
-        superseded, deleted = self.rows.compacted(
+        superseded, deleted = self.rows.read_compacted(
             name, numbers, unfound, later, tombstones_ms if first_time else None
         )
         checkpoint.set_outcome(Outcome.SUPERSEDED, name, ReasonCode.COMPACTED, superseded, now)

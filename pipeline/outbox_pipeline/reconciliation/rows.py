@@ -170,8 +170,11 @@ class Rows:
             for table, relayed_at in tables
         )
 
-    def if_renumbered(self, *, share_positions: bool) -> Rows:
-        """Return these rows, told apart by physical location if the sequence was set back among them."""
+    def detect_renumbering(self, *, share_positions: bool) -> Rows:
+        """Return `self`, or the same rows numbered by physical location if the sequence was set back.
+
+        That is so if rows `share_positions`, or if a query finds a row ahead of the sequence.
+        """
         readable = self.state.sequence is not None and self.state.last is not None
         if not (share_positions or (readable and self.is_ahead_of_sequence())):
             return self
@@ -198,6 +201,7 @@ class Rows:
         return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
 
     def is_relayed(self) -> bool:
+        """Read whether the relay publishes the outbox. False while the pipeline has a slot."""
         if own_slots(self.state, self._definition):
             return False
         if "publisher" in self.state.readable:
@@ -206,19 +210,20 @@ class Rows:
                 return bool(row[0] == "relay")
         return "relay" in self.state.present
 
-    def last_position(self) -> int:
+    def read_last_position(self) -> int:
+        """Read the present value of the sequence that numbers the rows."""
         return int(self._fetch_one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])
 
-    def writers(self) -> list[str]:
+    def read_writers(self) -> list[str]:
         """Read the transactions that may have rows which are not visible yet."""
         table = {"table": self._outbox.as_string(self.conn)}
         return [row[0] for row in self.conn.execute(statements.get("relay_read_writers"), table)]
 
-    def log_end(self) -> int:
+    def read_log_end(self) -> int:
         """Read a WAL position after the commit of every visible row."""
         return int(self._fetch_one("reconcile_read_log_end", {})[0])
 
-    def unchanged_in(self, conn: Connection) -> Rows:
+    def read_unchanged_in(self, conn: Connection) -> Rows:
         """Return, for another session, the rows that have stayed at their numbers since this snapshot."""
         values = {"leaves": list(self.state.leaves)}
         snapshot = self._fetch_one("reconcile_read_snapshot", values)
@@ -235,34 +240,36 @@ class Rows:
             "reconcile_among", number=self.number, only=ranges, condition=self._condition
         )
 
-    def first_after(self, number: int) -> int | None:
+    def read_first_after(self, number: int) -> int | None:
+        """Read the lowest number of a row above `number`, or None if there is none."""
         next_number: int | None = self._fetch_one("reconcile_read_next", {"after": number})[0]
         return next_number
 
-    def fingerprint(self, number: int) -> str | None:
+    def read_fingerprint(self, number: int) -> str | None:
         """Read a digest of what identifies a row, or None if it does not exist."""
         values = {"number": number, "only_id": self.shape.id_kind is IdKind.UUID}
         digest: str | None = self._fetch_one("reconcile_read_fingerprint", values)[0]
         return digest
 
-    def last_number(self) -> int:
+    def read_last_number(self) -> int:
         """Read the highest number of a row. Reads the rows above the sequence."""
-        ahead = self.groups(self.last_position() + 1, MAX_BIGINT)
+        ahead = self.read_groups(self.read_last_position() + 1, MAX_BIGINT)
         return max((group.numbers.last for group in ahead), default=1)
 
     def is_ahead_of_sequence(self) -> bool:
         """Read whether a row has a position that the sequence has not reached."""
-        beyond = self.first_after(self.last_position())
+        beyond = self.read_first_after(self.read_last_position())
         # The sequence is read again, because a writer may have taken that position in the meantime.
-        return beyond is not None and beyond > self.last_position()
+        return beyond is not None and beyond > self.read_last_position()
 
-    def dead_letters(self) -> PositionSet:
+    def read_dead_letters(self) -> PositionSet:
+        """Read the positions of the dead letters; none without a sequence or a readable table."""
         if "dead_letter" not in self.state.readable or self.state.sequence is None:
             return PositionSet()
         table = self.names.qualified(self.names.dead_letter)
         return PositionSet.of(self._fetch_one("reconcile_read_dead_letters", {}, dead_letter=table)[0] or ())
 
-    def groups(
+    def read_groups(
         self,
         first: int,
         last: int,
@@ -290,18 +297,19 @@ class Rows:
                 positions = PositionSet.of(numbers)
                 yield RowGroup(self._topic(kind), shard, archived, positions, len(numbers), earliest)
 
-    def by_topic(self, first: int, last: int, only: PositionSet | None = None) -> dict[str, PositionSet]:
+    def read_by_topic(self, first: int, last: int, only: PositionSet | None = None) -> dict[str, PositionSet]:
         numbers_by_topic: defaultdict[str, PositionSet] = defaultdict(PositionSet)
-        for group in self.groups(first, last, only=only):
+        for group in self.read_groups(first, last, only=only):
             numbers_by_topic[group.topic] |= group.numbers
         return numbers_by_topic
 
-    def existing(self, numbers: PositionSet) -> PositionSet:
+    def read_existing(self, numbers: PositionSet) -> PositionSet:
+        """Return those of these numbers that have a row."""
         if not numbers:
             return numbers
-        return PositionSet.union(self.by_topic(numbers.first, numbers.last, numbers).values())
+        return PositionSet.union(self.read_by_topic(numbers.first, numbers.last, numbers).values())
 
-    def keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
+    def read_keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
         """Yield the time of each row, and its key if that tells its partition (`keyed`)."""
         if not numbers:
             return
@@ -310,7 +318,7 @@ class Rows:
             for columns in cursor.stream(self._statement("reconcile_read_keys_and_times"), values):
                 yield from map(RowKeyAndTime, *columns)
 
-    def written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
+    def read_written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
         """Read which of these rows an operator has given up, by reason."""
         by_reason: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         if numbers and "write_off" in self.state.readable:
@@ -329,18 +337,18 @@ class Rows:
     def _write_off_table(self) -> sql.Identifier:
         return self.names.qualified(auxiliary_tables.name(self._definition.outbox.table, "write_off").name)
 
-    def latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], Decimal]:
+    def read_latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], Decimal]:
         """Read for each topic and key of `rows` the highest rank of any other row."""
         values = {"ids": [str(row.id) for row in rows], "keys": list({row.key for row in rows})}
         answer = self.conn.execute(self._statement("reconcile_read_latest_others"), values)
         return {(self._topic(kind), key): rank for kind, key, rank in answer}
 
-    def newest_of_keys(self, ids: Sequence[object]) -> list[OutboxRow]:
+    def read_newest_of_keys(self, ids: Sequence[object]) -> list[OutboxRow]:
         """Read the newest row of each aggregate that has a row with one of these ids."""
         query = self._statement("reconcile_read_newest_of_keys")
-        return self._converted(self.conn.execute(query, {"ids": list(map(str, ids))}).fetchall())
+        return self._to_outbox_rows(self.conn.execute(query, {"ids": list(map(str, ids))}).fetchall())
 
-    def ranks(self, ids: Sequence[bytes]) -> dict[int, Decimal]:
+    def read_ranks(self, ids: Sequence[bytes]) -> dict[int, Decimal]:
         """Read the ranks of the rows with these ids, by the index of the id."""
         query = self._statement("reconcile_read_ranks")
         return dict(self.conn.execute(query, {"ids": self.id_array(ids)}, prepare=False).fetchall())
@@ -379,6 +387,7 @@ class Rows:
         return Matches(*(column or [] for column in columns))
 
     def id_array(self, ids: Sequence[bytes]) -> str | list[str]:
+        """Return ids from records as an array parameter: a list for text ids, otherwise an array literal."""
         if self.shape.id_kind is not IdKind.TEXT:
             return "{" + b",".join(ids).decode() + "}"
 
@@ -386,7 +395,7 @@ class Rows:
         texts = (event_id.decode(errors="replace").replace("\0", "?") for event_id in ids)
         return [text.encode(encoding, "replace").decode(encoding) for text in texts]
 
-    def compacted(
+    def read_compacted(
         self,
         topic: str,
         numbers: PositionSet,
@@ -414,29 +423,30 @@ class Rows:
         superseded, deleted = self._fetch_one("reconcile_read_compacted", values)
         return PositionSet.of(superseded or ()), PositionSet.of(deleted or ())
 
-    def numbers_of(self, ids: Sequence[object]) -> PositionSet:
+    def read_numbers_of(self, ids: Sequence[object]) -> PositionSet:
         return PositionSet.of(
             self._fetch_one("reconcile_read_numbers", {"ids": list(map(str, ids))})[0] or ()
         )
 
-    def listed(self, numbers: PositionSet) -> Iterator[list[OutboxRow]]:
+    def read_batches(self, numbers: PositionSet) -> Iterator[list[OutboxRow]]:
         """Yield the rows that still exist, in batches and in the order in which they were written."""
         query = self._statement("reconcile_read_rows")
         if self.state.sequence is not None:
             for part in numbers.parts(BATCH_ROWS):
                 if rows := self.conn.execute(query, _among(part), prepare=False).fetchall():
-                    yield self._converted(rows)
+                    yield self._to_outbox_rows(rows)
         elif numbers:  # physical order is not the order of writing, so all rows are sorted at once
             with self.conn.cursor(f"rows_{id(numbers)}") as cursor:
                 cursor.execute(query, _among(numbers))
                 while rows := cursor.fetchmany(BATCH_ROWS):
-                    yield self._converted(rows)
+                    yield self._to_outbox_rows(rows)
 
-    def first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
+    def read_first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
+        """Read the ids of the rows with the ten lowest of these numbers."""
         first_ten = PositionSet.of(islice(numbers, 10))
-        return tuple(str(row.id) for row in chain.from_iterable(self.listed(first_ten)))
+        return tuple(str(row.id) for row in chain.from_iterable(self.read_batches(first_ten)))
 
-    def _converted(self, rows: Sequence[tuple[Any, ...]]) -> list[OutboxRow]:
+    def _to_outbox_rows(self, rows: Sequence[tuple[Any, ...]]) -> list[OutboxRow]:
         return [
             OutboxRow(event_id, position, self._topic(kind), key) for event_id, position, kind, key in rows
         ]
@@ -483,7 +493,7 @@ def unreadable(state: ServerState, definition: Definition) -> str:
     return ""
 
 
-def in_outbox(
+def find_in_outbox(
     conn: Connection, definition: Definition, batches: Iterable[list[OutboxRow]]
 ) -> Iterator[OutboxRow]:
     """Yield those of the rows that are in the outbox, and not in the relay's history."""

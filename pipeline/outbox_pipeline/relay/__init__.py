@@ -28,7 +28,7 @@ from outbox_pipeline.relay.settings import Mode, OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.relay.worker_processes import supervise
-from outbox_pipeline.relay.worker_session import highest_position
+from outbox_pipeline.relay.worker_session import read_highest_position
 from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.postgres import outbox_shape
 
@@ -61,7 +61,7 @@ def run(
         with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
             stripes = admission.check_start(conn, definition, settings)
             if settings.until_empty:
-                last = highest_position(conn, outbox_shape.read(conn, definition.outbox))
+                last = read_highest_position(conn, outbox_shape.read(conn, definition.outbox))
                 settings = replace(settings, backlog_end=last)
     except psycopg.OperationalError as error:
         problem = " ".join((error.diag.message_primary or str(error)).split())

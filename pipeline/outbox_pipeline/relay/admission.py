@@ -128,16 +128,16 @@ def open_session(
 
 
 def _refuse_other_destination(conn: Connection, definition: Definition, names: RelayNames) -> None:
-    def others() -> list[str]:
+    def read_other_destinations() -> list[str]:
         values = {"lock": names.lock, "destinations": list(DESTINATIONS.keys() - {own.name})}
         found = conn.execute(statements.get("relay_read_destinations"), values)
         return [DESTINATIONS[name].title for (name,) in found]
 
     own = definition.destination
-    if not others():
+    if not read_other_destinations():
         return
     time.sleep(SWITCH_POLL_SECONDS)  # a session that is ending releases its locks one by one
-    if found := others():
+    if found := read_other_destinations():
         raise Refused(
             f"another relay publishes to {found[0]}, "
             f"so the events would be split between {' and '.join(sorted((own.title, *found)))}",

@@ -33,9 +33,9 @@ def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> 
     with delete_trigger.allow_deletes(conn):
         if not _exists(conn, definition):
             for name in (variant("relay_create_dead_letter"), "relay_create_blocking_index"):
-                conn.execute(_statement(conn, definition, name))
+                conn.execute(_read_shape_and_compose(conn, definition, name))
         values = {"id": event_id, "cause": cause, "attempts": 1, "blocks": False}
-        conn.execute(_statement(conn, definition, variant("relay_add_dead_letter")), values)
+        conn.execute(_read_shape_and_compose(conn, definition, variant("relay_add_dead_letter")), values)
 
 
 def find(
@@ -60,21 +60,23 @@ def find(
     values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit, "sizes": sizes}
     values["after_time"], values["after"] = after
     with conn.cursor(row_factory=dict_row) as cursor:
-        return cursor.execute(_statement(conn, definition, "relay_list_dead_letters"), values).fetchall()
+        return cursor.execute(
+            _read_shape_and_compose(conn, definition, "relay_list_dead_letters"), values
+        ).fetchall()
 
 
 def count(conn: Connection, definition: Definition, *, seconds: float | None = None) -> int:
     """Count the dead letters, or those of the last `seconds`; 0 if their table does not exist."""
     if not _exists(conn, definition):
         return 0
-    query = _statement(conn, definition, "relay_count_dead_letters")
+    query = _read_shape_and_compose(conn, definition, "relay_count_dead_letters")
     ((found,),) = conn.execute(query, {"seconds": seconds})
     return int(found)
 
 
 def count_blocked(conn: Connection, definition: Definition) -> int:
     """Count the outbox rows that wait behind a dead letter of their aggregate."""
-    row = conn.execute(_statement(conn, definition, "relay_count_blocked")).fetchone()
+    row = conn.execute(_read_shape_and_compose(conn, definition, "relay_count_blocked")).fetchone()
     return int(row[0]) if row else 0
 
 
@@ -106,7 +108,7 @@ def discard(conn: Connection, definition: Definition, ids: Sequence[str]) -> int
 def _change(conn: Connection, definition: Definition, name: LiteralString, ids: Sequence[str]) -> int:
     if not ids:
         return 0
-    return len(conn.execute(_statement(conn, definition, name), {"ids": list(ids)}).fetchall())
+    return len(conn.execute(_read_shape_and_compose(conn, definition, name), {"ids": list(ids)}).fetchall())
 
 
 def _exists(conn: Connection, definition: Definition) -> bool:
@@ -115,7 +117,7 @@ def _exists(conn: Connection, definition: Definition) -> bool:
     return conn.execute(statements.get("relay_find_dead_letter_table"), {"table": table}).rowcount == 1
 
 
-def _statement(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:
+def _read_shape_and_compose(conn: Connection, definition: Definition, name: LiteralString) -> sql.Composed:
     rows = RowFormat(definition, outbox_shape.read(conn, definition.outbox))
     places = identifiers(relay_names(definition), rows, DEFAULT_STRIPES)  # these statements have no stripes
     return statements.compose(name, **places)

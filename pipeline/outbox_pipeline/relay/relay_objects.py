@@ -87,7 +87,7 @@ def read(conn: Connection, names: RelayNames) -> RelayObjects:
     return RelayObjects(**(row or {}))
 
 
-def current_options(conn: Connection, definition: Definition) -> SetUpOptions:
+def read_current_options(conn: Connection, definition: Definition) -> SetUpOptions:
     """Return the relay's current setup options, or the defaults if it has not been set up."""
     names = relay_names(definition)
     stored = publisher.read_relay_settings(conn, names)
@@ -127,7 +127,7 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
     conn, definition = pipeline.conn, pipeline.definition
     outbox, names = definition.outbox, relay_names(definition)
 
-    def objects() -> ObjectPlan:
+    def plan_relay_objects() -> ObjectPlan:
         tables.refuse_referenced(conn, outbox.table)
         wide_publications.refuse_new_tables(
             conn, outbox.table, "relay", "history" if options.archive else "publisher"
@@ -146,14 +146,14 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
         auxiliary.add_checkpoint(pipeline)
         _add_gaps(pipeline)
 
-    def index() -> ObjectPlan:
+    def plan_index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
         return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.stripes))
 
     yield from table_steps(pipeline)
-    yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", objects, create_objects)
+    yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", plan_relay_objects, create_objects)
     build = partial(build_index, pipeline)
-    yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", index, build)
+    yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", plan_index, build)
     for wanted in indexes.history_indexes(outbox) if options.archive else ():
         yield index_step(pipeline, wanted)
     yield from monitoring_steps(pipeline)

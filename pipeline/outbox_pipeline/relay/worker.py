@@ -179,7 +179,7 @@ class RelayWorker:
                     owned.to_release = True
             elif time.monotonic() >= self._next_rebalance:
                 self._rebalance(session)
-            if session.notified() or time.monotonic() >= self._next_read:
+            if session.take_notifications() or time.monotonic() >= self._next_read:
                 self._find_stripes_with_rows(session)
             self._advance(session)
             self._raise_scan_starts(session)
@@ -202,7 +202,7 @@ class RelayWorker:
     def _rebalance(self, session: RelaySession) -> None:
         now = time.monotonic()
         self._next_rebalance = now + REBALANCE_SECONDS * self._rng.uniform(0.8, 1.0)
-        seen = session.workers()
+        seen = session.read_workers()
         if seen.slot and self._until is None:
             publisher.refuse_relay_while_connected(session.conn, self._definition)
         workers = (
@@ -310,7 +310,7 @@ class RelayWorker:
         self.counters.fenced += 1
         self._on_progress(f"stripe {owned.stripe}: {error.problem}")
         del self._mine[owned.stripe]
-        if owned.stripe in session.workers().mine:
+        if owned.stripe in session.read_workers().mine:
             self._take_over(session, owned.stripe)
             new = self._mine[owned.stripe]
             new.search, new.attempts, new.resume_at = owned.search, owned.attempts, owned.resume_at
@@ -352,7 +352,11 @@ class RelayWorker:
 
     def _find_stripes_with_rows(self, session: RelaySession) -> None:
         ready = [c.stripe for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
-        found = session.waiting(ready, self._unwritable.now(time.monotonic())) if ready else frozenset()
+        found = (
+            session.read_waiting_stripes(ready, self._unwritable.now(time.monotonic()))
+            if ready
+            else frozenset()
+        )
         for stripe in found:
             self._mine[stripe].may_have_rows = True
         if found:
@@ -426,11 +430,15 @@ class RelayWorker:
             return False
         self._next_backlog_check = now + BACKLOG_SECONDS
         unwritable = self._unwritable.now(now)
-        if session.waiting(self._mine, unwritable, end):
+        if session.read_waiting_stripes(self._mine, unwritable, end):
             return False
-        waiting = session.waiting(range(self._stripes), unwritable, end)
-        stuck = session.waiting(range(self._stripes), (), end) - waiting if unwritable else frozenset()
-        others = session.workers().held - self._mine.keys() if stuck else frozenset()
+        waiting = session.read_waiting_stripes(range(self._stripes), unwritable, end)
+        stuck = (
+            session.read_waiting_stripes(range(self._stripes), (), end) - waiting
+            if unwritable
+            else frozenset()
+        )
+        others = session.read_workers().held - self._mine.keys() if stuck else frozenset()
         # Only its owner learns that a stripe is stuck, so such owners must not wait for each other.
         if (stuck and not waiting) or (stuck & self._mine.keys() and waiting <= others):
             self._left_behind = UnwritableRows(

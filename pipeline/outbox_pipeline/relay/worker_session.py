@@ -83,7 +83,7 @@ class RelaySession:
             self._composed[name, mode] = statements.compose(name, **places).as_bytes(self.conn)
         return self._composed[name, mode]
 
-    def notified(self) -> bool:
+    def take_notifications(self) -> bool:
         """Read the notifications that have arrived, without waiting; return whether there were any."""
         self.conn.pgconn.consume_input()
         while self.conn.pgconn.notifies() is not None:
@@ -103,7 +103,7 @@ class RelaySession:
         """
         return self._lock("relay_try_worker_lock")
 
-    def workers(self) -> WorkersSeen:
+    def read_workers(self) -> WorkersSeen:
         asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
         workers, held, mine, slot = next(iter(self.conn.execute(statements.get("relay_read_workers"), asked)))
         return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
@@ -126,7 +126,7 @@ class RelaySession:
 
         Takes three round trips.
         """
-        settled = self._starts.settled(self._horizon(), now)
+        settled = self._starts.settled(self._read_horizon(), now)
         if settled is None:
             return
         values = {
@@ -138,7 +138,7 @@ class RelaySession:
             dict(self.conn.execute(self._statement("relay_read_lowest_positions"), values).fetchall())
         )
 
-    def _horizon(self) -> Horizon:
+    def _read_horizon(self) -> Horizon:
         # Read the sequence first: any writer with an earlier position then either holds a lock or is done.
         table = {"table": self._names.qualified(self._names.outbox).as_string(self.conn)}
         column = {**table, "column": self.row_format.shape.columns["position"]}
@@ -148,7 +148,7 @@ class RelaySession:
 
     # -- batches -------------------------------------------------------------------------------------
 
-    def waiting(
+    def read_waiting_stripes(
         self, stripes: Collection[int], unwritable: Collection[str], until: int = LAST_POSITION
     ) -> frozenset[int]:
         values = {
@@ -221,7 +221,7 @@ class RelaySession:
         self.conn.execute(self._statement(name), values)
 
 
-def highest_position(conn: Connection, shape: OutboxShape) -> int:
+def read_highest_position(conn: Connection, shape: OutboxShape) -> int:
     """Return the highest position of the committed rows in the outbox, or 0 if there is none."""
     ((position,),) = conn.execute(shape.statement("cutover_read_highest_position"), {})
     return int(position)

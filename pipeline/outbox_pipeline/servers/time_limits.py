@@ -73,7 +73,11 @@ def poll(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
-    """Yield for each attempt within `seconds`, and meanwhile say what is `awaited` and for how long."""
+    """Yield at once, and again after each `pause` (in seconds), until `seconds` have passed.
+
+    Running out of time raises nothing: the loop just ends. "waiting for `awaited`" is reported after
+    FIRST_LINE seconds, and then every NEXT_LINE seconds.
+    """
     began = clock()
     next_line = FIRST_LINE
     for _ in backoff.pace_attempts(seconds, pause, clock=clock, sleep=sleep):

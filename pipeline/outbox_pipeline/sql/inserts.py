@@ -75,27 +75,30 @@ def _sent_as(column: Column, payload: Payload | None) -> LiteralString | None:
 
     JSON is sent as text, so that the statement does not depend on how the driver encodes jsonb.
     """
-    name = _type(column, payload)
-    return "text" if name == "jsonb" else name
+    sql_type = _type(column, payload)
+    return "text" if sql_type == "jsonb" else sql_type
 
 
 def _value(column: Column, payload: Payload | None) -> LiteralString:
-    name = _type(column, payload)
-    if name is None:
+    sql_type = _type(column, payload)
+    if sql_type is None:
         return "NULL"
     value = f"CAST(%({_parameter(column)})s AS {_sent_as(column, payload)})"
-    return _stored(column, name, value)
+    return _stored(column, sql_type, value)
 
 
 def _element(column: Column, payload: Payload | None) -> LiteralString:
-    name = _type(column, payload)
-    if name is None:
+    sql_type = _type(column, payload)
+    if sql_type is None:
         return "NULL"
-    return _stored(column, name, f"e.{_parameter(column)}")
+    return _stored(column, sql_type, f"e.{_parameter(column)}")
 
 
 def _stored(column: Column, sql_type: LiteralString, value: LiteralString) -> LiteralString:
-    """An unset header is stored as the record has it, whatever the table's default is."""
+    """Wrap the SQL `value` so that it has the type of its column, and an unset header is not NULL.
+
+    Such a header is stored as the record has it, as '' or {}, whatever the table's default is.
+    """
     if column.unset == "":
         return f"coalesce({value}, '')"
     if column.unset is not None:

@@ -47,6 +47,7 @@ class Assessment:
 
     @property
     def nothing_seen(self) -> bool:
+        """Whether servers were asked, and none of them has answered."""
         sample = self.facts.sample
         answers = (sample.postgres, sample.connect, sample.kafka, sample.destination)
         asked = [answer for answer in answers if answer is not None]
@@ -67,7 +68,10 @@ class Assessor:
     _previous: Verdict | None = field(default=None, init=False)
 
     def step(self, sample: Sample) -> Assessment:
-        """Remember the sample, derive the facts, note the gaps and choose the verdict."""
+        """Remember the sample, derive the facts, note the gaps and choose the verdict.
+
+        This replaces `self.history`. If a server has missed only this sample, a worse previous verdict stays.
+        """
         past = remember(self.history, sample)
         facts = self.note_gaps(facts_of(past, sample, self.thresholds))
 
@@ -125,7 +129,7 @@ def comparing(findings: Iterable[Finding]) -> bool:
 
 
 def verdict_of(facts: Facts) -> Verdict:
-    """Return the most severe finding as the pipeline's verdict."""
+    """Run the rules, and return the most severe finding as the verdict, with the other faults beside it."""
     findings = findings_of(facts)
     unreachable = facts.sample.unreachable
     if relay.relayed(facts):
@@ -183,6 +187,7 @@ def _in_order(facts: Facts) -> Finding:
 
 
 def _notes(facts: Facts) -> Iterator[str]:
+    """Yield the notes that go with any verdict, mostly about what could not be seen or checked."""
     sample = facts.sample
     yield from filter(
         None,
@@ -234,7 +239,7 @@ def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
 
 
 def combine(answers: Sequence[Assessment]) -> Assessment:
-    """Merge the assessments of a pipeline's shards into one. Performs no I/O."""
+    """Merge the assessments of a pipeline's shards into one, based on the most urgent. Performs no I/O."""
     if len(answers) == 1:
         return answers[0]
 
@@ -243,10 +248,10 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
     first, *others = chain.from_iterable(answer.verdict.all_findings for answer in ranked)
 
     # Each fault is reported once, in the words of its most urgent finding.
-    named = {first.code: _with_shard_numbers(first, verdicts)}
+    by_code = {first.code: _with_shard_numbers(first, verdicts)}
     for finding in sorted(others, key=_urgency):
-        if finding.severity is not Severity.OK and finding.code not in named:
-            named[finding.code] = _with_shard_numbers(finding, verdicts)
+        if finding.severity is not Severity.OK and finding.code not in by_code:
+            by_code[finding.code] = _with_shard_numbers(finding, verdicts)
 
     unreachable: dict[str, UnreachableSource] = {}
     notes: list[str] = []
@@ -256,8 +261,8 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
 
     verdict = replace(
         ranked[0].verdict,
-        cause=named.pop(first.code).cause,
-        findings=tuple(named.values()),
+        cause=by_code.pop(first.code).cause,
+        findings=tuple(by_code.values()),
         unreachable=tuple(unreachable.values()),
         notes=tuple(dict.fromkeys(notes)),
         shards=verdicts,
@@ -349,6 +354,7 @@ class AssessmentLog:
         self._answered_at = float("-inf")
 
     def step(self) -> Assessment:
+        """Call `assess` and wait for it, then store and return its result. If it raises, nothing changes."""
         began = self._clock()
         answer = self._assess()
         self._answered_at, counts = self._clock(), self.counts

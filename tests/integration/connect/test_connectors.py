@@ -14,7 +14,7 @@ from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import handle
 from outbox_pipeline.connect.registration import fingerprint
-from outbox_pipeline.provision.debezium_connector import wanted_config
+from outbox_pipeline.provision.debezium_connector import fetch_wanted_config
 from support.waiting import PATIENCE_SECONDS, until
 
 
@@ -167,7 +167,7 @@ def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeli
 
 @pytest.mark.slow
 def test_a_corrected_configuration_is_not_blamed_for_the_old_failure(pipeline: Pipeline) -> None:
-    wanted = wanted_config(
+    wanted = fetch_wanted_config(
         handle.Pipeline(pipeline.conn, pipeline.definition, print, lambda: pipeline.client)
     )
     pipeline.client.put_config(pipeline.connector, {**wanted, "publication.name": "misspelt"})

@@ -245,10 +245,10 @@ def test_the_restart_guard_sees_a_prepared_transaction(outcomes: dict[str, Outco
     pipeline.add(pipeline.conn)
     pipeline.written.pop()  # it is rolled back below
     pipeline.conn.execute("PREPARE TRANSACTION 'two-phase'")
-    (found,) = restart_guard.open_transactions(pipeline.conn, publication)
+    (found,) = restart_guard.read_open_transactions(pipeline.conn, publication)
     assert (found.pid, found.gid, found.user) == (None, "two-phase", "postgres")
     pipeline.conn.execute("ROLLBACK PREPARED 'two-phase'")
-    assert restart_guard.open_transactions(pipeline.conn, publication) == ()
+    assert restart_guard.read_open_transactions(pipeline.conn, publication) == ()
 
 
 @pytest.mark.parametrize("case", [*OURS, *OWN_HEARTBEAT])

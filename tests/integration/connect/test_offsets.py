@@ -169,17 +169,17 @@ def test_open_transactions_that_wrote_the_outbox_are_found(new_pipeline: NewPipe
     with psycopg.connect(pipeline.conninfo, application_name="slow writer") as writer:
         with pipeline.conn.transaction():
             pipeline.conn.execute("SELECT count(*) FROM outbox")
-            assert restart_guard.open_transactions(pipeline.conn, publication) == ()
+            assert restart_guard.read_open_transactions(pipeline.conn, publication) == ()
         pipeline.add(writer)
-        (found,) = restart_guard.open_transactions(pipeline.conn, publication)
+        (found,) = restart_guard.read_open_transactions(pipeline.conn, publication)
         assert found.pid == writer.info.backend_pid
         assert found.application == "slow writer"
         assert found.user == "postgres"
         assert 0 <= (found.seconds or 0) < 60
         assert f"pid {found.pid} (user postgres, application slow writer, open for" in str(found)
-        assert restart_guard.open_transactions(other.conn, other.definition.postgres.publication) == ()
+        assert restart_guard.read_open_transactions(other.conn, other.definition.postgres.publication) == ()
         writer.rollback()
-        assert restart_guard.open_transactions(pipeline.conn, publication) == ()
+        assert restart_guard.read_open_transactions(pipeline.conn, publication) == ()
 
 
 @pytest.mark.slow

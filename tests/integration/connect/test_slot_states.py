@@ -52,13 +52,13 @@ def test_a_writer_is_found_whatever_the_major(site: Site) -> None:
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
         publication = site.definition.postgres.publication
-        assert restart_guard.open_transactions(conn, publication) == ()
+        assert restart_guard.read_open_transactions(conn, publication) == ()
         with psycopg.connect(site.database.conninfo, application_name="slow writer") as writer:
             write(writer, 1)
-            assert restart_guard.open_transactions(conn, publication) == ()  # committed
+            assert restart_guard.read_open_transactions(conn, publication) == ()  # committed
             writer.execute("SELECT count(*) FROM outbox")
-            assert restart_guard.open_transactions(conn, publication) == ()  # only reads
+            assert restart_guard.read_open_transactions(conn, publication) == ()  # only reads
             with writer.transaction():
                 outbox.add(writer, aggregate_type="a", aggregate_id="1", event_type="E", payload=None)
-            (found,) = restart_guard.open_transactions(conn, publication)
+            (found,) = restart_guard.read_open_transactions(conn, publication)
             assert (found.pid, found.application) == (writer.info.backend_pid, "slow writer")

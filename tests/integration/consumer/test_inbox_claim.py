@@ -205,7 +205,7 @@ def test_an_inbox_in_another_schema(database: Database) -> None:
         conn.execute('CREATE SCHEMA "Odd one"')
         schema.apply(conn, schema.steps("Odd one.in.box"))
         tables = [f"Odd one.in.box{end}" for end in ("", "_dead_letter", "_job", "_journal", "_group")]
-        assert schema.missing_tables(conn, [*tables, "inbox"]) == ("inbox",)
+        assert schema.find_missing_tables(conn, [*tables, "inbox"]) == ("inbox",)
         with conn.transaction():
             assert claim(conn, "billing", [event_id], table="Odd one.in.box") == {event_id}
 

@@ -70,7 +70,9 @@ def ages(bench: Bench, consumer: str = "billing") -> list[int]:
 
 def days(bench: Bench) -> set[int]:
     with bench.database.connect() as conn:
-        return {(p.day - NOW.date()).days for p in retention.partitions(conn, "inbox") if p.day is not None}
+        return {
+            (p.day - NOW.date()).days for p in retention.read_partitions(conn, "inbox") if p.day is not None
+        }
 
 
 @pytest.mark.slow

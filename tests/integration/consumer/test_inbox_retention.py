@@ -71,7 +71,7 @@ def set_retention(bench: Bench, milliseconds: int) -> None:
 
 
 def expire(conn: psycopg.Connection[Any], window: timedelta = 10 * DAY, consumer: str = "billing") -> int:
-    todo = retention.plan(retention.partitions(conn, "inbox"), NOW, window, [consumer])
+    todo = retention.plan(retention.read_partitions(conn, "inbox"), NOW, window, [consumer])
     return retention.maintain(conn, "inbox", retention.spare_others(conn, "inbox", todo))
 
 
@@ -135,11 +135,11 @@ def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
             claim(conn, "billing", handled)
         if printed:
             conn.execute(outboxctl(capsys, "inbox", "init", "--partition", "daily", "--sql").encode())
-            days = retention.plan(retention.partitions(conn, "inbox"), NOW, None, [])
+            days = retention.plan(retention.read_partitions(conn, "inbox"), NOW, None, [])
             retention.maintain(conn, "inbox", days)  # the printed SQL names no day
         else:
             schema.apply(conn, schema.steps(daily_from=NOW.date()))
-        assert retention.window_start(conn, "inbox") == b""
+        assert retention.read_window_start(conn, "inbox") == b""
         with conn.transaction():
             assert claim(conn, "billing", handled) == set()
         assert conn.execute("SELECT event_id FROM inbox_default").fetchall() == [(handled[1],)]
@@ -155,7 +155,7 @@ def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(b
             claim(conn, "billing", [old, future, random_id_near(NOW - 30 * DAY)])
         conn.execute("UPDATE inbox SET received_at = now() - interval '20 days'")
         assert expire(conn, 6 * DAY) == 2  # the third row went with its partition
-        window = retention.window_start(conn, "inbox")
+        window = retention.read_window_start(conn, "inbox")
     assert [retention.is_stale(one.bytes, window) for one in (old, later)] == [True, False]
 
 
@@ -173,11 +173,11 @@ def test_maintenance_forgets_only_the_ids_of_its_own_consumer(database: Database
         assert conn.execute("SELECT consumer, count(*) FROM inbox GROUP BY 1").fetchall() == [
             ("ledger", len(ids))
         ]
-        assert retention.window_start(conn, "inbox", "ledger") == b""
-        assert is_stale(max(ids[1:]).bytes, retention.window_start(conn, "inbox", "billing"))
+        assert retention.read_window_start(conn, "inbox", "ledger") == b""
+        assert is_stale(max(ids[1:]).bytes, retention.read_window_start(conn, "inbox", "billing"))
         expire(conn, consumer="ledger")
         assert conn.execute("SELECT count(*) FROM inbox").fetchall() == [(0,)]
-        assert (NOW - 20 * DAY).date() not in [p.day for p in retention.partitions(conn, "inbox")]
+        assert (NOW - 20 * DAY).date() not in [p.day for p in retention.read_partitions(conn, "inbox")]
 
 
 def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: Database) -> None:
@@ -373,7 +373,7 @@ def test_a_plain_inbox_gets_partitions_as_the_refusal_says(
         # Neither a migration nor the command without the option takes the partitions away.
         conn.execute(inbox_script().encode())
         assert "created" not in outboxctl(capsys, *init)
-        assert len(retention.partitions(conn, "inbox")) == 10
+        assert len(retention.read_partitions(conn, "inbox")) == 10
         with conn.transaction():
             assert claim(conn, "billing", handled) == set()
 
@@ -388,4 +388,4 @@ def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench, monkeypatch: pytest
             retention.maintain(conn, "inbox", todo)
         busy.commit()
         retention.maintain(conn, "inbox", todo)
-        assert todo.create[0] in [p.day for p in retention.partitions(conn, "inbox")]
+        assert todo.create[0] in [p.day for p in retention.read_partitions(conn, "inbox")]

@@ -70,7 +70,7 @@ def writer(pipeline: Pipeline, *, pause: float = 0.05) -> Iterator[list[int]]:
 
 def gaps(pipeline: Pipeline) -> tuple[Gap, ...]:
     with pipeline.site.admin() as conn:
-        return gap_table.open_gaps(conn, pipeline.site.definition)
+        return gap_table.read_open_gaps(conn, pipeline.site.definition)
 
 
 def books(pipeline: Pipeline, seconds: float = PATIENCE_SECONDS) -> AuditReport:

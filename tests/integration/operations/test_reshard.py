@@ -181,12 +181,12 @@ def test_gaps_survive_a_reshard_and_an_interrupted_recovery(own_pipeline: Pipeli
 
         with after_call(reshard, "cut_over", 1, damage):
             assert "outboxctl recover" in refusal(one, "reshard", "2")
-        assert [gap.code for gap in gap_table.open_gaps(conn, new)] == [EVENTS_MISSING]
+        assert [gap.code for gap in gap_table.read_open_gaps(conn, new)] == [EVENTS_MISSING]
         with after_call(cutover, "establish", 1, fail):
             assert two.run("recover").code == ExitCode.FAILED
         assert "a recovery was unfinished" in refusal(two, "reshard", "2")
         done(two, "recover")
-        assert not gap_table.open_gaps(conn, new)
+        assert not gap_table.read_open_gaps(conn, new)
 
 
 def test_prune_deletes_what_all_shards_have_delivered(own_pipeline: Pipeline) -> None:

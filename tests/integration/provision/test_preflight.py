@@ -98,7 +98,7 @@ def test_room_and_topics(pipeline: Pipeline) -> None:
         with pytest.raises(Refused, match=r"may take .* bytes, but only 15 are free"):
             preflight.check_room_for_ids(conn, pipeline.site.definition, free_bytes=15)
         shape = OutboxShape(TableName("public", "outbox"))
-        assert preflight.aggregate_types(conn, shape, sql.Identifier("public", "outbox")) == {"order"}
+        assert preflight.read_aggregate_types(conn, shape, sql.Identifier("public", "outbox")) == {"order"}
     preflight.check_event_topics(pipeline.site.definition, ["order"])
     with pytest.raises(Refused, match=r"new does not exist.*kafka-topics.sh .* --create --topic \S+new "):
         preflight.check_event_topics(pipeline.site.definition, ["order", "new"])

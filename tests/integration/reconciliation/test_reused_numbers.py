@@ -126,7 +126,7 @@ def test_deletes_do_not_hide_a_row_behind_the_checkpoint(
     if trimmed:
         by_hand.trim("order", OFFSET_END)
     with compare(by_hand.definition, final=True) as found:
-        assert late not in [str(row.id) for some in found.session().listed(found.found) for row in some]
+        assert late not in [str(row.id) for some in found.session().read_batches(found.found) for row in some]
     for _ in range(2):
         pruned(by_hand, by_hand.definition)
     left = [one for (one,) in by_hand.run("SELECT id::text FROM outbox")]

@@ -278,7 +278,7 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
         status = by_hand.decided(reader)
         assert (status.missing_ids, status.stored) == (tuple(lost), False)
         with pytest.raises(Refused, match="cannot store"):
-            reader.write_off("no", reader.losses(Outcome.MISSING))
+            reader.write_off("no", reader.read_losses(Outcome.MISSING))
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
     by_hand.run("ALTER TABLE outbox ENABLE ROW LEVEL SECURITY")
     with as_role("pg_read_all_data") as reader:

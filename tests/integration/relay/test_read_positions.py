@@ -46,7 +46,7 @@ class Reader:
     def read(self, limit: int = 1000) -> list[Row]:
         """Clear away the last batches and read the next."""
         found: list[Row] = []
-        self.session.notified()
+        self.session.take_notifications()
         for stripe in range(STRIPES):
             n = self.last[stripe] + 1
             rows = self.session.take_next_rows(
@@ -186,7 +186,7 @@ def test_many_dead_letters_are_not_read_for_the_rows_of_other_aggregates(
         " + pg_stat_get_xact_tuples_returned('public.outbox_dead_letter_blocks'::regclass)"
     )
     with reader.session.conn.transaction():
-        assert reader.session.waiting(range(STRIPES), ())
+        assert reader.session.read_waiting_stripes(range(STRIPES), ())
         assert len(reader.read()) == 100
         [(tuples,)] = reader.session.conn.execute(counted)
     assert tuples < 1000

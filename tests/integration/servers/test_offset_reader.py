@@ -24,5 +24,5 @@ def test_offsets_of_topics_that_were_made_a_moment_ago(stack: Stack, pipeline_na
         name = f"{pipeline_name}.{number}"
         topics.create(kafka, [TopicSpec(name, PARTITIONS, 1, {})])
         there = [(name, partition) for partition in range(PARTITIONS)]
-        assert reader.offsets(there, OFFSET_END) == dict.fromkeys(there, 0)
-        assert reader.offsets(there, OFFSET_BEGINNING) == dict.fromkeys(there, 0)
+        assert reader.read_offsets(there, OFFSET_END) == dict.fromkeys(there, 0)
+        assert reader.read_offsets(there, OFFSET_BEGINNING) == dict.fromkeys(there, 0)

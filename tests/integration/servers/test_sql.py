@@ -215,17 +215,29 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
             assert rows.match("topic", [event_id], [b""], [b"digest"], (1, 9)).numbers == []
         with conn.transaction():
             assert not any(
-                (rows.by_topic(1, 9), list(rows.listed(one)), rows.first_after(0), rows.dead_letters())
+                (
+                    rows.read_by_topic(1, 9),
+                    list(rows.read_batches(one)),
+                    rows.read_first_after(0),
+                    rows.read_dead_letters(),
+                )
             )
             assert not any(
-                (*rows.compacted("topic", one, one, (1, 9), 1), rows.numbers_of([event_id.decode()]))
+                (
+                    *rows.read_compacted("topic", one, one, (1, 9), 1),
+                    rows.read_numbers_of([event_id.decode()]),
+                )
             )
-            assert rows.log_end() > 0
+            assert rows.read_log_end() > 0
             assert not any(
-                (rows.fingerprint(1), list(rows.keys_and_times(one, keyed=True)), rows.written_off(one))
+                (
+                    rows.read_fingerprint(1),
+                    list(rows.read_keys_and_times(one, keyed=True)),
+                    rows.read_written_off(one),
+                )
             )
-            assert not rows.latest_others([OutboxRow(event_id.decode(), 1, "topic", "key")])
-            same = rows.unchanged_in(conn)
+            assert not rows.read_latest_others([OutboxRow(event_id.decode(), 1, "topic", "key")])
+            same = rows.read_unchanged_in(conn)
             assert not conn.execute(
                 found.statement("prune_count", moment=sql.SQL("now()"), deletable=same.among(one)),
                 {**EVERY_ROW, "before": None},

@@ -13,7 +13,7 @@ from outbox_connectors.errors import UsageError
 from outbox_pipeline.cli.disk_sizes import with_disk_sizes
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past.history import History
-from outbox_pipeline.watch.sources.disk import of_path, of_size
+from outbox_pipeline.watch.sources.disk import measure_path, of_size
 from outbox_pipeline.watch.sources.sample import Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, Verdict
@@ -73,7 +73,7 @@ def test_a_size_that_cannot_be_right_counts_as_full() -> None:
 
 
 def test_a_path_that_cannot_be_measured_is_reported() -> None:
-    assert "No such file" in (of_path("/no/such/disk", None).problem or "")
+    assert "No such file" in (measure_path("/no/such/disk", None).problem or "")
 
 
 def on(host: str) -> Definition:

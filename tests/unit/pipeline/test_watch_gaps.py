@@ -139,7 +139,7 @@ def paste(shown: Verdict) -> int:
 
 
 def write_off(*options: str) -> int:
-    with mock.patch.object(Invocation, "definition", return_value=OF_TABLES):
+    with mock.patch.object(Invocation, "load_definition", return_value=OF_TABLES):
         return run_outboxctl(
             ["--connector", "shop", "--url", "http://connect", "write-off", *options], ()
         ).code

@@ -298,14 +298,14 @@ def test_a_heartbeat_that_arrives_is_timed() -> None:
     now = [100.0]
     pulse = LatencyProbe("shop.public.outbox_heartbeat", clock=lambda: now[0])
     assert pulse.seconds(30) is None
-    pulse.sent(Heartbeat(UUID(int=1), 16))
+    pulse.note_sent(Heartbeat(UUID(int=1), 16))
     now[0] = 100.25
-    pulse.arrived(f"Struct{{id={UUID(int=9)}}}".encode())
+    pulse.note_arrival(f"Struct{{id={UUID(int=9)}}}".encode())
     assert pulse.seconds(30) == pytest.approx(0.25)  # away for as long
-    pulse.arrived(f"Struct{{id={UUID(int=1)}}}".encode())
+    pulse.note_arrival(f"Struct{{id={UUID(int=1)}}}".encode())
     now[0] = 105.0
     assert pulse.seconds(30) == pytest.approx(0.25)
-    pulse.sent(Heartbeat(UUID(int=2), 32))
+    pulse.note_sent(Heartbeat(UUID(int=2), 32))
     now[0] = 140.0
     assert pulse.seconds(30) == pytest.approx(35)  # it does not arrive: the number grows
 

@@ -10,7 +10,10 @@ from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 
 
 def failed_connection(code: str, message: str, where: str, *, setting: str) -> Unreachable:
-    """Build an Unreachable or LoginFailed error from the name (`code`) and message of a KafkaError."""
+    """Build an Unreachable or LoginFailed error from the name (`code`) and message of a KafkaError.
+
+    `setting` names the place where the user has written the client's properties, for the remedy.
+    """
     cause = _without_counters(message)
     if "AUTHENTICATION" in code:
         by_token = "token" in cause.lower()
@@ -20,6 +23,7 @@ def failed_connection(code: str, message: str, where: str, *, setting: str) -> U
             else "sasl.username, sasl.password and sasl.mechanism"
         )
         return LoginFailed(f"the login failed: {cause}", where=where, remedy=f"check {names} in {setting}")
+
     if "certificate verify failed" in cause:  # librdkafka does not say which of the checks failed
         return Unreachable(
             "TLS failed: the broker's certificate cannot be verified",
@@ -27,6 +31,7 @@ def failed_connection(code: str, message: str, where: str, *, setting: str) -> U
             remedy=f"check ssl.ca.location in {setting}, that no certificate has expired, and that the "
             "broker's certificate is for this host name",
         )
+
     if code == "_SSL" or "SSL" in cause:
         remedy = f"check security.protocol and ssl.ca.location in {setting}"
     else:
@@ -42,6 +47,7 @@ def missing_acl(operation: str, resource: str, where: str = "") -> AccessDenied:
 
 
 def _without_counters(message: str) -> str:
+    """Return librdkafka's message on one line, without a leading `[...]: ` or a final `(after ...)`."""
     words = message.partition(" (after ")[0]
     head, separator, tail = words.partition("]: ")
     return " ".join((tail if separator and head.startswith("[") else words).split())
@@ -100,10 +106,12 @@ def find_problem(properties: Mapping[str, Any]) -> PropertyProblem | None:
     for key in properties:
         if key in OTHER_NAMES:
             return PropertyProblem(key, "is not a property of librdkafka", OTHER_NAMES[key])
+
     given = {key: str(value) for key, value in properties.items() if value not in (None, "")}
     sasl = [key for key in given if key.startswith("sasl.")]
     protocol = given.get("security.protocol", "").lower()
     mechanism = given.get("sasl.mechanism") or given.get("sasl.mechanisms", "")
+
     if sasl and "sasl" not in protocol:
         have = f"security.protocol={protocol}" if protocol else "no security.protocol"
         problem = f"has no effect with {have}: the client connects without logging in"

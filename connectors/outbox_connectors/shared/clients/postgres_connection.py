@@ -54,26 +54,27 @@ def probe_for_shared_sessions(
     itself. A backend that is shared or that changes therefore proves transaction mode.
     """
 
-    def backend() -> int:
+    def query_own_backend() -> int:
         pid = _query_backend_pid(conn, answer_seconds)
         if pid is None:
             raise psycopg.OperationalError(f"no answer within {answer_seconds:g} s of the login")
         return pid
 
-    serving = backend()
-    if serving == conn.info.backend_pid:
+    first_pid = query_own_backend()
+    if first_pid == conn.info.backend_pid:
         return False
+
     with closing(connect_again()) as second:
         for _ in range(_ATTEMPTS):
-            other = _query_backend_pid(second, _PATIENCE_SECONDS)
-            if other is None:  # the second client is waiting for a backend, which implies session mode
+            second_pid = _query_backend_pid(second, _PATIENCE_SECONDS)
+            if second_pid is None:  # the second client is waiting for a backend, which implies session mode
                 return False
-            if other == serving or backend() != serving:
+            if second_pid == first_pid or query_own_backend() != first_pid:
                 return True
     return False
 
 
-def _is_ready(socket: int, event: int, timeout_seconds: float | None) -> bool:
+def _await_socket(socket: int, event: int, timeout_seconds: float | None) -> bool:
     """Wait until a socket is ready for `event`, and return False on timeout.
 
     Uses a selector because select.select() fails in a process with more than 1,024 open files.
@@ -88,11 +89,13 @@ def _query_backend_pid(conn: psycopg.Connection[Any], patience_seconds: float | 
     protocol = conn.pgconn
     protocol.send_query(_STATEMENT.encode())
     while protocol.flush():
-        _is_ready(protocol.socket, selectors.EVENT_WRITE, None)
+        _await_socket(protocol.socket, selectors.EVENT_WRITE, None)
+
     while protocol.is_busy():
-        if not _is_ready(protocol.socket, selectors.EVENT_READ, patience_seconds):
+        if not _await_socket(protocol.socket, selectors.EVENT_READ, patience_seconds):
             return None
         protocol.consume_input()
+
     results = list(iter(protocol.get_result, None))
     if not results or results[0].status != ExecStatus.TUPLES_OK:
         message = results[0].error_message.decode("utf-8", "replace") if results else "no answer"
@@ -139,7 +142,12 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 
 
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
-    """Build a one-line Unreachable error from libpq's message about a failed connection."""
+    """Build a one-line Unreachable error from libpq's message about a failed connection.
+
+    A refused login gives the subclass LoginFailed or AccessDenied. `dsn` and `database` are the names of the
+    settings that the remedy tells the user to correct, not their values. `otherwise` is the remedy for a
+    message that is not recognised.
+    """
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))
     remedy = next((advice for part, advice in _REMEDIES if part in problem), otherwise)

@@ -23,21 +23,26 @@ def resolve(written: Secret, environ: Mapping[str, str]) -> Secret:
     reference = REFERENCE.fullmatch(written.value)
     if reference is None:
         return written
+
     value = (
-        environ.get(reference["name"]) if reference["name"] else _read(reference["path"], reference["key"])
+        environ.get(reference["name"])
+        if reference["name"]
+        else _read_secret_file(reference["path"], reference["key"])
     )
     if not value:
         raise DefinitionError("is empty or not set", where=written.value, remedy="put the secret there")
     return Secret(value)
 
 
-def _read(path: str, key: str | None) -> str | None:
+def _read_secret_file(path: str, key: str | None) -> str | None:
+    """Read a whole file, or the value of `key` in a file of `key=value` lines; None if it lacks the key."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             text = file.read(_MAX_FILE_CHARACTERS)
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
         raise DefinitionError(problem, where=path, remedy="check the reference to it") from None
+
     if key is None:
         return text.rstrip("\r\n")
     pairs = (line.partition("=") for line in text.splitlines())

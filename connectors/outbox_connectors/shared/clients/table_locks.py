@@ -72,18 +72,19 @@ def run(
     Raises TableBusy after PATIENCE_SECONDS. Other errors of `work` pass through.
     """
     deadline = time.monotonic() + PATIENCE_SECONDS
-    wait = WAIT_SECONDS
-    pause = FIRST_PAUSE_SECONDS
-    limit = statements.read(_PACKAGE, "set_transaction_lock_timeout")
+    wait_seconds = WAIT_SECONDS
+    pause_seconds = FIRST_PAUSE_SECONDS
+    set_lock_timeout = statements.read(_PACKAGE, "set_transaction_lock_timeout")
+
     while True:
-        before = {holder.transaction for holder in _holders(conn, tables)}
+        held_before = {holder.transaction for holder in _read_holders(conn, tables)}
         try:
             with conn.transaction():
-                conn.execute(limit, {"milliseconds": f"{wait * 1000:.0f}"})
+                conn.execute(set_lock_timeout, {"milliseconds": f"{wait_seconds * 1000:.0f}"})
                 return work()
         except (errors.LockNotAvailable, errors.DeadlockDetected) as error:
             # Writers that only queued behind us hold their locks now, but did not before.
-            holders = [holder for holder in _holders(conn, tables) if holder.transaction in before]
+            holders = [holder for holder in _read_holders(conn, tables) if holder.transaction in held_before]
             who = str(holders[0]) if holders else "another session"
             name = tables[0].as_string(None).replace('"', "")
             if time.monotonic() >= deadline:
@@ -92,15 +93,16 @@ def run(
                     where=f"table {name}",
                     remedy="wait for that transaction or end it, then run this command again",
                 ) from error
-        if pause == FIRST_PAUSE_SECONDS:
+
+        if pause_seconds == FIRST_PAUSE_SECONDS:  # only after the first attempt
             on_progress(f"waiting: {who} holds a lock on table {name}")
         vacuumed = any(holder.mode == _VACUUM_LOCK for holder in holders)
-        wait = WAIT_FOR_VACUUM_SECONDS if vacuumed else WAIT_SECONDS
-        time.sleep(pause)
-        pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+        wait_seconds = WAIT_FOR_VACUUM_SECONDS if vacuumed else WAIT_SECONDS
+        time.sleep(pause_seconds)
+        pause_seconds = min(2 * pause_seconds, LONGEST_PAUSE_SECONDS)
 
 
-def _holders(conn: psycopg.Connection[Any], tables: Sequence[sql.Identifier]) -> list[_Holder]:
+def _read_holders(conn: psycopg.Connection[Any], tables: Sequence[sql.Identifier]) -> list[_Holder]:
     query = statements.read(_PACKAGE, "read_lock_holders")
     cursor = psycopg.Cursor(conn, row_factory=class_row(_Holder))
     return cursor.execute(query, {"tables": [table.as_string(None) for table in tables]}).fetchall()

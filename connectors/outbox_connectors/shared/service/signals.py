@@ -53,14 +53,14 @@ class Stopping:
             for number in STOP_SIGNALS:
                 if number is signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:
                     continue
-                self._before[number] = signal.signal(number, self._received)
+                self._before[number] = signal.signal(number, self._request_stop)
         return self
 
     def __exit__(self, *_: object) -> None:
         for number, handler in self._before.items():
             signal.signal(number, handler)
 
-    def _received(self, number: int, _: FrameType | None) -> None:
+    def _request_stop(self, number: int, _: FrameType | None) -> None:
         self.received = signal.Signals(number).name
         # A handler runs between two bytecodes of the main thread, which may be inside Event.wait and hold the
         # lock that Event.set needs: calling it here could deadlock. Another thread can wait for the lock.

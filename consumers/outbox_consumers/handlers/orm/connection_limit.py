@@ -57,6 +57,7 @@ class ConnectionLimit:
             if request not in self._granted:
                 return False
 
+            # A connection that was given back since this request was granted also rules out an outage.
             one_was_returned = self._granted.pop(request) < self._returned
             if not self._granted and not one_was_returned:
                 self._grow_at = 0.0
@@ -73,6 +74,7 @@ class ConnectionLimit:
             return True
 
     def _serve(self) -> None:
+        """Grant waiting requests up to the limit, which is lower after a refusal. Needs the lock."""
         size = self._size if time.monotonic() >= self._grow_at else self._lowered_size
         while self._waiting and len(self._granted) < size:
             request = self._waiting.popleft()

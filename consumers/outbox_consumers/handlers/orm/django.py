@@ -77,6 +77,7 @@ class Django:
 
     @contextmanager
     def prepare_run(self, executor: Executor) -> Iterator[None]:
+        """Refuse a run that could not commit, and close each thread's Django connections at its end."""
         connection = _connection(self.alias)
         if connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]:
             raise UsageError(
@@ -94,6 +95,7 @@ class Django:
 
     @contextmanager
     def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
+        """Yield a factory of savepoints in the test's atomic() block. `held` is its connection, or None."""
         if held is not None and getattr(held, "alias", None) != self.alias:
             raise UsageError(
                 f"test() was given something other than Django's connection {self.alias!r}",
@@ -175,6 +177,7 @@ class DjangoTransaction(OrmTransaction):
                 self._raw = connection.connection  # the handler has bypassed Django's cursor, as COPY does
 
     def _wrap(self, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
+        """Execute a handler's statement, after beginning the transaction. Refuses one that would end it."""
         if hasattr(statement, "as_string"):
             self._inspect(statement.as_string(self.django_connection.connection))
         else:
@@ -216,6 +219,7 @@ class DjangoTransaction(OrmTransaction):
         self._committed = True
 
     def _leave(self, error: type[Exception] | None) -> None:
+        """Leave the attempt's `atomic()` block, if entered: commit if `error` is None, else roll back."""
         block = self._block
         self._block = None
         if block is not None:
@@ -238,6 +242,7 @@ class DjangoTransaction(OrmTransaction):
         return any(is_overridden(connection, BaseDatabaseWrapper, name) for name in ("commit", "_commit"))
 
     def _commit_in_orm(self) -> None:
+        """Commit by leaving `atomic()`. Raises SwallowedDatabaseError if Django has rolled back instead."""
         try:
             self._leave(None)  # commits, and runs the callbacks of on_commit, `_note_commit` first
         except (Exception, SystemExit):

@@ -149,6 +149,7 @@ class JoinedSession(Session):
 
 @event.listens_for(JoinedSession, "after_begin")
 def _note_connection(session: JoinedSession, transaction: SessionTransaction, connection: Connection) -> None:
+    """Tell the owner of a connection that the session begins to use. Refuses one in its constructor."""
     if not hasattr(session, "outbox_owner"):
         connection.close()
         raise UsageError(
@@ -162,7 +163,11 @@ def _note_connection(session: JoinedSession, transaction: SessionTransaction, co
 
 @event.listens_for(JoinedSession, "before_commit")
 def _check_listeners(session: JoinedSession) -> None:
-    """SQLAlchemy's own commit leaves our transaction open too, but it calls `after_commit` at once."""
+    """Refuse a commit that bypasses `JoinedSession.commit`, if there are listeners of `after_commit`.
+
+    SQLAlchemy's own commit leaves our transaction open too, but it calls those listeners at once. This also
+    warns if the application's `before_commit` runs a second time before `after_commit` has run.
+    """
     if not session.outbox_flushing and not session.in_nested_transaction() and session.dispatch.after_commit:
         session.outbox_owner.refusal = TransactionEndedByHandler(
             "a handler commits with Session.commit(session) or get_transaction().commit(), which would call "

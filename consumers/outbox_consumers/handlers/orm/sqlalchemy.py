@@ -199,6 +199,7 @@ class SqlAlchemy:
             self._app_context = sys.modules["flask"].current_app.app_context
 
     def _flask_context(self) -> AbstractContextManager[object]:
+        """Return a new context of the Flask app, or one that does nothing without Flask-SQLAlchemy."""
         if not self._uses_flask:
             return nullcontext()
 

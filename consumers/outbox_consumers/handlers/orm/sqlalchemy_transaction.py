@@ -130,6 +130,7 @@ class SqlalchemyTransaction(OrmTransaction):
             raise self.refusal
 
     def note_session_end(self) -> None:
+        """Note what the end of the session's transaction has left: work to keep, or nothing begun."""
         if self._joined and self._connection is not None and self._running:
             if self._connection.in_transaction():
                 self._holds_work = True
@@ -252,6 +253,7 @@ class SqlalchemyTransaction(OrmTransaction):
             await result
 
     def _require_finished(self) -> None:
+        """Raise any `refusal`, and UsageError if a call on the session was not awaited or still runs."""
         if self.refusal is not None:
             raise self.refusal
         for coroutine in self.coroutines:
@@ -270,7 +272,7 @@ class SqlalchemyTransaction(OrmTransaction):
             if self.begun:
                 self._run_script(["SELECT"])
         except Exception as error:
-            if sqlstate_of(error) != "25P02":
+            if sqlstate_of(error) != "25P02":  # in_failed_sql_transaction
                 raise
             return True
         return False
@@ -315,6 +317,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return connection.connection.driver_connection
 
     def _check_out(self) -> Connection:
+        """Wait for a connection of the engine, with the time limit paused. Raises NoConnection."""
         try:
             with self.stopwatch.paused():
                 connection = self._connect_within_limit()
@@ -362,6 +365,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return has_listener or is_overridden(connection.dialect, DefaultDialect, "do_commit")
 
     def _commit_in_orm(self) -> None:
+        """Commit, or release the savepoint in a test, and then call the listeners of `after_commit`."""
         if self.begun:
             if self._in_test:
                 while (savepoint := self._connection.get_nested_transaction()) is not self._outermost:
@@ -378,6 +382,7 @@ class SqlalchemyTransaction(OrmTransaction):
             log_failed_callback()
 
     async def close(self) -> None:
+        """Call the application's own `close`, if any, then roll back and give the connection back."""
         with self._scope:
             try:
                 if self._given_out and self._overrides("close"):
@@ -420,6 +425,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 connection.close()
 
     def _roll_back_savepoint(self, connection: Connection) -> None:
+        """Roll back the savepoints up to and including the attempt's. Raises OuterTransactionLost."""
         try:
             while self._outermost is not None:
                 savepoint = connection.get_nested_transaction()

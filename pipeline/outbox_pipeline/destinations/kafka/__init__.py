@@ -86,11 +86,11 @@ class KafkaDestination(Destination):
 
     def count_published(self, conn: Connection) -> int:
         """Count the outbox rows that have reached Kafka, or that a compacted topic has superseded."""
-        from outbox_pipeline.reconciliation import Outcome, compare, in_outbox
+        from outbox_pipeline.reconciliation import Outcome, compare, find_in_outbox
 
         with compare(self.definition, final=True, lock_holder=conn.info.backend_pid) as comparison:
             published = comparison.rows(Outcome.DELIVERED, Outcome.SUPERSEDED)
-            return sum(1 for _ in in_outbox(conn, self.definition, published))
+            return sum(1 for _ in find_in_outbox(conn, self.definition, published))
 
     def open_producers(
         self, on_progress: OnProgress, *, transactions: bool

@@ -188,20 +188,20 @@ def read_cluster(definition: Definition) -> ClusterTopics:
     if brokers == 1:
         return ClusterTopics(brokers)
     with Reader(definition.kafka) as reader:
-        names = reader.topics(re.compile(".+"))
-    of_connect = _described(definition, [name for name in names if _CONNECT_TOPIC.search(name)])
+        names = reader.list_topics(re.compile(".+"))
+    of_connect = _read_topic_states(definition, [name for name in names if _CONNECT_TOPIC.search(name)])
     return ClusterTopics(
         brokers,
-        _described(definition, _own_names(definition, names)),
+        _read_topic_states(definition, _own_names(definition, names)),
         tuple(topic for topic in of_connect if topic.config.get("cleanup.policy") == "compact"),
-        _described(definition, [name for name in names if name in _KAFKA_TOPICS]),
+        _read_topic_states(definition, [name for name in names if name in _KAFKA_TOPICS]),
     )
 
 
 def read_retentions(definition: Definition) -> list[TopicSpec]:
     """Return the declared topics that exist, with the broker's settings. Raises Unreachable."""
     kafka = definition.kafka
-    states = _described(definition, [spec.name for spec in kafka.aggregates.values()])
+    states = _read_topic_states(definition, [spec.name for spec in kafka.aggregates.values()])
     return [replace(kafka.defaults, name=state.name, config=state.config) for state in states]
 
 
@@ -215,7 +215,7 @@ def _own_names(definition: Definition, names: Sequence[str]) -> list[str]:
     ]
 
 
-def _described(definition: Definition, names: Sequence[str]) -> tuple[TopicState, ...]:
+def _read_topic_states(definition: Definition, names: Sequence[str]) -> tuple[TopicState, ...]:
     if names:
         with suppress(AccessDenied):
             return tuple(filter(None, topics.inspect(definition.kafka, names).values()))

@@ -129,7 +129,7 @@ class TopicLimits:
     _limits: dict[str, int | None] = field(default_factory=dict)
     _lock: Lock = field(default_factory=Lock)
 
-    def of(self, records: Sequence[Record]) -> dict[str, int | None]:
+    def read_for(self, records: Sequence[Record]) -> dict[str, int | None]:
         """Return the maximum record size in bytes for each topic. Raises RefusedBatch or Unreachable.
 
         The limit is None if compression is enabled, because the size of a record is then unknown until it is
@@ -161,14 +161,14 @@ class TopicLimits:
         return None if compressed else int(found.config.get("max.message.bytes", DEFAULT_TOPIC_LIMIT_BYTES))
 
 
-def _records(rows: Sequence[Row], row_format: RowFormat, limits: TopicLimits) -> list[Record]:
+def _make_and_check_records(rows: Sequence[Row], row_format: RowFormat, limits: TopicLimits) -> list[Record]:
     records: list[Record] = []
     try:
         for row in rows:
             records.append(row_format.record(row))
     except NoRecord as error:
         raise RefusedBatch(Fault.ROW, str(error), len(records)) from error
-    allowed = limits.of(records)
+    allowed = limits.read_for(records)
     for at, made in enumerate(records):
         _check_size(at, made, allowed[made.topic])
     return records
@@ -228,7 +228,7 @@ class StripeProducer(protocol.Producer):
         - Fenced if this producer can no longer be used, for example because another took over its stripe.
         - Abandoned if the worker loses its database session or is shutting down.
         """
-        records = _records(rows, self._row_format, self._limits)
+        records = _make_and_check_records(rows, self._row_format, self._limits)
         try:
             self._producer.begin_transaction()
         except KafkaException as error:
@@ -328,7 +328,7 @@ class PlainProducer(protocol.Producer):
         Kafka, and the retry duplicates them. The caller must then replace this producer, so that no later
         record can overtake the refused one.
         """
-        records = _records(rows, self._row_format, self._limits)
+        records = _make_and_check_records(rows, self._row_format, self._limits)
         self._failed.clear()
         for at, made in enumerate(records):
             self._produce(at, made)

@@ -88,7 +88,7 @@ def read_number(config: Mapping[str, Any], topic: str, stripe: int, abandoned: E
     try:
         while not abandoned.is_set():
             try:
-                return _newest(consumer, TopicPartition(topic, stripe), abandoned)
+                return _read_newest_number(consumer, TopicPartition(topic, stripe), abandoned)
             except KafkaException as error:
                 reason = error.args[0]
                 check_rights(reason, topic, about_topic=True)
@@ -106,7 +106,7 @@ def read_number(config: Mapping[str, Any], topic: str, stripe: int, abandoned: E
     raise Abandoned("the worker has stopped waiting")
 
 
-def _newest(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int | None:
+def _read_newest_number(consumer: Consumer, part: TopicPartition, abandoned: Event) -> int | None:
     """Return the number of the last committed batch in a partition of the progress topic, or None.
 
     The search begins near the end of the partition. If all batches there were aborted, it goes further back.

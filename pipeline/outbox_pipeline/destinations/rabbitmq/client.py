@@ -22,7 +22,7 @@ from outbox_connectors.errors import AccessDenied, DefinitionError, LoginFailed,
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.clients import secret_reference
 from outbox_connectors.shared.text.formatting import count
-from outbox_pipeline.connect.transport import TimedSession, limited_content
+from outbox_pipeline.connect.transport import TimedSession, read_limited_content
 from outbox_pipeline.destinations.protocol import DestinationSample, Gauge, Part
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.plan import ObjectPlan, Removal, State, StillUsed, blocked, removal_of
@@ -185,7 +185,7 @@ class ExchangeClient:
                     raise StillUsed("a queue or another exchange is bound to it") from error
                 raise
 
-    def difference(self) -> str:
+    def probe_difference(self) -> str:
         """Return the broker's error text if the existing exchange is not as `declare` would make it.
 
         AMQP cannot report an exchange's settings. So this method declares the exchange again with the
@@ -292,7 +292,7 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
     """
     name = broker.exchange
     try:
-        difference = _difference(broker)
+        difference = _probe_difference(broker)
     except ExchangeMissing:
         if not broker.declare:
             return blocked(KIND, name, "does not exist", "create it, or set relay.declare: true")
@@ -308,10 +308,10 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
     return ObjectPlan(KIND, name, State.PRESENT)
 
 
-def _difference(broker: RabbitMQ) -> str:
+def _probe_difference(broker: RabbitMQ) -> str:
     with closing(ExchangeClient(broker)) as client:
         client.require()
-        return client.difference() if broker.declare else ""
+        return client.probe_difference() if broker.declare else ""
 
 
 def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
@@ -326,7 +326,7 @@ def plan_removal(broker: RabbitMQ) -> Removal:
     RabbitMQ does not tell who declared it. One with an alternate exchange routes without any binding.
     """
     try:
-        as_declared = not _difference(broker) and broker.declare
+        as_declared = not _probe_difference(broker) and broker.declare
     except ExchangeMissing:
         return removal_of(KIND, broker.exchange, exists=False)
     return removal_of(KIND, broker.exchange, True, "" if as_declared else "apply did not create it")
@@ -378,7 +378,7 @@ class RabbitMQSource:
             note = "the queues of relay.queues exist; to check that they are bound, set relay.management_url"
             return sample_of(broker.exchange, state, faults, note=note if broker.queues else "")
         try:
-            queues = self._queues()
+            queues = self._read_queues()
             return sample_of(broker.exchange, state, [*faults, *_unbound(broker, queues)], queues)
         except Unreachable as error:
             problem = str(error)
@@ -393,7 +393,7 @@ class RabbitMQSource:
         self._exchange.close()
         self._management.close()
 
-    def _queues(self) -> tuple[BoundQueue, ...]:
+    def _read_queues(self) -> tuple[BoundQueue, ...]:
         host = quote(self._broker.virtual_host, safe="")
         bindings = self._get(f"exchanges/{host}/{self._broker.exchange}/bindings/source")
         bound = {one["destination"] for one in bindings if one["destination_type"] == "queue"}
@@ -414,7 +414,7 @@ class RabbitMQSource:
             timeout=time_limits.RABBITMQ_MANAGEMENT,
             stream=True,
         )
-        content = limited_content(response)
+        content = read_limited_content(response)
         if response.status_code != 200:
             remedy = "check the URL, and that the RabbitMQ user has the management tag"
             raise Unreachable(f"answers with HTTP {response.status_code}", remedy=remedy)

@@ -152,7 +152,7 @@ class FailedEventAdmin(_ModelAdmin):
         if not self._may(request, action):
             raise PermissionDenied
         with self._open_events() as events:
-            entries = _selected(events, wanted, request)
+            entries = _find_selected(events, wanted, request)
             if not entries:
                 self.message_user(request, "Nothing is selected, or it is gone already.", messages.WARNING)
                 return HttpResponseRedirect(return_to)
@@ -212,7 +212,7 @@ class FailedEventAdmin(_ModelAdmin):
         return TemplateResponse(request, f"admin/outbox_pipeline/{page}.html", shared | context)
 
 
-def _selected(events: FailedEvents, wanted: DeadLetterFilter, request: HttpRequest) -> list[Entry]:
+def _find_selected(events: FailedEvents, wanted: DeadLetterFilter, request: HttpRequest) -> list[Entry]:
     """Return the entries that the request names. A confirmation covers only those that were asked about."""
     all_pages = request.POST.get("select_across") == "1"
     entries = events.find(

@@ -69,7 +69,7 @@ def _adopt_existing(
     with _open_session(
         connector.config["database.dbname"], logins.admin_variable(connector.view, os.environ)
     ) as conn:
-        found = survey.with_topics(survey.read(conn, client, connector, table), access.kafka)
+        found = survey.add_topics_from_kafka(survey.read(conn, client, connector, table), access.kafka)
         described = describe(found, choices, {**os.environ, **access.secrets})
         if client is None:
             corrections.refuse_own_tables(found, described.definition)
@@ -86,7 +86,7 @@ def adopt_table(
         described = polled_table.describe(
             conn, TableName.parse(table), given, topic, choices, {**os.environ, **access.secrets}
         )
-        return described, polled_table.report(conn, described.definition)
+        return described, polled_table.build_report(conn, described.definition)
 
 
 def _fetch_registered(

@@ -120,7 +120,7 @@ class Observer:
         slots = _find_unread_slots(list(definitions.values())) if self.command == "status" else []
         return DefinitionSet((*definitions.values(), *slots), rejected)
 
-    def login(self, name: str) -> Secret:
+    def find_connector_login(self, name: str) -> Secret:
         """Return how to connect to the database of a connector. Raises UnknownServer."""
         access = access_from(self.environ, self.url)
         login = self._find_login(

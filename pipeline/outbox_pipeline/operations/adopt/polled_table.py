@@ -26,7 +26,7 @@ from outbox_pipeline.operations.adopt.description import (
     write,
 )
 from outbox_pipeline.operations.adopt.report import AdoptionReport, limits_of_deleted_rows
-from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, untrusted_owner
+from outbox_pipeline.operations.adopt.survey import ANY_TOPIC, read_untrusted_owner
 from outbox_pipeline.provision import tables
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
@@ -80,7 +80,7 @@ def describe(
     tree: Tree = {
         "pipeline": pipeline,
         "postgres": {"admin": Variable(ADMIN_VARIABLE, ""), "connector": _login(conn, pipeline)},
-        "outbox": outbox_keys(table, untrusted_owner(conn, table), binary, columns, choices, kept=kept),
+        "outbox": outbox_keys(table, read_untrusted_owner(conn, table), binary, columns, choices, kept=kept),
         **choices.access,
     }
     default = ANY_TOPIC if names_topic else f"outbox.event.{ANY_TOPIC}"
@@ -118,11 +118,11 @@ def _login(conn: Connection, pipeline: str) -> Tree:
     }
 
 
-def report(conn: Connection, definition: Definition) -> AdoptionReport:
+def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
     """Say which records the relay would write, and what stands in its way. Raises Unreachable."""
     outbox, template = definition.outbox, definition.kafka.topic
     with Reader(definition.kafka) as reader:
-        topics = reader.topics(topic_pattern(template))
+        topics = reader.list_topics(topic_pattern(template))
     unsafe = [
         Finding(
             "poller_position_unknown",
@@ -145,11 +145,11 @@ def report(conn: Connection, definition: Definition) -> AdoptionReport:
         ),
         unsafe=tuple(unsafe),
         different=(f"records get the headers {headers}",),
-        limits=(*_limits(conn, definition), *limits_of_deleted_rows(definition)),
+        limits=(*_find_limits(conn, definition), *limits_of_deleted_rows(definition)),
     )
 
 
-def _limits(conn: Connection, definition: Definition) -> Iterator[str]:
+def _find_limits(conn: Connection, definition: Definition) -> Iterator[str]:
     try:
         tables.refuse_referenced(conn, definition.outbox.table)
         relay_objects.check_adopted(conn, definition, outbox_shape.read_planned(conn, definition.outbox))

@@ -22,7 +22,7 @@ from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
 from outbox_pipeline.provision import auxiliary, external_connector, publications, tables
-from outbox_pipeline.provision.debezium_connector import version_findings
+from outbox_pipeline.provision.debezium_connector import check_versions
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State
 from outbox_pipeline.servers.postgres import delete_trigger, lsn, row_format, trust
@@ -72,13 +72,13 @@ def build(
     """
     definition, connector = description.definition, survey.connector
     pipeline, has_api = Pipeline(conn, definition, get_client=lambda: client), definition.connect.has_api
-    positions = pipeline.positions(connector.config)
+    positions = pipeline.read_positions(connector.config)
     left = corrections.findings(survey, corrections.corrected(connector.config, description.corrections))
     # apply adds the trigger. The other codes only compare the records with our own format.
     left = [one for one in left if not re.fullmatch("no_row_trigger|contract_.*|.*_converter", one.code)]
     lossy = [one for one in left if one.kind in _HARMFUL]
-    lossy += version_findings(client, definition)
-    lossy += _code_trusted_by_the_file(conn, survey)
+    lossy += check_versions(client, definition)
+    lossy += _find_code_trusted_by_the_file(conn, survey)
     if positions.offset is not None:
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}
@@ -97,7 +97,7 @@ def build(
         Finding("corrected_by_apply", Severity.WARNING, cause, evidence={"changes": made})
         for cause, made in changes.items()
     ]
-    equal, limits = _limits(conn, survey, definition)
+    equal, limits = _find_limits(conn, survey, definition)
     return AdoptionReport(
         same=tuple(_same(survey, definition, positions, equal)),
         unsafe=(*corrected, *lossy),
@@ -112,7 +112,7 @@ def limits_of_deleted_rows(definition: Definition) -> Iterator[str]:
         yield f"the verdict healthy, switch --to relay: rows may be deleted; {delete_trigger.OPT_IN}"
 
 
-def _code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Finding]:
+def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Finding]:
     """Yield the code that `--connector` does not run, but that commands on a definition file may."""
     for untrusted in trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR):
         if untrusted.what:
@@ -179,7 +179,7 @@ def _same(survey: Survey, definition: Definition, positions: offsets.Positions, 
         yield f"the {equal} newest records equal those that the relay would write"
 
 
-def _limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
+def _find_limits(conn: Connection, survey: Survey, definition: Definition) -> tuple[int, tuple[str, ...]]:
     """Find the outboxctl commands that would not work with the existing connector being adopted.
 
     Some commands, such as `replay`, must turn an outbox row into exactly the same Kafka record as the

@@ -153,7 +153,7 @@ def read(
     the oldest version that can be provisioned.
     """
     config = connector.config
-    captured = captured_table.captured_by(conn, config)
+    captured = captured_table.list_captured_by(conn, config)
     needed = set(connector.columns.values())
     outboxes = [name for name in captured if outbox_shape.read_columns(conn, name).keys() >= needed]
     name = _outbox_among(conn, connector, outboxes, table)
@@ -165,7 +165,7 @@ def read(
         postgres_major=server_major(conn),
         table_name=name,
         table=replace(described, columns=tuple(outbox_shape.read_columns(conn, name).values())),
-        untrusted_owner=untrusted_owner(conn, name),
+        untrusted_owner=read_untrusted_owner(conn, name),
         captured=captured,
         publication=catalog.read_publication(conn, config["publication.name"]),
         failover_slot=slot is not None and bool(slot.failover),
@@ -175,7 +175,7 @@ def read(
     )
 
 
-def untrusted_owner(conn: Connection, table: TableName) -> str:
+def read_untrusted_owner(conn: Connection, table: TableName) -> str:
     """Return the table's owner, or "" if that role is trusted anyway."""
     quoted = outbox_shape.OutboxShape(table).places()["table"].as_string(conn)
     return next((one.owner for one in trust.find_untrusted(conn, [quoted]) if not one.what), "")
@@ -199,14 +199,14 @@ def _outbox_among(
     return found[0]
 
 
-def with_topics(survey: Survey, kafka: Kafka) -> Survey:
+def add_topics_from_kafka(survey: Survey, kafka: Kafka) -> Survey:
     """Look up the connector's event topics in Kafka, and sample their newest records.
 
     Raises Unreachable if Kafka does not respond.
     """
     template, prefix = survey.connector.topic, survey.connector.config["topic.prefix"]
     with Reader(kafka) as reader:
-        names = reader.topics(topic_pattern(template))
+        names = reader.list_topics(topic_pattern(template))
     if survey.used_topics or template == ANY_TOPIC:
         names = [name for name in names if name in survey.used_topics]
     no_events = {f"{prefix}.{name}" for name in ("message", "transaction", *survey.captured)}
@@ -214,4 +214,4 @@ def with_topics(survey: Survey, kafka: Kafka) -> Survey:
     if not names:
         return survey
     found = [state for state in topics.inspect(kafka, names).values() if state is not None]
-    return replace(survey, topics=found, sample=record_sample.newest(kafka, names))
+    return replace(survey, topics=found, sample=record_sample.read_newest(kafka, names))

@@ -203,11 +203,11 @@ def client_settings(kafka: Kafka) -> dict[str, Any]:
     """
     settings: dict[str, Any] = dict(kafka.client)
     if "oauth_cb" in settings:
-        settings["oauth_cb"] = _token_function(settings["oauth_cb"])
+        settings["oauth_cb"] = _import_token_function(settings["oauth_cb"])
     return settings
 
 
-def _token_function(module: str) -> object:
+def _import_token_function(module: str) -> object:
     where = "kafka.client oauth_cb"
     remedy = "name a top-level module on PYTHONPATH that has a function oauth_cb"
     if not module.isidentifier():
@@ -233,7 +233,7 @@ def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> 
             raise unreachable(servers, reasons) from error
 
 
-def readable_topics(
+def list_readable_topics(
     consumer: Consumer, expected: Iterable[str], servers: str, timeout_seconds: float
 ) -> dict[str, list[int]]:
     """List the topics that this Kafka user can see, each with its partition numbers.
@@ -292,11 +292,11 @@ class ClientPool(Generic[Shared]):
 
     @contextmanager
     def borrow(self, create: Callable[[], Shared]) -> Iterator[Shared]:
-        """Lend a client for the duration of a `with` block.
+        """Lend an idle client, or a new one from `create`, for the duration of a `with` block.
 
         If the block raises, the client is discarded so that its pending errors do not reach the next user.
         """
-        idle = self._idle
+        idle = self._idle  # after a `clear`, the client goes back to this old list and is dropped with it
         try:
             client = idle.pop()
         except IndexError:

@@ -29,9 +29,9 @@ from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,
     UNREACHABLE_ERRORS,
     is_forbidden,
+    list_readable_topics,
     open_groupless_consumer,
     place,
-    readable_topics,
     unreachable,
 )
 
@@ -83,20 +83,20 @@ class OffsetReader:
         self._collect_reasons()
         self._reasons.clear()
 
-    def partitions(self, expected: Collection[str] = ()) -> dict[str, list[int]]:
+    def read_partitions(self, expected: Collection[str] = ()) -> dict[str, list[int]]:
         """Return every topic with its partitions.
 
         Raises AccessDenied if this user is not allowed to access a topic in `expected`.
         """
         return self._ask(
-            lambda: readable_topics(self._consumer, expected, self._servers, time_limits.KAFKA_OFFSETS)
+            lambda: list_readable_topics(self._consumer, expected, self._servers, time_limits.KAFKA_OFFSETS)
         )
 
     def is_forbidden(self, topic: str) -> bool:
         """Return whether Kafka denies this user all access to the topic."""
         return self._ask(lambda: is_forbidden(self._consumer, topic, time_limits.KAFKA_OFFSETS))
 
-    def offsets(self, partitions: Iterable[Partition], where: int) -> dict[Partition, int]:
+    def read_offsets(self, partitions: Iterable[Partition], where: int) -> dict[Partition, int]:
         """Return the start or end offset of each partition.
 
         `where` is OFFSET_BEGINNING, OFFSET_END, or a time in epoch milliseconds for the first record since
@@ -110,20 +110,23 @@ class OffsetReader:
         if not wanted:
             return {}
         return self._ask(
-            lambda: _values(self._consumer.offsets_for_times(wanted, timeout=time_limits.KAFKA_OFFSETS))
+            lambda: _offsets_by_partition(
+                self._consumer.offsets_for_times(wanted, timeout=time_limits.KAFKA_OFFSETS)
+            )
         )
 
-    def committed(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
+    def read_group_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
         """Return the group's committed offsets, omitting partitions that have no committed offset."""
         wanted = [TopicPartition(*partition) for partition in partitions]
         if not wanted:
             return {}
         offsets = self._ask(
-            lambda: _values(self._consumer.committed(wanted, timeout=time_limits.KAFKA_OFFSETS))
+            lambda: _offsets_by_partition(self._consumer.committed(wanted, timeout=time_limits.KAFKA_OFFSETS))
         )
         return {partition: offset for partition, offset in offsets.items() if offset >= 0}
 
     def _ask(self, call: Callable[[], Answer]) -> Answer:
+        """Make a request, and repeat it for up to KAFKA_NEW_LEADER seconds while a leader is changing."""
         deadline = self._clock() + time_limits.KAFKA_NEW_LEADER
         while True:
             try:
@@ -134,6 +137,7 @@ class OffsetReader:
             self._sleep(LEADER_PAUSE_SECONDS)
 
     def _ask_once(self, call: Callable[[], Answer]) -> Answer:
+        """Make a request. Raises AccessDenied or Unreachable, and KafkaException for any other error."""
         try:
             return call()
         except KafkaException as error:
@@ -158,7 +162,8 @@ class OffsetReader:
             pass
 
 
-def _values(answers: Iterable[TopicPartition]) -> dict[Partition, int]:
+def _offsets_by_partition(answers: Iterable[TopicPartition]) -> dict[Partition, int]:
+    """Collect the offsets, leaving out deleted partitions. Any other error raises KafkaException."""
     offsets = {}
     for answer in answers:
         if answer.error is None:

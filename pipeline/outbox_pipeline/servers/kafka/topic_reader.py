@@ -39,9 +39,9 @@ from outbox_pipeline.servers.kafka import (
     PERMANENT_ERRORS,
     TO_THE_END,
     await_login,
+    list_readable_topics,
     open_groupless_consumer,
     place,
-    readable_topics,
     unreachable,
 )
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader, Partition
@@ -75,13 +75,13 @@ class Arrival:
 
 def arrival(message: Message) -> Arrival:
     """Convert a consumed Kafka message to an Arrival."""
-    kind, milliseconds = message.timestamp()
+    timestamp_type, milliseconds = message.timestamp()
     headers = read_headers(message)
     return Arrival(
         topic=message.topic() or "",
         partition=message.partition() or 0,
         offset=message.offset() or 0,
-        written_at=_moment(milliseconds) if kind else None,
+        written_at=_moment(milliseconds) if timestamp_type else None,
         key=_bytes(message.key()),
         value=_bytes(message.value()),
         headers=tuple((name, _bytes(value)) for name, value in headers or ()),
@@ -140,7 +140,7 @@ def _json_or_text(value: str | None) -> Any:
     """Parse text as JSON, or return it unchanged if it is not strictly valid JSON (for example, NaN)."""
     with contextlib.suppress(ValueError, RecursionError):
         parsed = None if value is None else json.loads(value)
-        json.dumps(parsed, allow_nan=False)
+        json.dumps(parsed, allow_nan=False)  # only a check: raises ValueError for NaN and Infinity
         return parsed
     return value
 
@@ -148,13 +148,16 @@ def _json_or_text(value: str | None) -> Any:
 def row(arrived: Arrival) -> tuple[str, str, str, str, str, str]:
     """Format a record as terminal-safe table cells: time, topic, key, event type, id and payload."""
     written = arrived.written_at.isoformat() if arrived.written_at else "(no time)"
+    if arrived.unreadable_headers:
+        event_type = f"({UNREADABLE})"
+    else:
+        event_type = escaped(arrived.header("event_type") or "(no type)")
+
     return (
         escaped(arrived.header("occurred_at") or written),
         escaped(arrived.topic),
         "(no key)" if arrived.key is None else escaped(text(arrived.key) or ""),
-        f"({UNREADABLE})"
-        if arrived.unreadable_headers
-        else escaped(arrived.header("event_type") or "(no type)"),
+        event_type,
         escaped(arrived.header("id") or "(no id)"),
         "(tombstone)" if arrived.value is None else escaped(_readable(arrived.value)),
     )
@@ -209,11 +212,17 @@ class Reader:
         read from the beginning, or from their current end if `from_end` is set. Raises Unreachable if Kafka
         does not answer or rejects the client.
         """
-        fresh = sorted(self._partitions(pattern) - self._next.keys())
-        starts = {at: self._watermarks(*at)[1] if from_end else OFFSET_BEGINNING for at in fresh}
-        if fresh:
-            self._consumer.incremental_assign([TopicPartition(*at, start) for at, start in starts.items()])
-            self._next |= {at: max(start, 0) for at, start in starts.items()}
+        new_partitions = sorted(self._list_partitions(pattern) - self._next.keys())
+        starts = {}
+        for partition in new_partitions:
+            starts[partition] = self._read_watermarks(*partition)[1] if from_end else OFFSET_BEGINNING
+
+        if new_partitions:
+            self._consumer.incremental_assign(
+                [TopicPartition(*partition, start) for partition, start in starts.items()]
+            )
+            # OFFSET_BEGINNING is a negative constant, not an offset.
+            self._next |= {partition: max(start, 0) for partition, start in starts.items()}
         return frozenset(topic for topic, _ in self._next)
 
     def follow_last(self, pattern: re.Pattern[str], count: int) -> None:
@@ -221,23 +230,25 @@ class Reader:
 
         Raises Unreachable.
         """
-        for at in sorted(self._partitions(pattern)):
-            first, end = self._watermarks(*at)
-            self._next[at] = max(first, end - count)
-        self._consumer.incremental_assign([TopicPartition(*at, start) for at, start in self._next.items()])
+        for partition in sorted(self._list_partitions(pattern)):
+            first, end = self._read_watermarks(*partition)
+            self._next[partition] = max(first, end - count)
+        self._consumer.incremental_assign(
+            [TopicPartition(*partition, start) for partition, start in self._next.items()]
+        )
 
-    def topics(self, pattern: re.Pattern[str]) -> list[str]:
+    def list_topics(self, pattern: re.Pattern[str]) -> list[str]:
         """List the topics whose names fully match `pattern`. Raises Unreachable."""
-        return sorted({topic for topic, _ in self._partitions(pattern)})
+        return sorted({topic for topic, _ in self._list_partitions(pattern)})
 
     def behind(self) -> bool:
         """Return whether any assigned partition has unread records. Raises Unreachable.
 
         Transaction markers count until a `read` has passed them. Records that retention has deleted do not.
         """
-        for at, offset in self._next.items():
-            first, end = self._watermarks(*at)
-            (position,) = self._consumer.position([TopicPartition(*at)])
+        for partition, offset in self._next.items():
+            first, end = self._read_watermarks(*partition)
+            (position,) = self._consumer.position([TopicPartition(*partition)])
             if end > max(first, offset, position.offset):
                 return True
         return False
@@ -251,20 +262,25 @@ class Reader:
         # consume() would wait for the full number; with time-out 0 it returns what has been fetched already.
         messages = [] if first is None else [first, *self._consumer.consume(BATCH - 1, 0)]
         for message in messages:
-            self._check(message.error(), message.topic())
+            self._raise_if_denied(message.error(), message.topic())
         self._check_reasons()
 
         arrivals = [arrival(message) for message in messages if message.error() is None]
         self._next |= {(arrived.topic, arrived.partition): arrived.offset + 1 for arrived in arrivals}
         return arrivals
 
-    def _partitions(self, pattern: re.Pattern[str]) -> set[tuple[str, int]]:
-        if not self._next:
+    def _list_partitions(self, pattern: re.Pattern[str]) -> set[tuple[str, int]]:
+        """Ask Kafka for the (topic, partition) pairs of the topics that fully match `pattern`.
+
+        Raises Unreachable, or AccessDenied if this user may not access a matching topic of
+        `kafka.aggregates`.
+        """
+        if not self._next:  # the check polls, so it would discard records of assigned partitions
             await_login(self._consumer, self._reasons, self.servers)
 
         expected = filter(pattern.fullmatch, self._named)
         try:
-            topics = readable_topics(self._consumer, expected, self.servers, time_limits.READER_METADATA)
+            topics = list_readable_topics(self._consumer, expected, self.servers, time_limits.READER_METADATA)
         except KafkaException as error:
             self._consumer.poll(0)  # runs the error callback, which reports the cause
             raise unreachable(self.servers, self._reasons or [error.args[0]]) from error
@@ -276,25 +292,28 @@ class Reader:
             for partition in partitions
         }
 
-    def _watermarks(self, topic: str, partition: int) -> tuple[int, int]:
+    def _read_watermarks(self, topic: str, partition: int) -> tuple[int, int]:
+        """Ask Kafka for a partition's first offset and end offset. Raises Unreachable or AccessDenied."""
         try:
             return fetch_watermarks(self._consumer, topic, partition, time_limits.READER_METADATA)
         except KafkaException as error:
-            self._check(error.args[0], topic)
+            self._raise_if_denied(error.args[0], topic)
             raise unreachable(self.servers, [*self._reasons, error.args[0]]) from error
 
-    def _check(self, error: KafkaError | None, topic: str | None) -> None:
+    def _raise_if_denied(self, error: KafkaError | None, topic: str | None) -> None:
+        """Raise AccessDenied if `error` says that the topic may not be read. Ignore any other error."""
         # A denied group is ignored: librdkafka reports it, but can read without the group.
         if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
             raise missing_acl("READ", f"topic {topic}", self.servers)
 
     def _check_reasons(self) -> None:
+        """Raise Unreachable after a permanent connection error. Otherwise keep only the last 20 errors."""
         if any(reason.code() in PERMANENT_ERRORS for reason in self._reasons):
             raise unreachable(self.servers, self._reasons)
         del self._reasons[:-20]
 
 
-def arrivals(
+def read_arrivals(
     reader: Reader,
     pattern: re.Pattern[str],
     *,
@@ -306,7 +325,7 @@ def arrivals(
     New topics are discovered within REFRESH_SECONDS and read from the beginning. Keeps waiting if a broker is
     unavailable, but raises Unreachable if it rejects the client.
     """
-    began = looked = time.monotonic()
+    began = refreshed_at = time.monotonic()
     count = 0
     while timeout_seconds is None or time.monotonic() - began < timeout_seconds:
         for arrived in reader.read(READ_SECONDS):
@@ -314,10 +333,10 @@ def arrivals(
             count += 1
             if count == limit:
                 return
-        if time.monotonic() - looked >= REFRESH_SECONDS:
+        if time.monotonic() - refreshed_at >= REFRESH_SECONDS:
             with contextlib.suppress(Unreachable):
                 reader.follow(pattern)
-            looked = time.monotonic()
+            refreshed_at = time.monotonic()
 
 
 class RecordSearch:
@@ -328,7 +347,7 @@ class RecordSearch:
 
     def __init__(self, consumer: Consumer, offsets: OffsetReader, seconds: float) -> None:
         self._consumer, self._offsets = consumer, offsets
-        self.topics: Mapping[str, list[int]] = offsets.partitions()
+        self.topics: Mapping[str, list[int]] = offsets.read_partitions()
         self.deadline = time.monotonic() + seconds
         self.complete = True
 
@@ -339,35 +358,48 @@ class RecordSearch:
         until: datetime | None,
         wanted: Callable[[Message], bool],
     ) -> Iterator[Message]:
-        """Yield the wanted records from the first one of `since` to the first one of `until`."""
-        starts, ends = self._at(partitions, since, OFFSET_BEGINNING), self._at(partitions, until, OFFSET_END)
-        left = {partition for partition in starts if starts[partition] < ends.get(partition, 0)}
-        self._consumer.assign([TopicPartition(*partition, starts[partition]) for partition in left])
+        """Yield the records that `wanted` accepts, reading each partition from `since` to `until`.
 
-        while left and time.monotonic() < self.deadline:
+        A partition is read from its first record at or after `since`, and stops before its first record at or
+        after `until`. None stands for its beginning or its current end. If the deadline passes first, the
+        search ends without an error and sets `complete` to False.
+        """
+        starts, ends = (
+            self._read_offsets_at(partitions, since, OFFSET_BEGINNING),
+            self._read_offsets_at(partitions, until, OFFSET_END),
+        )
+        unfinished = {partition for partition in starts if starts[partition] < ends.get(partition, 0)}
+        self._consumer.assign([TopicPartition(*partition, starts[partition]) for partition in unfinished])
+
+        while unfinished and time.monotonic() < self.deadline:
             for message in self._consumer.consume(BATCH, _POLL_SECONDS):
                 partition, error = (message.topic() or "", message.partition() or 0), message.error()
                 if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                     raise missing_acl("READ", f"topic {partition[0]}", "Kafka")
-                if partition not in left or (error is not None and error.code() != KafkaError._PARTITION_EOF):
+                if partition not in unfinished or (
+                    error is not None and error.code() != KafkaError._PARTITION_EOF
+                ):
                     continue
 
                 if error is not None or (message.offset() or 0) >= ends[partition]:
-                    left.remove(partition)
+                    unfinished.remove(partition)
                     self._consumer.incremental_unassign([TopicPartition(*partition)])
                 elif wanted(message):
                     yield message
 
-        self.complete = self.complete and not left
+        self.complete = self.complete and not unfinished
 
-    def _at(
+    def _read_offsets_at(
         self, partitions: Collection[Partition], when: datetime | None, default: int
     ) -> dict[Partition, int]:
+        """Ask Kafka for each partition's first offset at or after `when`, or its end if there is none.
+
+        If `when` is None, `default` applies, which is OFFSET_BEGINNING or OFFSET_END.
+        """
         where = default if when is None else max(0, int(when.timestamp() * 1000))
-        offsets = self._offsets.offsets(partitions, where)
-        return offsets | self._offsets.offsets(
-            [partition for partition in offsets if offsets[partition] < 0], OFFSET_END
-        )
+        offsets = self._offsets.read_offsets(partitions, where)
+        without_later_record = [partition for partition in offsets if offsets[partition] < 0]
+        return offsets | self._offsets.read_offsets(without_later_record, OFFSET_END)
 
 
 @contextmanager

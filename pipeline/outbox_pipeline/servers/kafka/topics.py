@@ -62,10 +62,15 @@ class TopicNames:
     def __init__(self, admin: Administrator) -> None:
         """Read the names. Raises Unreachable."""
         admin.wait(admin.client.describe_cluster(request_timeout=SECONDS), SECONDS)  # says why, if it fails
-        self._names = {record.collision_key(n): n for n in admin.client.list_topics(timeout=SECONDS).topics}
+        self._names = {
+            record.collision_key(name): name for name in admin.client.list_topics(timeout=SECONDS).topics
+        }
 
     def why_impossible(self, topic: str) -> str | None:
-        """Return why no topic can have this name, or None. From then on a possible name counts as taken."""
+        """Return why no topic can have this name, or None if one can. Sends no request.
+
+        A possible name is remembered, so that a later name that collides with it is rejected.
+        """
         legal = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, topic) and len(topic) <= record.MAX_TOPIC
         if not legal or topic in (".", ".."):
             return f"{topic[: record.MAX_TOPIC]!r} is not a legal name for a topic"
@@ -89,7 +94,7 @@ def inspect(
     """
     admin = open_administrator(kafka, clock=clock)
     descriptions = describe(admin, list(dict.fromkeys(names)), timeout_seconds)
-    properties = configs(
+    properties = read_configs(
         admin, [name for name, description in descriptions.items() if description], timeout_seconds
     )
     return {
@@ -109,16 +114,20 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
 
     admin = open_administrator(kafka)
     wanted = [
-        NewTopic(s.name, s.partitions, replication_factor=s.replication_factor, config=dict(s.config))
-        for s in specs
+        NewTopic(
+            spec.name, spec.partitions, replication_factor=spec.replication_factor, config=dict(spec.config)
+        )
+        for spec in specs
     ]
     answers = admin.client.create_topics(wanted, request_timeout=SECONDS)
     created = _await_results(admin, answers, "CREATE", "created", ignored=KafkaError.TOPIC_ALREADY_EXISTS)
 
-    _await(
+    _await_ready(
         admin,
         [spec.name for spec in specs],
-        lambda state: state is not None and all(p.leader is not None for p in state.partitions),
+        lambda state: (
+            state is not None and all(partition.leader is not None for partition in state.partitions)
+        ),
     )
     return tuple(created)
 
@@ -135,7 +144,7 @@ def add_partitions(kafka: Kafka, counts: Mapping[str, int]) -> None:
     wanted = [NewPartitions(name, total) for name, total in counts.items()]
     for name, future in admin.client.create_partitions(wanted, request_timeout=SECONDS).items():
         _await_results(admin, {name: future}, "ALTER", f"expanded to {counts[name]} partitions")
-    _await(
+    _await_ready(
         admin,
         list(counts),
         lambda state: state is not None and len(state.partitions) >= counts[state.name],
@@ -151,19 +160,19 @@ def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str]]) -> None
         return
 
     admin = open_administrator(kafka)
-    resources = [_altered(name, properties) for name, properties in changes.items() if properties]
+    resources = [_alter_request(name, properties) for name, properties in changes.items() if properties]
     answers = admin.client.incremental_alter_configs(resources, request_timeout=SECONDS)
     _await_results(
         admin, {resource.name: future for resource, future in answers.items()}, "ALTER_CONFIGS", "changed"
     )
 
     for _ in backoff.pace_attempts(SECONDS, POLL_SECONDS):
-        if _shows(configs(admin, list(changes), SECONDS), changes):
+        if _has_changes(read_configs(admin, list(changes), SECONDS), changes):
             return
     raise Failed("the broker accepted the new topic properties but does not report them", where=admin.servers)
 
 
-def _altered(name: str, properties: Mapping[str, str]) -> ConfigResource:
+def _alter_request(name: str, properties: Mapping[str, str]) -> ConfigResource:
     entries = [
         ConfigEntry(key, value, incremental_operation=AlterConfigOpType.SET)
         for key, value in properties.items()
@@ -171,7 +180,7 @@ def _altered(name: str, properties: Mapping[str, str]) -> ConfigResource:
     return ConfigResource(ResourceType.TOPIC, name, incremental_configs=entries)
 
 
-def _shows(
+def _has_changes(
     configs: Mapping[str, Mapping[str, ConfigEntry]], changes: Mapping[str, Mapping[str, str]]
 ) -> bool:
     return all(
@@ -185,9 +194,9 @@ def _state(description: TopicDescription, config: Mapping[str, ConfigEntry]) -> 
     return TopicState(
         name=description.name,
         partitions=len(description.partitions),
-        replication_factor=min((len(p.replicas) for p in description.partitions), default=0),
+        replication_factor=min((len(partition.replicas) for partition in description.partitions), default=0),
         config={key: entry.value for key, entry in config.items() if entry.value is not None},
-        leaderless=sum(1 for p in description.partitions if p.leader is None),
+        leaderless=sum(1 for partition in description.partitions if partition.leader is None),
     )
 
 
@@ -205,7 +214,7 @@ def describe(
     return {name: descriptions.get(name) for name in answers}
 
 
-def configs(
+def read_configs(
     admin: Administrator, names: Sequence[str], timeout_seconds: float
 ) -> dict[str, Mapping[str, ConfigEntry]]:
     """Return the properties of each topic, leaving out topics that have been deleted in the meantime."""
@@ -217,7 +226,7 @@ def configs(
     return _await_results(admin, by_name, "DESCRIBE_CONFIGS", "described", timeout_seconds, ignored=_UNKNOWN)
 
 
-def _await(
+def _await_ready(
     admin: Administrator,
     names: Sequence[str],
     ready: Callable[[TopicDescription | None], bool],
@@ -227,7 +236,7 @@ def _await(
     Polling is needed because the controller acknowledges a change before it has reached all brokers.
     """
     for _ in backoff.pace_attempts(SECONDS, POLL_SECONDS):
-        pending = [n for n, state in describe(admin, names, SECONDS).items() if not ready(state)]
+        pending = [name for name, state in describe(admin, names, SECONDS).items() if not ready(state)]
         if not pending:
             return
     raise Failed(
@@ -246,7 +255,12 @@ def _await_results(
     *,
     ignored: int | None = None,
 ) -> dict[str, Result]:
-    """Wait for each topic's answer, and leave out those with the error code `ignored`. Raises Failed."""
+    """Wait up to `timeout_seconds` for each topic's answer, and return the results by topic.
+
+    A topic whose error code is `ignored` is left out. Raises as `Administrator.wait`, and Failed for any
+    other error. Two arguments serve only the messages: `operation` is the ACL operation that the request
+    needs, and `done` completes "topic X cannot be ...".
+    """
     results = {}
     for name, future in answers.items():
         try:

@@ -42,13 +42,15 @@ class _Reading:
     at_end: bool = False  # of the finished transactions
 
     def after(self, message: Message) -> _Reading:
-        """Add a record, or the report that the partition has ended."""
+        """Return this reading extended by `message`: a record, or the report that the partition has ended."""
         offset, so_far = message.offset() or 0, self.found
         if message.error() is not None:
             return _Reading(self.start, offset, so_far if so_far.records else Unread(offset, 0), at_end=True)
 
-        kind, milliseconds = message.timestamp()
-        first = so_far if so_far.records else Unread(offset, 0, milliseconds / 1000 if kind else None)
+        timestamp_type, milliseconds = message.timestamp()
+        first = (
+            so_far if so_far.records else Unread(offset, 0, milliseconds / 1000 if timestamp_type else None)
+        )
         return _Reading(self.start, offset + 1, replace(first, records=so_far.records + 1))
 
     def unread(self, end: int) -> Unread:
@@ -68,30 +70,38 @@ class UnreadRecords:
         self._consumer: Consumer | None = None
         self._readings: dict[str, dict[Partition, _Reading]] = {}
 
-    def of(self, group: str, ranges: Mapping[Partition, range]) -> dict[Partition, Unread]:
-        """Return what is unread in `ranges`, the offsets from the group's next one to the partition's end.
+    def count_unread(self, group: str, ranges: Mapping[Partition, range]) -> dict[Partition, Unread]:
+        """Read what `group` has left in `ranges`, the offsets from its next one to the partition's end.
 
-        A partition that cannot be read, or through which the group is moving with a large lag, is judged
-        by its offsets alone.
+        Reads Kafka for up to READ_SECONDS, going on where the last call for this group stopped. Offsets that
+        were not read count as records. That is so beyond the first COUNTED records, in a partition that
+        cannot be read, and in one where the group has moved and still lags by more than COUNTED offsets.
         """
-        before, readings, wanted = self._readings.get(group, {}), {}, []
+        previous_readings, readings, to_read = self._readings.get(group, {}), {}, []
         for partition, offsets in ranges.items():
-            known = before.get(partition)
-            moved = known is not None and (known.start != offsets.start or known.position > offsets.stop)
-            if known is None or moved:
-                known = _Reading(offsets.start, offsets.start, Unread(offsets.start, 0))
+            reading = previous_readings.get(partition)
+            # The last reading is void if the group has another offset, or the partition ends before it.
+            moved = reading is not None and (
+                reading.start != offsets.start or reading.position > offsets.stop
+            )
+            if reading is None or moved:
+                reading = _Reading(offsets.start, offsets.start, Unread(offsets.start, 0))
 
-            more = known.position < offsets.stop
-            readings[partition] = replace(known, at_end=False) if more else known
-            if more and known.found.records < COUNTED and not (moved and len(offsets) > COUNTED):
-                wanted.append(partition)
+            has_more = reading.position < offsets.stop
+            readings[partition] = replace(reading, at_end=False) if has_more else reading
+            if has_more and reading.found.records < COUNTED and not (moved and len(offsets) > COUNTED):
+                to_read.append(partition)
 
-        if wanted:
-            self._read(readings, set(wanted))
+        if to_read:
+            self._read(readings, set(to_read))
         self._readings[group] = readings
         return {partition: reading.unread(ranges[partition].stop) for partition, reading in readings.items()}
 
     def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
+        """Read on in the `wanted` partitions for up to READ_SECONDS, and update `readings` in place.
+
+        A partition is removed from `wanted` at its end, at an error, or once it has COUNTED records.
+        """
         if self._consumer is None:
             self._consumer = open_groupless_consumer(
                 self._kafka, self._client_group, {**TO_THE_END, **_SMALL}

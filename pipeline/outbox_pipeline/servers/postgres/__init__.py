@@ -72,7 +72,7 @@ def connect(
     `conninfo`, and Unreachable for any other failure. The message omits `conninfo`, which may contain a
     password, and names the setting from `given_as`.
     """
-    settings = _settings(conninfo, given_as, os.environ, application_name, dbname)
+    settings = _resolve_settings(conninfo, given_as, os.environ, application_name, dbname)
     if replication:
         return _open(settings | {"replication": "database"}, given_as)
     with _open_and_prepare(settings, given_as, pooler=pooler) as conn:
@@ -112,7 +112,7 @@ def open_admin_session(
 
     The session is closed, with psycopg.OperationalError, if an answer takes longer than `answer_seconds`.
     """
-    settings = _settings(conninfo, _DEFINITION, os.environ, application_name, database or None)
+    settings = _resolve_settings(conninfo, _DEFINITION, os.environ, application_name, database or None)
     with _open_and_prepare(settings, _DEFINITION) as conn:
         administer(conn)
     conn.policy = policy
@@ -134,7 +134,12 @@ def administer(conn: Connection) -> None:
 def _open_and_prepare(
     settings: Mapping[str, str], given_as: SettingNames, *, pooler: bool = False
 ) -> Iterator[GuardedConnection]:
-    """Open a session. Until the block ends, a server that has accepted the login must answer in time."""
+    """Open a session and set it up as `connect` describes. It stays open after the block.
+
+    Until the block ends, each answer must come within POSTGRES_FIRST_ANSWER seconds. A psycopg.Error or
+    OutboxError, also from the block, closes the session and is raised as an OutboxError. `pooler` allows a
+    connection pooler.
+    """
     conn = _open(settings, given_as)
     conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
     with _close_on_failure(conn):
@@ -165,6 +170,7 @@ def _open(settings: Mapping[str, str], given_as: SettingNames) -> GuardedConnect
 
 
 def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: SettingNames) -> None:
+    """Raise Refused if a pooler shares the session. The test may open a second connection."""
     if probe_for_shared_sessions(conn, lambda: _open(settings, given_as), time_limits.POSTGRES_FIRST_ANSWER):
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",
@@ -175,6 +181,7 @@ def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: Sett
 
 @contextmanager
 def _close_on_failure(conn: Connection) -> Iterator[None]:
+    """Close the session if the block raises an OutboxError, or a psycopg.Error, which becomes one."""
     try:
         yield
     except (psycopg.Error, OutboxError) as error:
@@ -224,13 +231,18 @@ def failure(error: psycopg.Error) -> OutboxError:
     return Failed(problem, where="PostgreSQL", remedy="--debug shows where it came from")
 
 
-def _settings(
+def _resolve_settings(
     conninfo: Secret,
     given_as: SettingNames,
     environ: Mapping[str, str],
     application_name: str,
     dbname: str | None,
 ) -> dict[str, str]:
+    """Return libpq's parameters for a session, with a reference in the password resolved.
+
+    That may read a file, and raises Unreachable if it fails. Raises DefinitionError for an invalid
+    `conninfo`.
+    """
     # libpq reads a string up to its first NUL, and takes what was cut off from the environment.
     if "\0" in conninfo.value + application_name + (dbname or ""):
         raise DefinitionError("the login or the name of the database contains a NUL", remedy="remove it")
@@ -247,7 +259,7 @@ def _settings(
     settings = {name: str(value) for name, value in parsed.items() if value is not None}
     # Whoever registers a connector writes its password, and must not choose a file of ours to be sent.
     if "password" in settings and not logins.is_connectors_own(settings):
-        settings["password"] = _current_password(settings["password"], environ)
+        settings["password"] = _resolve_password(settings["password"], environ)
 
     settings["application_name"] = application_name
     if dbname is not None:
@@ -257,8 +269,11 @@ def _settings(
     return kept_alive(settings) | {"client_encoding": "UTF8"}  # with SQL_ASCII, psycopg returns text as bytes
 
 
-def _current_password(written: str, environ: Mapping[str, str]) -> str:
-    """Resolve a reference such as `${file:/path}`. Each session does, so the password may rotate."""
+def _resolve_password(written: str, environ: Mapping[str, str]) -> str:
+    """Resolve a reference such as `${file:/path}`. Raises Unreachable if that fails.
+
+    It is resolved anew for each session, so that the password may rotate.
+    """
     try:
         return secret_reference.resolve(Secret(written), environ).value
     except DefinitionError as error:  # a rotation may be under way, so a service must try again

@@ -124,28 +124,28 @@ def read_privileges(
 def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTables:
     """Read the catalogs for a connector's configuration; an empty one stands for all tables."""
     name = publication_of(config)
-    live = catalog.read_publication(conn, name)
-    schemas = list(live.schemas) if live else []
-    every = read_rows(conn, SourceTable, "read_captured_tables", publication=name, schemas=schemas)
-    tables = tuple(table for table in every if table.logged)
-    unlogged = tuple(table for table in every if not table.logged)
-    if live is None:
+    publication = catalog.read_publication(conn, name)
+    schemas = list(publication.schemas) if publication else []
+    all_tables = read_rows(conn, SourceTable, "read_captured_tables", publication=name, schemas=schemas)
+    tables = tuple(table for table in all_tables if table.logged)
+    unlogged = tuple(table for table in all_tables if not table.logged)
+    if publication is None:
         return CapturedTables(config, tables, name, unlogged=unlogged)
 
-    old_rows = "update" in live.operations or "delete" in live.operations
-    inserts = "insert" in live.operations
+    old_rows = "update" in publication.operations or "delete" in publication.operations
+    inserts = "insert" in publication.operations
     return CapturedTables(
         config,
         tables,
         name,
         publication_exists=True,
-        all_tables=live.all_tables,
-        via_root=live.via_root,
+        all_tables=publication.all_tables,
+        via_root=publication.via_root,
         sends_old_rows=old_rows,
         sends_inserts=inserts,
         unlogged=unlogged,
-        operations=tuple(live.operations),
+        operations=tuple(publication.operations),
         row_filters=frozenset(
-            f"{entry['schema']}.{entry['name']}" for entry in live.tables if entry["filter"]
+            f"{entry['schema']}.{entry['name']}" for entry in publication.tables if entry["filter"]
         ),
     )

@@ -165,12 +165,12 @@ class Publication:
 
 
 def nearly_full(used: int, limit: int) -> bool:
-    """Return whether slots or WAL senders run out. With a small limit the share says little."""
+    """Return whether over 80% of the slots or WAL senders are in use, or at most one is free."""
     return used > 0.8 * limit or used >= limit - 1
 
 
 def absent_standbys(awaited: Iterable[str], slots: Iterable[Slot]) -> list[str]:
-    """Return the names in synchronized_standby_slots that are no physical slot in use."""
+    """Return the names in `awaited`, from synchronized_standby_slots, that lack an active physical slot."""
     attached = {slot.name for slot in slots if slot.kind == "physical" and slot.active}
     return [name for name in awaited if name and name not in attached]
 

@@ -46,11 +46,16 @@ class NamedTables:
 
 @lru_cache(maxsize=256)
 def tables_in(statement: str) -> NamedTables:
-    """Return the tables whose code a statement could run. Comments and string literals are passed over."""
+    """Return the tables whose code a statement could run. Comments and string literals are passed over.
+
+    A quoted name is `possible` if it has a schema, or follows a keyword such as FROM. It is also `required`
+    if both hold, in a single statement that reads or writes rows. Any semicolon makes the text a script, in
+    which nothing is required.
+    """
     possible: list[str] = []
     required: list[str] = []
     words: list[str] = []
-    previous = ""
+    previous_token = ""
     is_script = False
 
     for token in _TOKEN.finditer(statement):
@@ -58,11 +63,11 @@ def tables_in(statement: str) -> NamedTables:
             is_script = True
         elif token["word"]:
             words.append(token["word"].upper())
-        elif token["qualified"] or (token["bare"] and previous in _BEFORE_TABLE):
+        elif token["qualified"] or (token["bare"] and previous_token in _BEFORE_TABLE):
             possible.append(token[0])
-            if token["qualified"] and previous in _BEFORE_TABLE:
+            if token["qualified"] and previous_token in _BEFORE_TABLE:
                 required.append(token[0])
-        previous = token[0].upper()
+        previous_token = token[0].upper()
 
     if not is_script and _RUNS_NO_CODE.match(" ".join(words[:2])):
         return NamedTables((), ())
@@ -92,22 +97,28 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         self.server_cursor_factory = _ServerCursor
         self._checked_at: dict[str, float] = {}
 
-    def checked(self, query: Any, *, has_parameters: bool) -> Any:
-        """Check the tables of a statement, and return it ready to be sent."""
+    def check_statement(self, query: Any, *, has_parameters: bool) -> Any:
+        """Check a statement's tables, and return it as str or bytes, ready to be sent.
+
+        Queries the catalogs, unless all of its tables have passed within RECHECK_SECONDS. Raises Refused if
+        one could run an untrusted role's code, and psycopg's UndefinedTable if a required one does not exist.
+        """
         text = query.as_string(self) if isinstance(query, sql.Composable) else query
         tables = tables_in(text.decode(self.info.encoding) if isinstance(text, bytes) else text)
         if has_parameters:
             tables = NamedTables(tuple(map(_as_sent, tables.possible)), tuple(map(_as_sent, tables.required)))
 
         now = time.monotonic()
-        due = [name for name in tables.possible if now - self._checked_at.get(name, -inf) > RECHECK_SECONDS]
-        if not due:
+        to_check = [
+            name for name in tables.possible if now - self._checked_at.get(name, -inf) > RECHECK_SECONDS
+        ]
+        if not to_check:
             return text
 
-        result = trust.check(self, due, self.policy)
+        result = trust.check(self, to_check, self.policy)
         trust.refuse_first(result.untrusted)
         for name in tables.required:
-            if name in due and name not in result.existing:  # anybody might create it before it is read
+            if name in to_check and name not in result.existing:  # anybody might create it before it is read
                 raise psycopg.errors.UndefinedTable(f"relation {_unquoted(name)} does not exist")
 
         if self.policy.named_by_operator:
@@ -140,7 +151,11 @@ def _unquoted(name: str) -> str:
 
 
 def _run_until(deadline: float, operation: Generator[Any, Any, Result]) -> Generator[Any, Any, Result]:
-    """Run one of psycopg's operations, which is resumed ten times a second even if nothing arrives."""
+    """Drive one of psycopg's operations, and raise _NoAnswer if it is unfinished after `deadline`.
+
+    `deadline` is a time.monotonic() value. It is noticed on a silent connection too, because psycopg resumes
+    the operation ten times a second even if nothing arrives.
+    """
     try:
         awaited = next(operation)
         while True:
@@ -153,26 +168,26 @@ def _run_until(deadline: float, operation: Generator[Any, Any, Result]) -> Gener
         return result
 
 
-def _checked(cursor: psycopg.Cursor[Any], query: Any, params: object) -> Any:
+def _check_statement(cursor: psycopg.Cursor[Any], query: Any, params: object) -> Any:
     conn = cursor.connection
     assert isinstance(conn, GuardedConnection)
-    return conn.checked(query, has_parameters=params is not None)
+    return conn.check_statement(query, has_parameters=params is not None)
 
 
 class _Cursor(psycopg.Cursor[Any]):
     def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Self:
-        return super().execute(_checked(self, query, params), params, **kwargs)
+        return super().execute(_check_statement(self, query, params), params, **kwargs)
 
     def executemany(self, query: Any, params_seq: Any, **kwargs: Any) -> None:
-        super().executemany(_checked(self, query, params_seq), params_seq, **kwargs)
+        super().executemany(_check_statement(self, query, params_seq), params_seq, **kwargs)
 
     def stream(self, query: Any, params: Any = None, **kwargs: Any) -> Iterator[Any]:
-        return super().stream(_checked(self, query, params), params, **kwargs)
+        return super().stream(_check_statement(self, query, params), params, **kwargs)
 
     def copy(self, statement: Any, params: Any = None, **kwargs: Any) -> Any:
-        return super().copy(_checked(self, statement, params), params, **kwargs)
+        return super().copy(_check_statement(self, statement, params), params, **kwargs)
 
 
 class _ServerCursor(psycopg.ServerCursor[Any]):
     def execute(self, query: Any, params: Any = None, **kwargs: Any) -> Self:
-        return super().execute(_checked(self, query, params), params, **kwargs)
+        return super().execute(_check_statement(self, query, params), params, **kwargs)

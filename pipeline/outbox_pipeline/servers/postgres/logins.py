@@ -67,6 +67,7 @@ def candidates(view: View, environ: Mapping[str, str], connect_host: str, *, one
     """
     if login := for_server(view, environ):
         return [login]
+
     own = _own_logins(view, connect_host)
     given = environ.get(ADMIN_VARIABLE, "")
     if not (given or any(environ.get(name) for name in ("PGHOST", "PGHOSTADDR", "PGSERVICE"))):
@@ -119,15 +120,23 @@ def is_connectors_own(settings: Mapping[str, object]) -> bool:
 
 
 def _own_logins(view: View, connect_host: str) -> list[Login]:
-    """Return none unless host, port, user and password are all literal: libpq would add the operator's."""
+    """Return logins with the connector's credentials: at its database's host, then at Connect's host.
+
+    The list is empty unless host, port, user and password are all literal, because libpq would fill in the
+    operator's own values for missing ones.
+    """
     host = view.get("database.hostname").strip("[]")
     login = {name: view.get(f"database.{name}") for name in ("port", "user", "password")}
     login["sslmode"] = view.get("database.sslmode") or "prefer"
     is_complete = all(value and value.isprintable() for value in login.values())
     if not (is_complete and _HOST.fullmatch(host) and _PORT.fullmatch(login["port"])):
         return []
+
     settings = login | _NO_CREDENTIALS | (_SINCE_LIBPQ_16 if pq.version() >= 160000 else {})
     hosts = {host: LoginSource.CONNECTOR}
     if connect_host:
         hosts.setdefault(connect_host, LoginSource.CONNECTOR_AT_CONNECT)
-    return [Login(Secret(make_conninfo("", host=at, **settings)), source) for at, source in hosts.items()]
+    return [
+        Login(Secret(make_conninfo("", host=address, **settings)), source)
+        for address, source in hosts.items()
+    ]

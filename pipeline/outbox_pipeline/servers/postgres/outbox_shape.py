@@ -44,8 +44,8 @@ _NUMBERS: Final = ("smallint", "integer", "bigint")
 _TEXTS: Final = ("text", "character varying", "character", "numeric", "citext")
 _AS_TEXT: Final = ("id", "aggregate_type", "aggregate_id", "event_type")  # compared with text values
 _STANDARD: Final = {
-    one.name: TableColumn(one.name, one.sql_type.replace("timestamptz", _TIME), one.nullable)
-    for one in COLUMNS
+    column.name: TableColumn(column.name, column.sql_type.replace("timestamptz", _TIME), column.nullable)
+    for column in COLUMNS
 }
 _NUMBER: Final = re.compile(rb"-?\d{1,19}")
 
@@ -89,7 +89,9 @@ class OutboxShape:
     """
 
     table: TableName
-    columns: Mapping[str, str] = field(default_factory=lambda: {one.name: one.name for one in COLUMNS})
+    columns: Mapping[str, str] = field(
+        default_factory=lambda: {column.name: column.name for column in COLUMNS}
+    )
     live: Mapping[str, TableColumn] = field(default_factory=dict)
     header_columns: tuple[str, ...] = ()
 
@@ -121,7 +123,9 @@ class OutboxShape:
         `{id_type}`, `{packed_id}` (the id as 16 bytes) and `{ordered}` (whether the id sorts by creation
         time).
         """
-        places: dict[str, sql.Composable] = {column.name: self._read(column.name) for column in COLUMNS}
+        places: dict[str, sql.Composable] = {
+            column.name: self._expression_for(column.name) for column in COLUMNS
+        }
         places["table"] = sql.Identifier(self.table.schema, self.table.name)
         places["id_type"] = sql.SQL(self.id_kind.value)
         places["ordered"] = self._ordered(places["id"])
@@ -142,7 +146,7 @@ class OutboxShape:
         The SQL is either the table's name or a subquery that renames the columns. The subquery can
         still use the table's indexes. Pass `table` to read another table with the same columns.
 
-        To fetch extra columns, pass their names in `texts`. The SQL is then always a subquery. Its
+        To fetch extra columns, pass their names in `read_text_ids`. The SQL is then always a subquery. Its
         `headers` column holds the extra values as a JSON array, instead of the event's headers.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)
@@ -175,8 +179,8 @@ class OutboxShape:
                     remedy=_ADD_POSITION if name == "position" else choose,
                 )
 
-        wrong = self.type_of("occurred_at") not in (_TIME, _LOCAL_TIME)
-        if "occurred_at" in names and wrong:
+        is_no_timestamp = self.type_of("occurred_at") not in (_TIME, _LOCAL_TIME)
+        if "occurred_at" in names and is_no_timestamp:
             raise Refused(
                 f"{command} needs the time of an event, but column {self.columns['occurred_at']} is of type "
                 f"{self.type_of('occurred_at')}",
@@ -197,7 +201,11 @@ class OutboxShape:
         """Return the base type of the column with this standard name, or "" if the table lacks it."""
         return _base_type(self.live or _STANDARD, self.columns.get(name))
 
-    def _read(self, name: LiteralString) -> sql.Composable:
+    def _expression_for(self, name: LiteralString) -> sql.Composable:
+        """Return the SQL for the column with this standard name; NULL if the table lacks it.
+
+        A time without a zone is taken to be UTC. A column that is compared with text values is cast to text.
+        """
         column = self.columns.get(name)
         if column is None:
             return sql.SQL(_ABSENT.get(name, "NULL"))
@@ -275,30 +283,39 @@ def read_columns(conn: Connection, table: TableName) -> dict[str, TableColumn]:
 
 
 def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableColumn]) -> OutboxShape:
-    """Build the column mapping for an application's existing outbox table. Pure."""
+    """Build the column mapping for an application's existing outbox table. Pure.
+
+    `columns` are the names that the definition gives, and `live` the columns that the table has. Raises
+    Refused if `live` is empty or lacks a configured column.
+    """
     if not live:
         raise Refused("there is no such table", where=f"table {table}", remedy="correct outbox.table")
 
-    named: dict[str, str] = {}
+    actual_names: dict[str, str] = {}
     for column in COLUMNS:
-        given: str = getattr(columns, column.name)
-        if given and given not in live:
+        configured: str = getattr(columns, column.name)
+        if configured and configured not in live:
             raise Refused(
-                f"there is no column {given} (set in outbox.columns.{column.name})",
+                f"there is no column {configured} (set in outbox.columns.{column.name})",
                 where=f"table {table}",
                 remedy=f"set outbox.columns.{column.name} to one of: {', '.join(live)}",
             )
-        if given or column.name in live:
-            named[column.name] = given or column.name
+        if configured or column.name in live:
+            actual_names[column.name] = configured or column.name
 
-    if _base_type(live, named.get("position")) not in _NUMBERS:
-        named.pop("position", None)
-        if _base_type(live, named.get("id")) in _NUMBERS:
-            named["position"] = named["id"]
+    # Only a number can serve as the position. A numeric id stands in for a missing one.
+    if _base_type(live, actual_names.get("position")) not in _NUMBERS:
+        actual_names.pop("position", None)
+        if _base_type(live, actual_names.get("id")) in _NUMBERS:
+            actual_names["position"] = actual_names["id"]
 
-    if not columns.occurred_at and _base_type(live, named.get("occurred_at")) not in (_TIME, _LOCAL_TIME):
-        named.pop("occurred_at", None)
-    return OutboxShape(table, named, live)
+    # A column that is merely called occurred_at counts only if it is a timestamp.
+    if not columns.occurred_at and _base_type(live, actual_names.get("occurred_at")) not in (
+        _TIME,
+        _LOCAL_TIME,
+    ):
+        actual_names.pop("occurred_at", None)
+    return OutboxShape(table, actual_names, live)
 
 
 _PACKED: Final[Mapping[IdKind, LiteralString]] = {
@@ -318,8 +335,12 @@ def packed(kind: IdKind, text: bytes) -> bytes | None:
     Returns None if `text` is not a valid id. Do not call this for UUIDs: it always returns None for them.
     """
     if kind is IdKind.NUMBER:
-        number = int(text) if _NUMBER.fullmatch(text) else 2**63
-        return None if not -(2**63) <= number < 2**63 else bytes(8) + number.to_bytes(8, "big", signed=True)
+        if not _NUMBER.fullmatch(text):
+            return None
+        number = int(text)
+        fits_bigint = -(2**63) <= number < 2**63
+        return bytes(8) + number.to_bytes(8, "big", signed=True) if fits_bigint else None
+
     return sha256(text).digest()[:ID_BYTES] if kind is IdKind.TEXT and text else None
 
 
@@ -330,7 +351,7 @@ def packed_value(kind: IdKind, value: EventId) -> bytes:
     return packed(kind, str(value).encode()) or b""
 
 
-def texts(conn: Connection, shape: OutboxShape, ids: Sequence[bytes]) -> dict[bytes, str]:
+def read_text_ids(conn: Connection, shape: OutboxShape, ids: Sequence[bytes]) -> dict[bytes, str]:
     """Scan the outbox for the text ids whose 16-byte hashes are `ids`, and return `{hash: text id}`."""
     query = shape.statement("ids_find_packed")
     return {bytes(digest): text for digest, text in conn.execute(query, {"ids": list(ids)})} if ids else {}
@@ -362,10 +383,10 @@ class HeaderNames:
     @classmethod
     def of(cls, config: Mapping[str, str], shape: OutboxShape) -> Self:
         """Derive the header names from a connector's configuration and the outbox's column names."""
-        of_id, of_time = (shape.columns.get(name) for name in ("id", "occurred_at"))
+        id_column, time_column = (shape.columns.get(name) for name in ("id", "occurred_at"))
         return cls(
-            tuple(dict.fromkeys(("id", *header_names(config, of_id)))) if of_id else (),
-            header_names(config, of_time) if of_time else (),
+            tuple(dict.fromkeys(("id", *header_names(config, id_column)))) if id_column else (),
+            header_names(config, time_column) if time_column else (),
             shape.id_kind,
         )
 
@@ -374,11 +395,13 @@ def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
     """Return the event id in `headers` packed into 16 bytes, or None if there is no valid id header."""
     for wanted in names.id:
         for name, value in headers:
+            if name != wanted:
+                continue
             if names.id_kind is not IdKind.UUID:
-                id_bytes = packed(names.id_kind, unwrapped(value)) if name == wanted else None
+                id_bytes = packed(names.id_kind, unwrapped(value))
                 if id_bytes is not None:
                     return id_bytes
-            elif name == wanted and (match := _UUID.fullmatch(unwrapped(value))):
+            elif match := _UUID.fullmatch(unwrapped(value)):
                 return unhexlify(match[1].replace(b"-", b""))
     return None
 

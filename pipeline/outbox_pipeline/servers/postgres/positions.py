@@ -155,9 +155,10 @@ def holder_kind(
 ) -> HolderKind:
     """Classify the process that holds a slot as the connector, another client, or unknown.
 
-    `config` is the live connector's configuration, whose role can differ from the definition's.
-
-    Addresses count only if the task is not `running`, because NAT and proxies can change them.
+    `config` is the live connector's configuration, whose role can differ from the definition's. If it is
+    None, the role is compared with `expected_user`. A process that shows no application name counts as the
+    connector. Its address is compared with `worker`, the host:port of the Connect worker, only if the task is
+    not `running`, because NAT and proxies can change addresses.
     """
     if not process.application:
         return HolderKind.CONNECTOR
@@ -165,14 +166,17 @@ def holder_kind(
         ours = process.debezium and process.user in (None, expected_user)
         return HolderKind.CONNECTOR if ours else HolderKind.UNKNOWN
 
-    user = config.get("database.user", "")
-    known = bool(user) and not holds_reference(user)
-    if process.user is not None and known and process.user != user:
+    connector_user = config.get("database.user", "")
+    is_user_known = bool(connector_user) and not holds_reference(connector_user)
+    if process.user is not None and is_user_known and process.user != connector_user:
         return HolderKind.OTHER
     if process.application != config.get(_APPLICATION) and not process.debezium:
         return HolderKind.UNKNOWN
-    if process.user is None or not known:
-        return HolderKind.CONNECTOR if running and process.user is None else HolderKind.UNKNOWN
+
+    if process.user is None:
+        return HolderKind.CONNECTOR if running else HolderKind.UNKNOWN
+    if not is_user_known:
+        return HolderKind.UNKNOWN
     return HolderKind.UNKNOWN if not running and _elsewhere(process.client, worker) else HolderKind.CONNECTOR
 
 
@@ -234,19 +238,20 @@ def _findings(state: SlotAndOffset) -> Iterator[Finding]:
         yield _lost(state.slot_name, slot)
     else:
         yield from _taken(state, slot.sender)
+
     usable = slot if slot is not None and not slot.lost else None
     yield from _offset(state, usable)
 
 
 def _missing(state: SlotAndOffset) -> Finding:
-    stored = state.offset is not None
-    effect = (
-        "but an offset is stored: the connector fails at its start with 'no longer available'"
-        if stored and state.mismatch_strategy not in _UNCHECKED
-        else (
+    has_offset = state.offset is not None
+    if has_offset and state.mismatch_strategy not in _UNCHECKED:
+        effect = "but an offset is stored: the connector fails at its start with 'no longer available'"
+    else:
+        effect = (
             "so the connector creates it at the end of the log, and rows committed before that are never sent"
         )
-    )
+
     return Finding(
         PositionCode.SLOT_MISSING,
         Severity.CRITICAL,
@@ -286,6 +291,12 @@ def _lost(name: str, slot: Slot) -> Finding:
 
 
 def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
+    """Yield a finding if the process that holds the slot is not, or may not be, the connector.
+
+    An unidentified Debezium passes while the connector's task runs, and is otherwise a warning. Any other
+    holder is critical. Ending its session is advised only if it is known to be another client, is not
+    Debezium, and has a known start time.
+    """
     name = state.slot_name
     if holder is None or state.holder is HolderKind.CONNECTOR:
         return
@@ -293,21 +304,22 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
     if unknown and holder.debezium and state.task_runs:
         return
 
-    look = psql(_SESSION.replace("$1", str(holder.pid)))
+    show_session = psql(_SESSION.replace("$1", str(holder.pid)))
     if unknown and holder.debezium:
         yield Finding(
             PositionCode.SLOT_TAKEN,
             Severity.WARNING,
             f"slot {name} is held by {holder}, which may or may not be the connector",
             NextStep(
-                "compare the process with the connector's database.user and its worker's address", (look,)
+                "compare the process with the connector's database.user and its worker's address",
+                (show_session,),
             ),
         )
         return
 
     step = NextStep("end that session", (end_session(holder),))
     if unknown or holder.debezium or holder.started_at is None:
-        step = NextStep("find out who runs it, and stop it there", (look,))
+        step = NextStep("find out who runs it, and stop it there", (show_session,))
     yield Finding(PositionCode.SLOT_TAKEN, Severity.CRITICAL, f"slot {name} is held by {holder}", step)
 
 

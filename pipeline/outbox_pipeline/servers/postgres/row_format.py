@@ -103,12 +103,15 @@ def read(conn: Connection, definition: Definition) -> RowFormat:
     shape = outbox_shape.read(conn, definition.outbox)
     if not definition.has_kafka:
         return RowFormat(definition, shape)
+
     content_type = content_type_of(render_for_oldest(definition))
     if definition.ownership.all_ours and content_type:
         return RowFormat(definition, shape)
+
     columns = outbox_shape.read_columns(conn, shape.table)
     for obstacle in router_records.unsupported_parts(definition, columns):
         problem = f"the connector's records cannot be reproduced: {obstacle}"
         raise Refused(problem, where=f"table {shape.table}", remedy=ONLY_THE_CONNECTOR)
+
     router = RouterRecords(definition, columns, str(uuid7()), content_type)
     return _CustomFormat(definition, shape, router_records.used_columns(definition), router=router)

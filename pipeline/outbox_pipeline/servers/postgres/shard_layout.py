@@ -62,6 +62,7 @@ class LiveShard:
     phase: ShardPhase = ShardPhase.ACTIVE
 
     def definition(self, pipeline: Definition) -> Definition:
+        """Return this shard's definition, whatever number of shards `pipeline` specifies."""
         return pipeline.with_shards(self.shard.count).shards[self.shard.number - 1]
 
 
@@ -115,7 +116,7 @@ def parse(
 
 
 def judge(layout: ShardLayout, count: int) -> Finding | None:
-    """Check that the live pipeline has `count` shards and that no resharding is unfinished. Pure."""
+    """Return a finding if a reshard is unfinished or there are not `count` shards, else None. Pure."""
     active = layout.counts(ShardPhase.ACTIVE)
     live = active[0] if active else count
     if len(active) > 1:

@@ -150,6 +150,7 @@ class CommandTarget:
         return file, shell.command("outboxctl -f {} adopt {}", file, self.options)
 
     def _can_run(self, command: str) -> bool:
+        """Return False if the command needs a definition file or an outbox that the user lacks."""
         program, name, *_ = command.split()
         if program != "outboxctl" or self.has_file:
             return True
@@ -158,6 +159,7 @@ class CommandTarget:
         return name in POSSIBLE.get(self.capture, WITHOUT_FILE) and "connectors register" not in command
 
     def _addressed(self, command: str) -> str:
+        """Return the command with outboxctl's options for this pipeline, or psql's for its database."""
         program, _, rest = command.partition(" ")
         if program == "outboxctl":
             program = shell.as_invoked(shell.command("outboxctl {}", self.options))
@@ -169,6 +171,7 @@ class CommandTarget:
 
 
 def _without_outbox(step: NextStep, commands: set[str]) -> NextStep:
+    """Return advice in place of a step that needs an outbox. `commands` are names such as "recover"."""
     if "recover" in commands:
         return NEW_SNAPSHOT
     if "audit" in commands:

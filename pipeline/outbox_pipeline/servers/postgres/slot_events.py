@@ -16,7 +16,7 @@ from outbox_pipeline.servers.postgres.outbox_shape import EventId
 from outbox_pipeline.servers.postgres.positions import PLUGIN
 
 
-def held_ids(conn: Connection, definition: Definition) -> set[EventId]:
+def read_held_ids(conn: Connection, definition: Definition) -> set[EventId]:
     """Return the ids of the committed rows that the pipeline's slots have yet to send.
 
     A slot of another plug-in than pgoutput counts as empty. Needs REPLICATION; raises psycopg.Error.
@@ -46,16 +46,17 @@ def held_ids(conn: Connection, definition: Definition) -> set[EventId]:
 
 def inserted_values(messages: Iterable[bytes], column: str) -> Iterator[str]:
     """Yield the text of a column in each Insert message. Its table's Relation message comes first. Pure."""
-    places: dict[bytes, int] = {}
+    column_indexes: dict[bytes, int] = {}
     for message in messages:
         kind, relation = message[:1], message[1:5]
         if kind == b"R":
-            places[relation] = _column_names(message).index(column.encode())
-        elif kind == b"I" and (value := _value(message, places[relation])) is not None:
+            column_indexes[relation] = _column_names(message).index(column.encode())
+        elif kind == b"I" and (value := _value(message, column_indexes[relation])) is not None:
             yield value.decode()
 
 
 def _column_names(message: bytes) -> list[bytes]:
+    """Return the names of the columns in a Relation message, in order."""
     _schema, _table, rest = message[5:].split(b"\0", 2)
     (count,) = struct.unpack_from("!H", rest, 1)  # after the replica identity
     names, start = [], 3
@@ -67,6 +68,7 @@ def _column_names(message: bytes) -> list[bytes]:
 
 
 def _value(message: bytes, place: int) -> bytes | None:
+    """Return the text of column number `place`, from 0, in an Insert message; None if it is NULL."""
     value, start = None, 8  # after the table, "N" and the number of columns
     for _ in range(place + 1):
         value, start = None, start + 1

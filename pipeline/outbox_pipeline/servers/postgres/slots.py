@@ -186,21 +186,24 @@ def drop(conn: Connection, name: str) -> None:
     stopped. Once that slot is gone, Debezium 2.7 creates or takes the next one of that name, and only then
     ends. So such a task is given the time to end, and the slot that it leaves behind is dropped too.
     """
-    waiting = []
+    waiting_pids = []
     if is_lost(conn, name):
-        waiting = [pid for (pid,) in conn.execute(statements.get("read_sessions_awaiting_slot"))]
+        waiting_pids = [pid for (pid,) in conn.execute(statements.get("read_sessions_awaiting_slot"))]
     _drop_when_released(conn, name)
-    if not waiting:
+    if not waiting_pids:
         return
 
     # A session that outlasts this wait belongs to another connector.
     for _ in backoff.pace_attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
-        if not conn.execute("SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)", [waiting]).fetchall():
+        if not conn.execute(
+            "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)", [waiting_pids]
+        ).fetchall():
             break
     _drop_when_released(conn, name)
 
 
 def _drop_when_released(conn: Connection, name: str) -> None:
+    """Drop the slot if it exists, retrying while it is in use. Raises Failed after SLOT_RELEASE seconds."""
     deadline = time.monotonic() + time_limits.SLOT_RELEASE
     statement = statements.compose("drop_slot", slot=name)
     while (live := read_slot(conn, name)) is not None:
@@ -246,6 +249,7 @@ def hold(conn: Connection, definition: Definition) -> Iterator[None]:
             raise Failed(f"cannot be reserved: {reason}", where=f"slot {name}")
         yield
 
+    # Wait until the closed session has released the slot. Running out of time is not an error.
     for _ in backoff.pace_attempts(time_limits.SLOT_RELEASE, POLL_SECONDS):
         if (slot := read_slot(conn, name)) is None or slot.active_pid != pid:
             return
@@ -265,12 +269,12 @@ def set_failover(definition: Definition) -> None:
     name = definition.postgres.slot
     with _open_replication_session(definition) as conn:
         # The server waits for a reader of the slot without a limit (measured on PostgreSQL 18).
-        limit = threading.Timer(time_limits.SLOT_RELEASE, conn.cancel_safe)
-        limit.start()
+        cancel_timer = threading.Timer(time_limits.SLOT_RELEASE, conn.cancel_safe)
+        cancel_timer.start()
         try:
             result = conn.pgconn.exec_(f"ALTER_REPLICATION_SLOT {quoted(name)} (FAILOVER true)".encode())
         finally:
-            limit.cancel()
+            cancel_timer.cancel()
 
         if result.status != ExecStatus.COMMAND_OK:
             reason = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"refused").decode()

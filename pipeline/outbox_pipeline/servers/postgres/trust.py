@@ -103,7 +103,11 @@ def check(
 
 @contextmanager
 def _disable_jit(conn: psycopg.Connection[Any]) -> Iterator[None]:
-    """Turn JIT off where `connect` could not: a session that may be pooled keeps no plan and no setting."""
+    """Run the block in a transaction without JIT, if the session may be behind a pooler.
+
+    `connect` marks such a session with `prepare_threshold = None`. For any other it has turned JIT off
+    already, and the block runs as it is.
+    """
     if conn.prepare_threshold is not None:
         yield
         return

@@ -104,8 +104,11 @@ def _code(parts: Iterable[object]) -> str:
     return ",".join((RECORDS_EXPIRED, *(quote(str(part), safe="") for part in parts)))
 
 
-def read_gaps(rows: Iterable[Mapping[str, Any]], *, closed: bool = False) -> tuple[Gap, ...]:
-    """Return the open or the closed gaps of the statement `gap_read_open`. Any time may be stored."""
+def parse_gaps(rows: Iterable[Mapping[str, Any]], *, closed: bool = False) -> tuple[Gap, ...]:
+    """Convert the rows of `gap_read_open` to the open gaps, or with `closed` to the closed ones. Pure.
+
+    A stored time that is not a number or is out of range becomes None.
+    """
 
     def seen_at(value: object) -> float | None:
         return value if isinstance(value, int | float) and 0 <= value <= _LATEST_TIME else None
@@ -148,7 +151,7 @@ def usable(conn: Connection, definition: Definition) -> bool:
     return exists(conn, definition) and not trust.find_untrusted(conn, [table])
 
 
-def open_gaps(conn: Connection, definition: Definition, *, of_groups: bool = False) -> tuple[Gap, ...]:
+def read_open_gaps(conn: Connection, definition: Definition, *, of_groups: bool = False) -> tuple[Gap, ...]:
     """Return the open gaps, oldest first within each shard; none if the table cannot be used or read.
 
     Those of consumer groups say nothing about the topics, and are left out without `of_groups`.
@@ -158,19 +161,21 @@ def open_gaps(conn: Connection, definition: Definition, *, of_groups: bool = Fal
         rows = [_execute(conn, shard, "gap_read_open").fetchone() for shard in shards]
     except psycopg.errors.InsufficientPrivilege:
         return ()
-    gaps = (gap for row in rows if row for gap in read_gaps(row[0]))
+    gaps = (gap for row in rows if row for gap in parse_gaps(row[0]))
     return tuple(gap for gap in gaps if of_groups or not ExpiredRecords.of(gap))
 
 
-def diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
+def read_diverged_offsets(conn: Connection, definition: Definition) -> frozenset[int]:
     """Return the connector offsets known to point into WAL that a restore or failover discarded."""
-    return frozenset(gap.position for gap in open_gaps(conn, definition) if gap.position is not None)
+    return frozenset(gap.position for gap in read_open_gaps(conn, definition) if gap.position is not None)
 
 
 def record(conn: Connection, shard: Definition, gap: Gap) -> int | None:
-    """Store a gap and return its id; None if the table cannot be used. Raises psycopg errors.
+    """Store a gap and return its id; None if the table cannot be used.
 
-    If an equal gap is open, that one gets a new id, so that whoever has read it earlier cannot close it.
+    If an equal gap is open, that one gets a new id, so that whoever has read it earlier cannot close it. A
+    gap of expired records closes the earlier ones of its group and topic, which it includes. Raises psycopg
+    errors, and Failed if the table stays locked.
     """
     if not usable(conn, shard):
         return None
@@ -183,16 +188,19 @@ def record(conn: Connection, shard: Definition, gap: Gap) -> int | None:
 
 
 def await_checkable(conn: Connection, definition: Definition, seconds: float) -> tuple[Gap, ...]:
-    """Return the open gaps once every transaction that is open now has ended; none after `seconds`.
+    """Read the open gaps, and return them once every transaction that is open now has ended.
 
-    A comparison that begins afterwards sees every row that was written during these gaps.
+    A comparison that begins afterwards sees every row that was written during these gaps. The result is empty
+    if there is no gap, and also if a transaction is still open after `seconds`.
     """
-    gaps = open_gaps(conn, definition)
+    gaps = read_open_gaps(conn, definition)
     if not gaps:
         return ()
-    ((_, first_later),) = conn.execute(statements.get("gap_read_transactions"))
+
+    ((_, first_later_xid),) = conn.execute(statements.get("gap_read_transactions"))
     for _ in backoff.pace_attempts(seconds, POLL_SECONDS):
-        if next(iter(conn.execute(statements.get("gap_read_transactions"))))[0] >= first_later:
+        oldest_open_xid, _ = next(iter(conn.execute(statements.get("gap_read_transactions"))))
+        if oldest_open_xid >= first_later_xid:
             return gaps
     return ()
 
@@ -206,24 +214,30 @@ def close(conn: Connection, definition: Definition, gaps: Iterable[Gap], by: str
 def mark_repaired(conn: Connection, definition: Definition) -> None:
     """Record that no connector resumes from an old offset any more. Gaps that stand for a loss stay open."""
     for shard in definition.shards:
-        unfinished = (gap for gap in open_gaps(conn, shard) if gap.code == RECOVERY_UNFINISHED)
+        unfinished = (gap for gap in read_open_gaps(conn, shard) if gap.code == RECOVERY_UNFINISHED)
         close(conn, shard, unfinished, "repaired")
-        move(conn, shard, shard)
+        move(conn, shard, shard)  # the gaps stay with this shard, and only lose their offsets
 
 
 def move(conn: Connection, old: Definition, successor: Definition) -> None:
     """Assign the open gaps of the shard `old` to `successor`, and forget the offsets that they hold."""
-    if open_gaps(conn, old, of_groups=True):
+    if read_open_gaps(conn, old, of_groups=True):
         _execute(conn, old, "gap_move", successor=successor.postgres.slot)
 
 
 def _execute(
     conn: Connection, definition: Definition, name: LiteralString, **values: object
 ) -> psycopg.Cursor[TupleRow]:
+    """Run the statement `name` on the gap table, with the definition's slot as the parameter `slot`.
+
+    Outside a transaction it commits by itself, and raises Failed after waiting 10 s for a lock. Inside one,
+    the caller's lock timeout applies.
+    """
     query = statements.compose(name, gap=name_of(definition.outbox.table))
     parameters = {"slot": definition.postgres.slot, **values}
     if conn.info.transaction_status != psycopg.pq.TransactionStatus.IDLE:
         return conn.execute(query, parameters)
+
     try:
         with conn.transaction():  # the monitoring role may lock the table
             conn.execute("SET LOCAL lock_timeout = '10s'")

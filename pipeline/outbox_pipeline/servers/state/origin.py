@@ -73,9 +73,10 @@ def read(conn: Connection, definition: Definition) -> Origin:
 
 
 def record(conn: Connection, definition: Definition) -> None:
-    """Record this database as the pipeline's, replacing another. Needs to own the table, if that exists.
+    """Record this database as the pipeline's, in place of any other.
 
-    Raises psycopg.errors.InsufficientPrivilege, and TableBusy.
+    Does nothing if the checkpoint table does not exist. Raises psycopg.errors.InsufficientPrivilege unless
+    this role owns the table, and TableBusy if it stays locked.
     """
     origin = read(conn, definition)
     if origin.recorded != origin.current:
@@ -103,6 +104,7 @@ def forget(conn: Connection, definition: Definition) -> None:
 
 
 def _write(conn: Connection, definition: Definition, comment: str | None) -> None:
+    """Set the checkpoint table's comment, or remove it with None, if the table exists. Raises TableBusy."""
     table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
     statement = statements.compose("identity_write", table=table, comment=comment)
     with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName):

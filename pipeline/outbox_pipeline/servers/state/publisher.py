@@ -74,7 +74,8 @@ def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     """Return which publisher is in charge of the outbox.
 
     If the connector's replication slot exists, the result is `Publisher.CDC`, even if the slot is
-    invalidated. Without Kafka it is always the relay.
+    invalidated. Without Kafka it is always the relay. Otherwise it is the stored publisher, or None if
+    none is stored.
     """
     if not definition.has_kafka:
         return Publisher.RELAY
@@ -93,11 +94,13 @@ def read_relay_settings(conn: Connection, names: RelayNames) -> tuple[str, int] 
     return (str(row[0]), int(row[1])) if row else None
 
 
-def other_relay(conn: Connection, definition: Definition) -> str:
+def find_other_relay(conn: Connection, definition: Definition) -> str:
     """Say that the relay of another pipeline publishes the outbox; empty if none does."""
     settings = read_relay_settings(conn, relay_names(definition))
-    other = settings and settings[0] != definition.pipeline and settings[0]
-    return f"the relay of pipeline {other} publishes the outbox" if other else ""
+    relay_pipeline = settings[0] if settings else ""
+    if not relay_pipeline or relay_pipeline == definition.pipeline:
+        return ""
+    return f"the relay of pipeline {relay_pipeline} publishes the outbox"
 
 
 def relay_runs(conn: Connection, definition: Definition) -> bool:
@@ -108,8 +111,8 @@ def relay_runs(conn: Connection, definition: Definition) -> bool:
 
 
 def _table_exists(conn: Connection, definition: Definition) -> bool:
-    [(there,)] = conn.execute("SELECT to_regclass(%s) IS NOT NULL", (_table(definition).as_string(conn),))
-    return bool(there)
+    [(exists,)] = conn.execute("SELECT to_regclass(%s) IS NOT NULL", (_table(definition).as_string(conn),))
+    return bool(exists)
 
 
 def create_table(conn: Connection, definition: Definition) -> None:
@@ -125,9 +128,10 @@ def create_table(conn: Connection, definition: Definition) -> None:
 
 
 def write(conn: Connection, definition: Definition, new: Publisher, why: Why, detail: str = "") -> None:
-    """Record `new` as the outbox's publisher, with `why` as the reason.
+    """Record `new` as the outbox's publisher, with `why` as the reason. Creates the table if needed.
 
-    An attempt to record the relay is ignored while the connector's slot exists.
+    An attempt to record the relay is ignored while the connector's slot exists. Raises Refused if one of the
+    outbox's tables could run an untrusted role's code.
     """
     create_table(conn, definition)
     # Another role may have created it since this session began.
@@ -157,6 +161,7 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     """Raise Refused if the connector's slot exists, even if the slot has been invalidated.
 
     A relay must not run in that case, because the connector has published or will publish the same rows.
+    If the database still names the relay as the publisher, that entry is corrected first.
     """
     slot = slots.find_any(conn, definition)
     if slot is None:
@@ -173,7 +178,10 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
 
 
 def check_still_relay(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if the connector has become the publisher since the relay started."""
+    """Raise Refused if the connector has become the publisher since the relay started.
+
+    May correct the stored publisher, as `refuse_relay_while_connected` does.
+    """
     refuse_relay_while_connected(conn, definition)
     if read_stored(conn, definition) is Publisher.CDC:
         raise Refused(
@@ -214,6 +222,7 @@ def _table(definition: Definition) -> sql.Identifier:
 def _run(
     conn: Connection, definition: Definition, name: LiteralString, **values: object
 ) -> tuple[object, ...] | None:
+    """Run the statement `name`, and return its first row; None if it returns none."""
     outbox = definition.outbox.table
     identifiers = {"publisher": _table(definition), "table": sql.Identifier(outbox.schema, outbox.name)}
     cursor = conn.execute(statements.compose(name, **identifiers), values or None)

@@ -121,7 +121,6 @@ def internal_topics(definition: Definition) -> set[str]:
     These topics hold no events, even if their names match the `kafka.topic` template.
     """
     shards = definition.whole.shards
-    messages = {
-        f"{shard.connect.topic_prefix}.message" for shard in shards
-    }  # an adopted connector may write it
+    # An adopted connector may write logical messages.
+    messages = {f"{shard.connect.topic_prefix}.message" for shard in shards}
     return messages | {shard.heartbeat_topic for shard in shards} | {relay_names(definition).progress_topic}

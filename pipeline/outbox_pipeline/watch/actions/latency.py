@@ -23,7 +23,7 @@ PAUSE_SECONDS = 5.0  # before Kafka is tried again
 class LatencyProbe:
     """Measures how long heartbeats take to travel from PostgreSQL to Kafka.
 
-    The methods `sent` and `run` may be called from different threads.
+    The methods `note_sent` and `run` may be called from different threads.
     """
 
     def __init__(self, topic: str, clock: Callable[[], float] = time.monotonic) -> None:
@@ -33,13 +33,13 @@ class LatencyProbe:
         self._in_flight: dict[Heartbeat, float] = {}  # when each was sent
         self._latest: tuple[float, float] | None = None  # (latency in seconds, when it arrived)
 
-    def sent(self, heartbeat: Heartbeat) -> None:
+    def note_sent(self, heartbeat: Heartbeat) -> None:
         with self._lock:
             self._in_flight[heartbeat] = self._clock()
             while len(self._in_flight) > MAX_IN_FLIGHT:
                 del self._in_flight[next(iter(self._in_flight))]
 
-    def arrived(self, value: bytes | None) -> None:
+    def note_arrival(self, value: bytes | None) -> None:
         now = self._clock()
         with self._lock:
             found = next((heartbeat for heartbeat in self._in_flight if heartbeat.is_in(value)), None)
@@ -114,7 +114,7 @@ class _TickReader:
             with suppress(AccessDenied):  # to one of the topics; the others are still read
                 for record, probe in product(reader.read(READ_SECONDS), probes):
                     if record.topic == probe.topic:
-                        probe.arrived(record.value)
+                        probe.note_arrival(record.value)
 
 
 def _topics_of(probes: set[LatencyProbe]) -> re.Pattern[str]:

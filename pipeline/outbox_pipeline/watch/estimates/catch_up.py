@@ -49,11 +49,13 @@ def by_rows(
     """
     if not unconfirmed or not rows or unconfirmed > rows * ROW_BYTES:
         return None
-    missing = [p.expected - p.produced for p in points if p.expected is not None and p.produced is not None]
+
+    counts = [(p.expected, p.produced) for p in points if p.expected is not None and p.produced is not None]
     present = points[-1]
-    if len(missing) < 2 or present.expected is None or present.produced is None:
+    if len(counts) < 2 or present.expected is None or present.produced is None:
         return None
-    waiting = missing[-1] - min(missing)
+
+    waiting = _rows_without_record(counts)
     if waiting <= 0:
         return 0.0 if fresh else None
     return waiting / produced_rate if produced_rate else None
@@ -73,15 +75,20 @@ def rows_in_delivery(points: Sequence[Point], stopped_at: float, thresholds: Thr
     if not earlier:
         return 0
 
-    # The two counters have different origins, so their least difference stands for no backlog.
-    missing = [expected - produced for expected, produced in earlier]
-    rows = missing[-1] - min(missing)
+    rows = _rows_without_record(earlier)
     _, produced_then = earlier[-1]
 
     overdue = points[-1].at - thresholds.stuck
     if any(at <= overdue and produced >= produced_then + rows for at, _, produced in counts):
         return 0
     return rows
+
+
+def _rows_without_record(counts: Sequence[tuple[int, int]]) -> int:
+    """Return the backlog at the last of these counts, which are pairs of inserted rows and records."""
+    # The two counters have different origins, so their least difference stands for no backlog.
+    differences = [expected - produced for expected, produced in counts]
+    return differences[-1] - min(differences)
 
 
 def catch_up_seconds(positions: float | None, rows: float | None) -> float | None:

@@ -20,7 +20,7 @@ from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.sources.sample import ServerSample
 
 MAX_FOLLOWED = 50  # after this many checkpoints, the wait for one more makes no difference
-NEARLY = 0.8
+NEARLY = 0.8  # a checkpoint that lasted for this share of the WAL allowed for it was paced by the WAL
 DISTANCE_ERROR = 0.02  # the share by which the WAL between two checkpoints may differ from the forecast
 ROUNDING_BYTES = 32 * 1024 * 1024  # PostgreSQL counts that WAL in whole segments, usually of 16 MB
 
@@ -40,8 +40,10 @@ def end_after(
 
     For example, if checkpoints will end in 30 s and in 100 s, then `seconds=50` gives 100 (seconds).
 
-    `points` are earlier samples. They are optional, and improve the estimate of when a running checkpoint
-    started.
+    If none of the next MAX_FOLLOWED checkpoints ends that late, the result is `seconds` itself.
+
+    `duration` is how many seconds a checkpoint takes. `points` are earlier samples. They are optional, and
+    improve the estimate of when a running checkpoint started.
     """
     ends = _ends(server, wal, points, duration, _distance(server))
     return next((end for end in ends if end >= seconds), seconds)
@@ -62,31 +64,40 @@ def earliest_end_after(
     """
     if duration is None:
         return 0.0
-    longest = server.settings.checkpoint_timeout * server.settings.checkpoint_completion_target
+
+    longest_duration = server.settings.checkpoint_timeout * server.settings.checkpoint_completion_target
     distance = _distance(server)
-    error = min(distance, DISTANCE_ERROR * distance + ROUNDING_BYTES)
-    soonest = _ends(server, wal, points, duration, distance - error)
-    latest = _ends(server, wal, points, longest, distance + error)
+    error_bytes = min(distance, DISTANCE_ERROR * distance + ROUNDING_BYTES)
+
+    soonest = _ends(server, wal, points, duration, distance - error_bytes)
+    latest = _ends(server, wal, points, longest_duration, distance + error_bytes)
     return next((soon for soon, late in zip(soonest, latest, strict=True) if late >= seconds), 0.0)
 
 
 def _ends(
     server: ServerSample, wal: WalPattern, points: Sequence[Point], duration: float, distance: float
 ) -> Iterator[float]:
-    """Yield the seconds until each upcoming checkpoint ends.
+    """Yield the seconds until each of the next MAX_FOLLOWED checkpoints ends; 0 if it should have ended.
 
+    `duration` is how many seconds a checkpoint takes, unless the WAL grows so fast that it has to end sooner.
     `distance` is the number of WAL bytes that triggers a checkpoint.
     """
     settings = server.settings
+    # Times and WAL positions are relative to the present, so negative ones are in the past.
     times, positions = zip(*_since_checkpoint(server, points), strict=True)
     start, position = times[0], positions[0]
+
     for _ in range(MAX_FOLLOWED):
-        due = position + distance
-        by_wal = interpolated(positions, times, due) if due < 0 else wal.seconds_until(due)
-        start = min(start + settings.checkpoint_timeout, by_wal)
+        due_position = position + distance
+        start_by_wal = (
+            interpolated(positions, times, due_position)
+            if due_position < 0
+            else wal.seconds_until(due_position)
+        )
+        start = min(start + settings.checkpoint_timeout, start_by_wal)
         position = interpolated(times, positions, start) if start < 0 else wal.bytes_after(start)
-        hurried = wal.seconds_until(position + distance * settings.checkpoint_completion_target)
-        yield max(0.0, min(start + duration, hurried))
+        end_by_wal = wal.seconds_until(position + distance * settings.checkpoint_completion_target)
+        yield max(0.0, min(start + duration, end_by_wal))
 
 
 def _since_checkpoint(server: ServerSample, points: Sequence[Point]) -> list[tuple[float, float]]:
@@ -107,15 +118,18 @@ def observed_duration(points: Sequence[Point], server: ServerSample) -> float | 
     """
     target = server.settings.checkpoint_completion_target
     longest = server.settings.checkpoint_timeout * target
+
     known = [point for point in points if point.redo is not None]
     for after, before in pairwise(reversed(known)):
         if before.redo != after.redo and after.redo == server.redo_position:
             if (before.wal or 0) - server.redo_position >= NEARLY * target * _distance(server):
                 return longest  # WAL volume sped this checkpoint up, so its duration is not typical
-            skew = known[-1].at - server.clock
+            skew = known[-1].at - server.clock  # our clock minus the server's
+            # The checkpoint is taken to have ended midway between the two samples.
             return min(longest, max(0.0, (before.at + after.at) / 2 - skew - server.checkpoint_at))
     return None
 
 
 def _distance(server: ServerSample) -> float:
+    """Return the bytes of WAL after which PostgreSQL starts the next checkpoint."""
     return server.settings.max_wal_bytes / (1.0 + server.settings.checkpoint_completion_target)

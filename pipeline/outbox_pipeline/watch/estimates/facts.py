@@ -73,12 +73,12 @@ class Facts:
     notes: tuple[str, ...]
     slot: Slot | None
     sender: Sender | None
-    retained: int | None
-    unconfirmed: int | None
+    retained: int | None  # bytes of WAL since the slot's restart_lsn
+    unconfirmed: int | None  # bytes of WAL since the slot's confirmed position
     undelivered: int | None  # WAL that neither the slot nor Connect's stored offset has passed
-    wal_rate: float | None
+    wal_rate: float | None  # bytes of WAL written per second
     drain_rate: float | None  # bytes of WAL the consumer confirms per second
-    insert_rate: float | None
+    insert_rate: float | None  # rows inserted into the outbox per second; without an outbox, rows changed
     confirmed_still: float  # observed seconds since the confirmed position last advanced
     flush_lag: float | None  # the server's flush lag; None once the position has been observed to advance
     waiting: WaitingRows
@@ -131,7 +131,11 @@ class Facts:
         return any(at >= recently and after > before for (_, before), (at, after) in pairwise(known))
 
     def has_piled_up(self, position: int) -> bool:
-        """Return whether much WAL lies beyond a position, and has for long enough to be read and counted."""
+        """Return whether `thresholds.quiet_bytes` or more of WAL lie beyond the LSN `position`.
+
+        This must hold in every sample of the last `report_delay`, so that the WAL could be read and its rows
+        could appear in the statistics.
+        """
         lately = self.sample.at - report_delay(self.thresholds)
         ends = [point.wal for point in self.points if point.at >= lately and point.wal is not None]
         return bool(ends) and min(ends) - position >= self.thresholds.quiet_bytes
@@ -188,27 +192,34 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     names = sample.names
     slot = postgres.slot(names.slot) if postgres else None
     sender = slot.sender if slot else None
+
+    # `still_from` is the point since which the slot's confirmed position has not moved.
     still_from = unchanged_since(points, lambda p: p.confirmed)
     flush_lag = _flush_lag(points, still_from, sender)
     offset_moved_at = _offset_moved_at(points, still_from)
     waiting = _waiting(sample, points, still_from, flush_lag, thresholds)
     confirmed_still = sample.at - still_from.at if still_from else 0.0
+
+    # Forecast how long slot and disk would last, and find out whether WAL is piling up.
     reserve = forecasts(history.buckets, points, sample, slot) if slot and postgres else ()
     wal_rate, drain_rate = rate(points, lambda p: p.wal), rate(points, lambda p: p.confirmed)
     retained = retained_bytes(postgres, slot)
     kept = retained or 0
     pin = pin_of(points, slot, postgres, kept, wal_rate, reserve, thresholds) if slot and postgres else None
-    stood = stalled_seconds(points, slot, kept, wal_rate) if slot else 0.0
-    left = left_of(points, slot, kept, reserve, pin, stood, thresholds)
+    restart_still = stalled_seconds(points, slot, kept, wal_rate) if slot else 0.0
+    left = left_of(points, slot, kept, reserve, pin, restart_still, thresholds)
+
+    # Measure the backlog, and estimate when the connector will have caught up.
     unconfirmed = unconfirmed_bytes(postgres, slot)
     undelivered = _undelivered(unconfirmed, present)
     in_delivery = catch_up.rows_in_delivery(points, sample.at - confirmed_still, thresholds)
-    produced = rate(points, lambda p: p.produced)
+    produced_rate = rate(points, lambda p: p.produced)
     fresh = confirmed_still < thresholds.stuck or in_delivery > 0
     eta = catch_up.catch_up_seconds(
         catch_up.by_positions(undelivered, drain_rate, wal_rate),
-        catch_up.by_rows(points, unconfirmed, max(waiting.written, in_delivery), produced, fresh=fresh),
+        catch_up.by_rows(points, unconfirmed, max(waiting.written, in_delivery), produced_rate, fresh=fresh),
     )
+
     return Facts(
         sample=sample,
         thresholds=thresholds,
@@ -227,13 +238,13 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         confirmed_still=confirmed_still,
         flush_lag=flush_lag,
         waiting=waiting,
-        decoded_since=_since(still_from, present, lambda p: p.total_txns),
+        decoded_since=_growth_since(still_from, present, lambda p: p.total_txns),
         heartbeat_sender_seconds=lasted(points, _has_heartbeat_sender),
         session_seconds=unchanged_seconds(points, lambda p: p.pid),
         offset_still=None if offset_moved_at is None else sample.at - offset_moved_at,
         groups=_groups(sample, points),
         eta=eta,
-        will_be_gone=_gone(points, slot, eta, left),
+        will_be_gone=_will_be_gone(points, slot, eta, left),
         left=left,
         pin=pin,
         other=other_slot(points, _without_shards(postgres, names), slot, thresholds) if postgres else None,
@@ -249,6 +260,10 @@ def _waiting(
     flush_lag: float | None,
     thresholds: Thresholds,
 ) -> WaitingRows:
+    """Estimate the rows that have waited for the connector since the slot or its stored offset last moved.
+
+    `still_from` is the point since which the slot has not moved. If it is None, the count is unknown.
+    """
     if still_from is None:
         return WaitingRows()
 
@@ -262,6 +277,7 @@ def _has_heartbeat_sender(point: Point) -> bool | None:
 
 
 def _without_shards(postgres: PostgresSample, names: WatchedNames) -> PostgresSample:
+    """Return the sample without the slots of this pipeline's shards, which must not count as other slots."""
     if names.shard is None:
         return postgres
     base = names.slot.rpartition("_")[0]
@@ -320,12 +336,19 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 
 
 def lasted(points: Sequence[Point], holds: Callable[[Point], bool | None]) -> float:
-    """Return for how many seconds a condition has held. Points for which it is None are skipped."""
+    """Return for how many seconds a condition has held without interruption, up to the newest point.
+
+    Points for which `holds` returns None are skipped. The result is 0 if it is false for the newest point.
+    """
     run = takewhile(lambda point: holds(point) is not False, reversed(points))
     return max((points[-1].at - point.at for point in run if holds(point)), default=0.0)
 
 
 def _offset_moved_at(points: Sequence[Point], still_from: Point | None) -> float | None:
+    """Return the time of the last sample in which the stored offset moved while the slot stood still.
+
+    The slot has stood still since `still_from`. The result is None if the offset was not seen to move since.
+    """
     if still_from is None:
         return None
     known = [p for p in points if p.at >= still_from.at and p.offset is not None]
@@ -353,7 +376,8 @@ def unchanged_seconds(points: Sequence[Point], value: Callable[[Point], int | fl
     return points[-1].at - since.at if since else 0.0
 
 
-def _since(start: Point | None, present: Point, value: Callable[[Point], int | None]) -> int | None:
+def _growth_since(start: Point | None, present: Point, value: Callable[[Point], int | None]) -> int | None:
+    """Return by how much a counter has grown since `start`, at least 0; None if either value is unknown."""
     if start is None:
         return None
     before, now = value(start), value(present)
@@ -367,18 +391,25 @@ def rate(
 
     The rate is never negative. Returns None unless both the current point and an earlier point have a value.
     """
-    known = [(p.at, v) for p in points if (v := value(p)) is not None]
+    known = [(point.at, amount) for point in points if (amount := value(point)) is not None]
     if len(known) < 2 or known[-1][0] != points[-1].at:
         return None
 
     # If the samples are further apart than `seconds`, the previous one is used.
     now, last = known[-1]
-    older = [(at, v) for at, v in known[:-1] if now - at <= seconds] or [known[-2]]
-    at, first = older[0]
+    earlier = [(at, amount) for at, amount in known[:-1] if now - at <= seconds] or [known[-2]]
+    at, first = earlier[0]
     return max(0.0, (last - first) / (now - at))
 
 
-def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None) -> bool:
+def _will_be_gone(
+    points: Sequence[Point], slot: Slot | None, eta: float | None, left: SecondsLeft | None
+) -> bool:
+    """Return whether the backlog will be cleared long before the slot is lost or the disk is full.
+
+    `eta` is the seconds until the connector has caught up. The result is False if that is not known, or if
+    nobody reads the slot.
+    """
     if slot is None or not slot.active:
         return False
 
@@ -392,33 +423,37 @@ def _gone(points: Sequence[Point], slot: Slot | None, eta: float | None, left: S
 def _groups(sample: Sample, points: Sequence[Point]) -> tuple[GroupFacts, ...]:
     if not isinstance(sample.kafka, KafkaSample):
         return ()
-    now, kafka = lags(sample.kafka), sample.kafka
-    return tuple(_group(group, kafka.unread(group), now[group.name], points) for group in kafka.groups)
+    progress, kafka = lags(sample.kafka), sample.kafka
+    return tuple(_group(group, kafka.unread(group), progress[group.name], points) for group in kafka.groups)
 
 
 def _group(
-    group: GroupSample, unread: Mapping[tuple[str, int], Unread], now: GroupPoint, points: Sequence[Point]
+    group: GroupSample, unread: Mapping[tuple[str, int], Unread], present: GroupPoint, points: Sequence[Point]
 ) -> GroupFacts:
-    seen = [p for p in points if group.name in p.groups]
-    lag = [p.groups[group.name].lag for p in seen]
+    """Derive a consumer group's lag and stalls from its present totals and the history.
+
+    `unread` is keyed by topic and partition number.
+    """
+    with_group = [p for p in points if group.name in p.groups]
+    past_lags = [p.groups[group.name].lag for p in with_group]
 
     stalls = []
     for partition, backlog in unread.items():
-        if backlog.records and (stall := _stall(group.name, partition, backlog, seen)):
+        if backlog.records and (stall := _stall(group.name, partition, backlog, with_group)):
             stalls.append(stall)
     stuck = max(stalls, key=lambda stall: stall.seconds, default=None)
 
     def stands_still(point: Point) -> bool:
         earlier = point.groups[group.name]
-        return earlier.committed == now.committed and earlier.lag > 0
+        return earlier.committed == present.committed and earlier.lag > 0
 
-    age = _lag_seconds(group.name, points, now)  # from sums, in which a busy partition hides a quiet one
+    age = _lag_seconds(group.name, points, present)  # from sums, in which a busy partition hides a quiet one
     return GroupFacts(
         group=group,
-        lag=now.lag,
+        lag=present.lag,
         lag_seconds=age if age is None or stuck is None else max(age, stuck.seconds),
-        still_seconds=lasted(seen, stands_still),
-        growing=len(lag) > 2 and lag == sorted(lag) and lag[-1] > lag[0],
+        still_seconds=lasted(with_group, stands_still),
+        growing=len(past_lags) > 2 and past_lags == sorted(past_lags) and past_lags[-1] > past_lags[0],
         stuck=stuck,
     )
 
@@ -426,33 +461,38 @@ def _group(
 def _stall(
     name: str, partition: tuple[str, int], unread: Unread, points: Sequence[Point]
 ) -> StuckPartition | None:
-    """Return how long a group has stood before its next record of a partition; None if seen only once.
+    """Return for how long the group `name` has been at the same unread record of a partition.
 
-    Runs from cron are far apart. For a short backlog, the time since the group was last seen elsewhere
-    therefore counts too, as far as the record is that old.
+    The result is None unless the two newest of `points` both show it there. Runs from cron are far apart.
+    For a short backlog, the time since the group was last seen at another offset therefore counts too, but
+    not the time before the record was written.
     """
     key, present = "{}/{}".format(*partition), points[-1]
-    same = list(takewhile(lambda p: p.groups[name].waiting.get(key) == unread.offset, reversed(points)))
-    if len(same) < 2:
+    at_this_offset = list(
+        takewhile(lambda p: p.groups[name].waiting.get(key) == unread.offset, reversed(points))
+    )
+    if len(at_this_offset) < 2:
         return None
+    first_seen = at_this_offset[-1]  # the list has the newest point first
 
-    observed = seconds = present.at - same[-1].at
+    observed = seconds = present.at - first_seen.at
     if unread.written_at is not None and unread.records < COUNTED:
-        elsewhere = points[-len(same) - 1].at if len(same) < len(points) else 0.0
-        seconds = max(observed, present.at - max(unread.written_at, elsewhere))
+        seen_elsewhere_at = points[-len(at_this_offset) - 1].at if len(at_this_offset) < len(points) else 0.0
+        seconds = max(observed, present.at - max(unread.written_at, seen_elsewhere_at))
 
-    moved = present.groups[name].committed > same[-1].groups[name].committed
-    return StuckPartition(*partition, unread, seconds, 2 * observed >= seconds, moved)
+    others_move = present.groups[name].committed > first_seen.groups[name].committed
+    mostly_observed = 2 * observed >= seconds
+    return StuckPartition(*partition, unread, seconds, mostly_observed, others_move)
 
 
-def _lag_seconds(name: str, points: Sequence[Point], now: GroupPoint) -> float | None:
+def _lag_seconds(name: str, points: Sequence[Point], present: GroupPoint) -> float | None:
     """Return the age in seconds of the group's next unread record, or None if the history is too short."""
-    if now.lag == 0:
+    if present.lag == 0:
         return 0.0
 
     # The next unread record was written after the last sample whose records the group has all read.
     ends = [(p.at, seen.committed + seen.lag) for p in points if (seen := p.groups.get(name))]
-    reached = [at for at, end in ends if end <= now.committed]
-    if reached:
-        return points[-1].at - reached[-1]
+    fully_read_at = [at for at, end in ends if end <= present.committed]
+    if fully_read_at:
+        return points[-1].at - fully_read_at[-1]
     return None

@@ -87,18 +87,19 @@ class Rates:
 def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
     """Compute how fast PostgreSQL writes WAL, both now and in the past."""
     known = [p for p in points if p.wal is not None]
-    recent = seconds = None
+    recent_rate = seconds = None
     if len(known) > 1:
         window = [p for p in known if known[-1].at - p.at <= RECENT_SECONDS]
         first = window[0] if len(window) > 1 else known[-2]
         seconds = known[-1].at - first.at
         if seconds > 0 and known[-1].wal is not None and first.wal is not None:
-            recent = max(0.0, (known[-1].wal - first.wal) / seconds)
+            recent_rate = max(0.0, (known[-1].wal - first.wal) / seconds)
         if seconds < LATELY_SECONDS:
-            recent, seconds = _over_longer_time(buckets, seconds) or (recent, seconds)
+            recent_rate, seconds = _over_longer_time(buckets, seconds) or (recent_rate, seconds)
+
     watched = tuple(b for b in buckets if b.seconds >= BUCKET_SECONDS / 10)
     seconds_watched = sum(b.seconds for b in buckets)
-    return Rates(watched, recent, seconds_watched, _lately(known), recent_seconds=seconds)
+    return Rates(watched, recent_rate, seconds_watched, _lately(known), recent_seconds=seconds)
 
 
 def _over_longer_time(buckets: Sequence[Bucket], sampled_seconds: float) -> tuple[float, float] | None:
@@ -115,15 +116,22 @@ def _over_longer_time(buckets: Sequence[Bucket], sampled_seconds: float) -> tupl
 
 
 def _lately(known: Sequence[Point]) -> tuple[float, ...]:
-    """Return how many bytes of WAL were written in each 10-second interval of the last half hour."""
+    """Return how many bytes of WAL were written in each 10-second interval of the last half hour.
+
+    `known` are the points that have a WAL position. The result is empty if they span less than a minute.
+    """
     if not known or known[-1].at - known[0].at < LATELY_SECONDS:
         return ()
+
     end = known[-1].at
     known = [*(p for p in known[:-1] if p.at < end), known[-1]]  # a clock may have been set back
     count = int(min(end - known[0].at, KEPT_SECONDS) // COARSE_SECONDS)
+
     times, positions = [point.at for point in known], [point.wal or 0 for point in known]
-    ends = [interpolated(times, positions, end - n * COARSE_SECONDS) for n in range(count, -1, -1)]
-    return tuple(max(0.0, after - before) for before, after in pairwise(ends))
+    wal_at_boundaries = [
+        interpolated(times, positions, end - n * COARSE_SECONDS) for n in range(count, -1, -1)
+    ]
+    return tuple(max(0.0, after - before) for before, after in pairwise(wal_at_boundaries))
 
 
 def _profile(buckets: Sequence[Bucket]) -> list[float]:
@@ -144,12 +152,16 @@ def _bursts(rates: Rates) -> WalPattern | None:
     period = period_of(rates.lately)
     if period is None:
         return None
-    recent = min(period, int(RECENT_SECONDS // COARSE_SECONDS))
-    if sum(rates.lately[-recent:]) > SURGE * sum(rates.lately[: 1 - period][-recent - 2 :]):
+
+    # Compare the newest intervals with the same ones a period earlier, widened by one at each end.
+    recent_steps = min(period, int(RECENT_SECONDS // COARSE_SECONDS))
+    if sum(rates.lately[-recent_steps:]) > SURGE * sum(rates.lately[: 1 - period][-recent_steps - 2 :]):
         return None
+
+    # Each step of the pattern is the mean of that step in all whole cycles.
     cycles = len(rates.lately) // period
-    whole = rates.lately[-cycles * period :]
-    return WalPattern.of([sum(whole[step::period]) / cycles for step in range(period)], COARSE_SECONDS)
+    whole_cycles = rates.lately[-cycles * period :]
+    return WalPattern.of([sum(whole_cycles[step::period]) / cycles for step in range(period)], COARSE_SECONDS)
 
 
 def _day(rates: Rates) -> list[float]:
@@ -167,21 +179,25 @@ def _day(rates: Rates) -> list[float]:
 def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, bool]:
     """Choose a model to predict WAL writes: recent bursts, yesterday's load, or a constant rate.
 
-    `headroom` is the number of WAL bytes that the forecast must cover. Returns the model, and a flag
-    that is True if the server's current writes match the model.
+    `now` is in epoch seconds, and gives the time of day. `headroom` is the number of WAL bytes that the
+    forecast must cover. Returns the model, and a flag that is True if the server's current writes match the
+    model. The flag is always False for a constant rate.
     """
     bursts = _bursts(rates)
     if not rates.whole_day:
         return (bursts, True) if bursts else (WalPattern.of([rates.rate or 0.0], 1.0), False)
+
     profile, recent = _day(rates), rates.recent or 0.0
     day = WalPattern.of(profile, BUCKET_SECONDS, now % DAY_SECONDS)
     if bursts is not None:
+        # The bursts are used if yesterday's load predicts about as much, or less while the end is near.
         seconds = bursts.seconds_until(headroom) + KEPT_SECONDS
         ratio = day.bytes_after(seconds) / bursts.bytes_after(seconds)
         if ratio <= SIMILAR and (ratio >= 1 / SIMILAR or seconds <= 2 * KEPT_SECONDS):
             return bursts, True
     elif recent * BUCKET_SECONDS > SURGE * max(profile):
         return WalPattern.of([recent], 1.0), False
+
     as_yesterday = recent * KEPT_SECONDS <= SURGE * day.bytes_after(KEPT_SECONDS)
     # Five-minute means hide short bursts. That matters only if little is left and the load is uneven.
     even = max(rates.lately, default=0.0) * len(rates.lately) <= SURGE * sum(rates.lately)
@@ -191,7 +207,7 @@ def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, boo
 def expected_seconds(rates: Rates, now: float, headroom: float) -> float | None:
     """Return the expected number of seconds until `headroom` more bytes of WAL have been written.
 
-    None if that cannot be estimated or is more than HORIZON_DAYS away.
+    `now` is in epoch seconds. Returns None if no estimate is possible, or if it exceeds HORIZON_DAYS.
     """
     seconds = _pattern(rates, now, headroom)[0].seconds_until(headroom)
     return seconds if seconds <= HORIZON_DAYS * DAY_SECONDS else None
@@ -200,49 +216,58 @@ def expected_seconds(rates: Rates, now: float, headroom: float) -> float | None:
 def earliest_seconds(rates: Rates, now: float, headroom: float) -> float | None:
     """Estimate in how many seconds, at the earliest, `headroom` more bytes of WAL will be written.
 
-    Returns None if no estimate is possible, or if the estimate exceeds HORIZON_DAYS.
+    `now` is in epoch seconds. Returns None if no estimate is possible, or if it exceeds HORIZON_DAYS.
     """
     if headroom <= 0:
         return 0.0
-    pattern, followed = _pattern(rates, now, headroom)
-    less = headroom * BYTES_MARGIN
+
+    pattern, follows_pattern = _pattern(rates, now, headroom)
+    reduced_headroom = headroom * BYTES_MARGIN
     seconds = pattern.seconds_until(headroom)
+
+    # In the worst case, WAL is written as fast as in the busiest period observed.
     if rates.buckets:
-        seconds = min(seconds, _worst(_profile(rates.buckets), less) * BUCKET_SECONDS)
+        seconds = min(seconds, _fewest_intervals(_profile(rates.buckets), reduced_headroom) * BUCKET_SECONDS)
     if not rates.whole_day or headroom <= sum(rates.lately):
-        seconds = min(seconds, _worst(rates.lately, less) * COARSE_SECONDS)
-    if followed:
-        early = pattern.seconds_until(less)
+        seconds = min(seconds, _fewest_intervals(rates.lately, reduced_headroom) * COARSE_SECONDS)
+
+    # While the writes follow the pattern, its own prediction with a safety margin is used, but never less
+    # than TIME_MARGIN of the worst case.
+    if follows_pattern:
+        early = pattern.seconds_until(reduced_headroom)
         seconds = max(seconds * TIME_MARGIN, min(early * TIME_MARGIN, early - pattern.step_seconds))
     return seconds if seconds <= HORIZON_DAYS * DAY_SECONDS else None
 
 
-def _worst(profile: Sequence[float], headroom: float) -> float:
+def _fewest_intervals(profile: Sequence[float], headroom: float) -> float:
     """Return the shortest time, in intervals, that writing `headroom` bytes of WAL could take.
 
     `profile` lists the bytes written in each interval, and is assumed to repeat. Writing may start at
     any interval. For example, with the profile [1, 5, 5, 1], writing 10 bytes takes at least 2
-    intervals. The result can be fractional.
+    intervals. The result can be fractional, and is infinite if the profile has no writes.
     """
-    day = sum(profile)
-    if day <= 0:
+    cycle_bytes = sum(profile)
+    if cycle_bytes <= 0:
         return inf
-    rounds = int(headroom // day)
-    rest = headroom - rounds * day
+
+    whole_cycles = int(headroom // cycle_bytes)
+    rest_bytes = headroom - whole_cycles * cycle_bytes
+
+    # Slide a window [start, end) around the cycle, to find the shortest one that holds the remaining bytes.
     count = len(profile)
-    shortest = float(count) if rest else 0.0
+    shortest = float(count) if rest_bytes else 0.0
     end, written = 0, 0.0
     for start in range(count):
-        while written < rest and end - start < count:
+        while written < rest_bytes and end - start < count:
             written += profile[end % count]
             end += 1
-        if written >= rest and end > start:
+        if written >= rest_bytes and end > start:
             last = profile[(end - 1) % count]
-            excess = (written - rest) / last if last else 0.0
+            excess = (written - rest_bytes) / last if last else 0.0  # unneeded part of the last interval
             shortest = min(shortest, end - start - min(1.0, excess))
         written -= profile[start % count] if end > start else 0.0
         end = max(end, start + 1)
-    return rounds * count + shortest
+    return whole_cycles * count + shortest
 
 
 def forecasts(
@@ -250,13 +275,16 @@ def forecasts(
 ) -> tuple[SecondsLeft, ...]:
     """Estimate the time left until the slot is invalidated, and until the disk is full.
 
-    The estimates assume that the slot does not advance from now on.
+    The estimates assume that the slot does not advance from now on. There is one for each limit that applies:
+    max_slot_wal_keep_size, idle_replication_slot_timeout, and the free disk space if it is known. There are
+    none for a slot that is lost, has reserved no WAL, or is a standby's copy.
     """
     if not isinstance(sample.postgres, PostgresSample) or slot.lost or slot.wal_status is None:
         return ()
     server = sample.postgres.server
     if sample.postgres.is_copy(slot):
         return ()
+
     rates = rates_of(buckets, points)
     ends = []
     if server.settings.slot_cap_bytes is not None and slot.safe_wal_bytes is not None:
@@ -277,26 +305,38 @@ def forecasts(
     return tuple(ends)
 
 
-def _invalidation(rates: Rates, points: Sequence[Point], server: ServerSample, safe: int) -> SecondsLeft:
+def _invalidation(
+    rates: Rates, points: Sequence[Point], server: ServerSample, safe_bytes: int
+) -> SecondsLeft:
     """Forecast when the slot will be invalidated for exceeding max_slot_wal_keep_size.
 
-    The slot exceeds the limit after `safe` more bytes of WAL. PostgreSQL invalidates it when the next
+    The slot exceeds the limit after `safe_bytes` more of WAL. PostgreSQL invalidates it when the next
     checkpoint ends. Until the samples show how long checkpoints take, a checkpoint is assumed to end as soon
     as it has started. Manual CHECKPOINT commands and server restarts are not taken into account.
     A standby does it at a restartpoint, whose time depends on the primary, so `earliest` waits for none.
     """
-    pattern, followed = _pattern(rates, server.clock, float(safe))
+    pattern, follows_pattern = _pattern(rates, server.clock, float(safe_bytes))
     duration = checkpoints.observed_duration(points, server)
-    earliest = earliest_seconds(rates, server.clock, float(safe))
-    expected = expected_seconds(rates, server.clock, float(safe))
+    earliest = earliest_seconds(rates, server.clock, float(safe_bytes))
+    expected = expected_seconds(rates, server.clock, float(safe_bytes))
+
+    # So far, both are the seconds until the limit is exceeded. Add the wait for a checkpoint.
     if earliest is not None and rates.recent and not server.in_recovery:
-        passed = pattern.seconds_until(safe * BYTES_MARGIN) - COARSE_SECONDS if followed else earliest
-        ended = checkpoints.earliest_end_after(passed - COARSE_SECONDS, server, pattern, duration, points)
-        started = checkpoints.end_after(0.0, server, pattern, 0.0, points)
-        earliest = max(earliest, started * BYTES_MARGIN, min(ended * TIME_MARGIN, ended - COARSE_SECONDS))
+        limit_passed = (
+            pattern.seconds_until(safe_bytes * BYTES_MARGIN) - COARSE_SECONDS if follows_pattern else earliest
+        )
+        checkpoint_end = checkpoints.earliest_end_after(
+            limit_passed - COARSE_SECONDS, server, pattern, duration, points
+        )
+        checkpoint_start = checkpoints.end_after(0.0, server, pattern, 0.0, points)
+        earliest = max(
+            earliest,
+            checkpoint_start * BYTES_MARGIN,
+            min(checkpoint_end * TIME_MARGIN, checkpoint_end - COARSE_SECONDS),
+        )
     if expected is not None:
         expected = checkpoints.end_after(expected, server, pattern, duration or 0.0, points)
-        earliest = earliest and min(earliest, expected)
+        earliest = earliest and min(earliest, expected)  # None and 0 stay as they are
     return SecondsLeft(End.INVALIDATION, earliest, expected, rates.seconds, _used_seconds(rates))
 
 
@@ -315,9 +355,9 @@ def _idle_timeout(server: ServerSample, slot: Slot, rates: Rates) -> SecondsLeft
     timeout = server.settings.idle_slot_timeout
     if timeout <= 0 or slot.active or slot.synced or slot.inactive_seconds is None:
         return None
-    passed = max(0.0, timeout - slot.inactive_seconds)
-    expected = checkpoints.end_after(passed, server, WalPattern.of([rates.recent or 0.0], 1.0), 0.0)
-    return SecondsLeft(End.INVALIDATION, passed, expected, rates.seconds)
+    until_timeout = max(0.0, timeout - slot.inactive_seconds)
+    expected = checkpoints.end_after(until_timeout, server, WalPattern.of([rates.recent or 0.0], 1.0), 0.0)
+    return SecondsLeft(End.INVALIDATION, until_timeout, expected, rates.seconds)
 
 
 def wal_room(points: Sequence[Point], postgres: PostgresSample, free_bytes: int) -> float:
@@ -329,12 +369,13 @@ def wal_room(points: Sequence[Point], postgres: PostgresSample, free_bytes: int)
     """
     wal_dir_bytes = postgres.server.wal_dir_bytes or 0
     recyclable = max(0, wal_dir_bytes - postgres.needed_wal_bytes)
-    growth = _data_per_wal_byte(points)
-    room = max(0, free_bytes + recyclable - postgres.server.settings.segment_bytes) / (1 + growth)
-    return min(room, free_bytes / growth) if growth else room
+    data_per_wal_byte = _data_per_wal_byte(points)
+    room = max(0, free_bytes + recyclable - postgres.server.settings.segment_bytes) / (1 + data_per_wal_byte)
+    return min(room, free_bytes / data_per_wal_byte) if data_per_wal_byte else room
 
 
 def _data_per_wal_byte(points: Sequence[Point]) -> float:
+    """Return by how many bytes the data on the disk has grown for each byte of WAL; 0 if that is unknown."""
     known = [(p.wal, p.data_bytes) for p in points if p.wal is not None and p.data_bytes is not None]
     if len(known) < 2:
         return 0.0

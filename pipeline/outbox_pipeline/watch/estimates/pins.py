@@ -44,17 +44,20 @@ def oldest_writer(postgres: PostgresSample) -> OpenTransaction | None:
 def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
     """Estimate how many seconds ago the WAL at the slot's restart_lsn was written.
 
-    The result is a lower bound.
+    If a sample is older than that WAL, the result is a lower bound. Otherwise it is extrapolated from
+    `retained` (bytes) and `wal_rate` (bytes per second), if that gives more than the samples show.
     """
     restart, now = slot.restart_lsn, points[-1].at
     if restart is None:
         return 0.0
+
     known = [point for point in points if point.wal is not None]
-    later = [point for point in known if (point.wal or 0) >= restart]
-    watched = now - later[0].at if later else 0.0
-    if not later or later[0] is not known[0]:
-        return watched
-    return max(watched, retained / wal_rate if wal_rate else 0.0)  # it is older than the first sample
+    past_restart = [point for point in known if (point.wal or 0) >= restart]
+    observed_seconds = now - past_restart[0].at if past_restart else 0.0
+    if not past_restart or past_restart[0] is not known[0]:
+        return observed_seconds
+    # That WAL is older than the first sample.
+    return max(observed_seconds, retained / wal_rate if wal_rate else 0.0)
 
 
 def young_limit(left: SecondsLeft | None, thresholds: Thresholds) -> float:
@@ -80,24 +83,26 @@ def pin_of(
     """Find the open transaction that prevents a slot's restart_lsn from advancing.
 
     Returns None if there is no such transaction, or if it started too recently to be reported. `retained` is
-    in bytes. `wal_rate` is in bytes per second.
+    in bytes. `wal_rate` is in bytes per second. `ends` are the slot's forecasts: if little time is left, a
+    younger transaction is reported.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
         return None
-    limit = young_limit(nearest(ends), thresholds)
-    kept = restart_age(points, slot, retained, wal_rate)
-    if limit >= thresholds.pinned:
-        kept = max(kept, thresholds.pinned)  # not urgent, so the rule goes by retained bytes instead
-    seconds = kept if writer.seconds is None else min(kept, writer.seconds)
-    return writer if seconds >= limit else None
+
+    least_seconds = young_limit(nearest(ends), thresholds)
+    wal_age = restart_age(points, slot, retained, wal_rate)
+    if least_seconds >= thresholds.pinned:
+        wal_age = max(wal_age, thresholds.pinned)  # not urgent, so the rule goes by retained bytes instead
+    seconds = wal_age if writer.seconds is None else min(wal_age, writer.seconds)
+    return writer if seconds >= least_seconds else None
 
 
 def usual_step(points: Sequence[Point]) -> float | None:
     """Return the median seconds between advances of restart_lsn, or None if it advanced less than twice."""
     known = [point for point in points if point.restart is not None]
-    moves = [after.at for before, after in pairwise(known) if after.restart != before.restart]
-    steps = [after - before for before, after in pairwise(moves)]
+    moved_at = [after.at for before, after in pairwise(known) if after.restart != before.restart]
+    steps = [after - before for before, after in pairwise(moved_at)]
     return median(steps) if steps else None
 
 
@@ -107,27 +112,29 @@ def stalled_limit(points: Sequence[Point], stalled: float, left: SecondsLeft | N
     restart_lsn advances in steps. Normally the limit is somewhat longer than the usual time between
     two steps.
 
-    The limit is lower if the slot will soon be lost: it never exceeds half of `stalled` + `left`. `left` is
-    the estimated time until the slot is lost.
+    The limit is lower if the slot will soon be lost: it never exceeds half of the sum of `stalled`, the
+    seconds for which restart_lsn has stood still, and `left`, the estimated time until the slot is lost.
     """
-    step, earliest = usual_step(points), left.earliest if left else None
+    step = usual_step(points)
+    earliest = left.earliest if left else None
     least = FIRST_STEP_SECONDS if step is None else STANDS_SECONDS
     if earliest is None:
         return max(least, (step or 0.0) * STEPS)
-    whole = stalled + earliest
-    patient = max((step or 0.0) * STEPS, min(least, whole / PART))
-    return min(patient, whole / 2)
+
+    stall_to_loss = stalled + earliest
+    preferred = max((step or 0.0) * STEPS, min(least, stall_to_loss / PART))
+    return min(preferred, stall_to_loss / 2)
 
 
 def stalled_seconds(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
     """Return the number of seconds since the slot's restart_lsn last advanced.
 
-    If `points` show no advance, the exact time is unknown. The result is then a lower bound on the age
-    of the oldest WAL that the slot retains.
+    If `points` show no advance, the exact time is unknown. The result is then the estimated age of the
+    oldest WAL that the slot retains (see `restart_age`).
     """
     present = points[-1]
-    moved = [point for point in points if point.restart not in (None, present.restart)]
-    if moved:
+    at_other_positions = [point for point in points if point.restart not in (None, present.restart)]
+    if at_other_positions:
         return present.at - next(point.at for point in points if point.restart == present.restart)
     return restart_age(points, slot, retained, wal_rate)
 
@@ -143,8 +150,7 @@ def left_of(
 ) -> SecondsLeft | None:
     """Return the time left until the slot is lost or the disk is full; None unless WAL piles up.
 
-    The result is None unless the slot is accumulating WAL, which means that at least one of the following is
-    true:
+    The result is the nearest of the forecasts `ends`. WAL piles up if at least one of the following is true:
 
     - The slot is inactive.
     - An open transaction (`pin`) prevents the slot from releasing WAL.
@@ -156,10 +162,12 @@ def left_of(
         return None
     if not slot.active or (pin is not None and end.earliest is not None):
         return end
-    quiet = thresholds.quiet_bytes
+
+    # Under a small WAL limit, at most an eighth of that limit counts as harmless.
+    harmless_bytes = thresholds.quiet_bytes
     if slot.safe_wal_bytes is not None:
-        quiet = min(quiet, (retained + max(0, slot.safe_wal_bytes)) // 8)
-    if retained < quiet and slot.wal_status == "reserved":
+        harmless_bytes = min(harmless_bytes, (retained + max(0, slot.safe_wal_bytes)) // 8)
+    if retained < harmless_bytes and slot.wal_status == "reserved":
         return None
     return end if stalled >= stalled_limit(points, stalled, end) else None
 
@@ -170,7 +178,8 @@ def other_slot(
     """Find another slot that is stalled and retains much more WAL than this pipeline's slot.
 
     A slot that retains a similar amount is ignored, because both slots are then held back by the same cause,
-    such as an open transaction.
+    such as an open transaction. Only the slot with the oldest restart_lsn is considered. It is stalled if it
+    is inactive, or has been seen at that position for STANDS_SECONDS.
     """
     others = [
         slot
@@ -180,11 +189,14 @@ def other_slot(
     oldest = min(others, key=lambda slot: slot.restart_lsn or 0, default=None)
     if oldest is None or oldest.restart_lsn is None or postgres.is_copy(oldest):
         return None
-    end = postgres.server.wal_position
-    ahead = ours.restart_lsn if ours is not None and ours.restart_lsn is not None and not ours.lost else end
-    if ahead - oldest.restart_lsn < thresholds.quiet_bytes:
+
+    our_start = postgres.server.wal_position  # if our slot retains nothing
+    if ours is not None and ours.restart_lsn is not None and not ours.lost:
+        our_start = ours.restart_lsn
+    if our_start - oldest.restart_lsn < thresholds.quiet_bytes:
         return None
+
     if not oldest.active:
         return oldest
-    stood = [point for point in points if point.other_restart == oldest.restart_lsn]
-    return oldest if stood and points[-1].at - stood[0].at >= STANDS_SECONDS else None
+    at_this_position = [point for point in points if point.other_restart == oldest.restart_lsn]
+    return oldest if at_this_position and points[-1].at - at_this_position[0].at >= STANDS_SECONDS else None

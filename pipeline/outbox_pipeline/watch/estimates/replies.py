@@ -32,10 +32,16 @@ class Silence:
 
 
 def silence_of(points: Sequence[Point], server: ServerSample) -> Silence:
-    """Return the silence of the reader in the last of `points`, which is the sample of `server`."""
+    """Return for how long the slot's reader has sent no status update; zero if none is known.
+
+    `server` belongs to the same sample as the last of `points`.
+    """
     present = points[-1]
     if present.reply_at is None:
         return Silence()
+
+    # Go back to the last sample that shows another update. The silence cannot be older than that sample,
+    # than the server's start, or than wal_sender_timeout allows.
     observed = 0.0
     longest_possible = server.clock - server.started_at
     for point in reversed(points):
@@ -47,5 +53,7 @@ def silence_of(points: Sequence[Point], server: ServerSample) -> Silence:
         observed = present.at - point.at
     if timeout := server.settings.wal_sender_timeout:
         longest_possible = min(longest_possible, timeout + TIMEOUT_MARGIN_SECONDS)
+
+    # An age outside these bounds shows that the reader's clock is wrong.
     dated = server.clock - present.reply_at
     return Silence(observed, dated if 0 <= dated <= longest_possible else 0.0)

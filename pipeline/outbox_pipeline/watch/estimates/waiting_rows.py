@@ -43,15 +43,18 @@ def waiting_rows(
     """Count the rows since `progress_at`, the time of the sample in which slot or stored offset last moved.
 
     `flush_lag` is None if the slot was seen to move. Records that have arrived since then are subtracted,
-    unless a comparison by ids has found events `in_flight`.
+    unless a comparison by ids has found events `in_flight`. The count of the result is None if the samples
+    do not tell it yet.
     """
     present = points[-1]
     delay = report_delay(thresholds)
     counted = [point for point in points if point.at >= progress_at and point.expected is not None]
-    produced = None
+    produced_at_start = None
     if not in_flight and present.produced is not None:
-        produced = next((point.produced for point in counted if point.produced is not None), None)
+        produced_at_start = next((point.produced for point in counted if point.produced is not None), None)
 
+    # Rows that were counted soon after the progress may have been delivered by it, so counting starts later.
+    # That is not needed if the flush lag shows that the progress was well before `progress_at`.
     if flush_lag is None or flush_lag - (present.at - progress_at) < max(delay, USUAL_DELAY_SECONDS):
         counted = [point for point in counted if point.at >= progress_at + USUAL_DELAY_SECONDS]
         unsettled = sum(point.at <= progress_at + delay for point in counted)
@@ -60,10 +63,11 @@ def waiting_rows(
         return WaitingRows()
 
     def without_record(point: Point) -> int:
+        """Return the rows counted up to `point`, less the records that had arrived by then, if known."""
         rows = (point.expected or 0) - (counted[0].expected or 0)
-        if produced is None or point.produced is None:
+        if produced_at_start is None or point.produced is None:
             return rows
-        return rows - max(0, point.produced - produced)
+        return rows - max(0, point.produced - produced_at_start)
 
     written = present.expected - (counted[0].expected or 0)
     behind = list(takewhile(lambda point: without_record(point) > 0, reversed(counted)))

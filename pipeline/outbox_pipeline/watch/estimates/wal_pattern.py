@@ -44,12 +44,14 @@ class WalPattern:
             return 0.0
         if self.totals[-1] <= 0:
             return inf
+
         cycles, rest = divmod(self._written(self.elapsed) + amount, self.totals[-1])
         step = max(0, bisect_left(self.totals, rest) - 1)
         part = (rest - self.totals[step]) / (self.totals[step + 1] - self.totals[step]) if rest else 0.0
         return (cycles * (len(self.totals) - 1) + step + part) * self.step_seconds - self.elapsed
 
     def _written(self, seconds: float) -> float:
+        """Return the bytes written in the first `seconds` after the start of a cycle."""
         steps, part = divmod(seconds / self.step_seconds, 1)
         cycles, step = divmod(int(steps), len(self.totals) - 1)
         return (
@@ -86,6 +88,7 @@ def period_of(steps: tuple[float, ...]) -> int | None:
     return period
 
 
-def _correlation(one: Sequence[float], other: Sequence[float]) -> float:
-    scale = sqrt(sum(map(mul, one, one)) * sum(map(mul, other, other)))
-    return float(sum(map(mul, one, other)) / scale) if scale else 0.0
+def _correlation(first: Sequence[float], second: Sequence[float]) -> float:
+    """Return the correlation, from -1 to 1, of two series of deviations from a mean; 0 if one is all zero."""
+    scale = sqrt(sum(map(mul, first, first)) * sum(map(mul, second, second)))
+    return float(sum(map(mul, first, second)) / scale) if scale else 0.0

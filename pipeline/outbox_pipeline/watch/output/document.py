@@ -21,7 +21,7 @@ from outbox_pipeline.watch.verdict import SecondsLeft, Verdict
 
 def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
     """Build the status document: the verdict, followed by the state of each pipeline stage."""
-    return {
+    document: dict[str, Any] = {
         "pipeline": facts.names.pipeline,
         "at": facts.sample.at,
         "verdict": verdict.key,
@@ -30,7 +30,7 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "next_step": verdict.next_step.document(),
         "runbook": runbook.command(verdict.key),
         "unreachable": [asdict(unreachable) for unreachable in verdict.unreachable],
-        "findings": [found.document() for found in verdict.findings],
+        "findings": [finding.document() for finding in verdict.findings],
         "notes": list(verdict.notes),
         "catch_up_seconds": verdict.catch_up_seconds,
         "canary_seconds": facts.sample.canary_seconds,
@@ -46,8 +46,10 @@ def status(facts: Facts, verdict: Verdict) -> dict[str, Any]:
         "heartbeat": _heartbeat(facts),
         "reconciliation": facts.sample.reconciliation.document() if facts.sample.reconciliation else None,
         "evidence": dict(verdict.evidence),
-        **({"shards": [_shard(*one) for one in enumerate(verdict.shards, 1)]} if verdict.shards else {}),
     }
+    if verdict.shards:
+        document["shards"] = [_shard(number, shard) for number, shard in enumerate(verdict.shards, 1)]
+    return document
 
 
 def _shard(number: int, verdict: Verdict) -> dict[str, Any]:
@@ -135,11 +137,12 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
         "offset_type": connect.offset_type,
         "made_by_apply": facts.sample.made_by_apply,
         "why_foreign": facts.sample.why_foreign or "",
-        "drift": [asdict(one) for one in facts.sample.drift],
+        "drift": [asdict(difference) for difference in facts.sample.drift],
     }
 
 
 def _publisher(facts: Facts) -> str | None:
+    """Return "relay" or "connector"; None if neither this sample nor an earlier one tells which."""
     if facts.postgres is None and all(point.relayed is None for point in facts.sample_past):
         return None
     return "relay" if relayed(facts) else "connector"
@@ -161,6 +164,7 @@ def _relay(facts: Facts) -> dict[str, Any] | None:
 
 
 def _destination(facts: Facts, name: str) -> dict[str, Any] | None:
+    """Describe the destination `name`; None if it is not this pipeline's, or nothing is known about it."""
     if name != facts.names.destination.name or not facts.destination.document:
         return None
     relay = facts.postgres.relay if facts.postgres else None
@@ -171,24 +175,24 @@ def _topics(facts: Facts) -> list[dict[str, Any]]:
     kafka = facts.kafka
     if kafka is None:
         return []
-    found = []
+    topics = []
     for name, end in sorted(kafka.totals().items()):
         starts = [kafka.starts.get(partition, 0) for partition in kafka.ends if partition[0] == name]
         numbers = {"partitions": len(starts), "end_offset": end, "records": end - sum(starts)}
-        found.append({"name": name, "exists": True, **numbers})
-    return found + [{"name": name, "exists": False} for name in kafka.missing_topics]
+        topics.append({"name": name, "exists": True, **numbers})
+    return topics + [{"name": name, "exists": False} for name in kafka.missing_topics]
 
 
 def _groups(facts: Facts) -> list[dict[str, Any]]:
     return [
         {
-            "name": found.group.name,
-            "state": found.group.state,
-            "members": found.group.members,
-            "lag": found.lag,
-            "lag_seconds": found.lag_seconds,
+            "name": group_facts.group.name,
+            "state": group_facts.group.state,
+            "members": group_facts.group.members,
+            "lag": group_facts.lag,
+            "lag_seconds": group_facts.lag_seconds,
         }
-        for found in facts.groups
+        for group_facts in facts.groups
     ]
 
 
@@ -213,7 +217,10 @@ def _server(facts: Facts) -> dict[str, Any] | None:
 def slot_row(
     postgres: PostgresSample, slot: Slot, ours: bool, ends: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Describe a replication slot as a JSON object, including its retained WAL and its xmin ages."""
+    """Describe a replication slot as a JSON object, including its retained WAL and its xmin ages.
+
+    `ours` says whether the slot is this pipeline's. `ends` is its nearest forecast, as `left` returns it.
+    """
     return {
         "name": slot.name,
         "ours": ours,

@@ -31,32 +31,38 @@ def row(answer: Assessment) -> tuple[str, ...]:
 
 
 def _seconds_left(answer: Assessment) -> float:
+    """Return the earliest forecast of a lost slot or a full disk, in seconds; infinity without one."""
     left = answer.facts.left
     return math.inf if left is None or left.earliest is None else left.earliest
 
 
-def worst_first(found: Iterable[Assessment]) -> list[Assessment]:
+def worst_first(answers: Iterable[Assessment]) -> list[Assessment]:
     """Sort pipelines by descending severity, then by the time until events may be lost, then by name."""
     return sorted(
-        found, key=lambda one: (-rank(one.verdict.severity), _seconds_left(one), one.facts.names.pipeline)
+        answers,
+        key=lambda answer: (
+            -rank(answer.verdict.severity),
+            _seconds_left(answer),
+            answer.facts.names.pipeline,
+        ),
     )
 
 
-def summary(found: Sequence[Assessment], unknown: int) -> str:
+def summary(answers: Sequence[Assessment], unknown: int) -> str:
     """Count the pipelines by severity, as in `3 pipelines: 1 critical, 2 ok`.
 
     `unknown` is the number of further pipelines that have no status.
     """
-    counted = Counter(one.verdict.severity.value for one in worst_first(found))
+    counted = Counter(answer.verdict.severity.value for answer in worst_first(answers))
     counted["unknown"] = unknown
     parts = ", ".join(f"{number} {word}" for word, number in counted.items() if number)
     return f"{count(counted.total(), 'pipeline')}: {parts}".removesuffix(": ")
 
 
-def statuses(found: Iterable[Assessment], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
+def statuses(answers: Iterable[Assessment], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
     """Build a JSON document with each pipeline's status and the error of each failed definition file."""
     pipelines = [
-        {**document.status(one.facts, one.verdict), "nothing_seen": one.nothing_seen}
-        for one in worst_first(found)
+        {**document.status(answer.facts, answer.verdict), "nothing_seen": answer.nothing_seen}
+        for answer in worst_first(answers)
     ]
     return {"pipelines": pipelines, "errors": error_documents(errors)}

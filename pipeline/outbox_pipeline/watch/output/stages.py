@@ -44,32 +44,34 @@ class Stage:
 def tree(facts: Facts) -> list[Stage]:
     """List the stages in tree order, with consumer groups nested under the topics they read."""
     groups = _groups(facts)
-    found = _sources(facts)
+    stages = _sources(facts)
     placed: set[str] = set()
     for topic in _topics(facts):
-        found.append(topic)
+        stages.append(topic)
         readers = [_reader(facts, group, topic.name) for group in facts.groups if _reads(group, topic.name)]
         placed |= {reader.name for reader in readers}
-        found += readers
-    found += [replace(group, depth=TOPIC_DEPTH) for group in groups if group.name not in placed]
-    return found
+        stages += readers
+    stages += [replace(group, depth=TOPIC_DEPTH) for group in groups if group.name not in placed]
+    return stages
 
 
 def judged(answer: Assessment) -> list[Stage]:
-    """List the pipeline's stages in tree order, with the severity to display for each."""
+    """List the stages in tree order, each with its severity raised to that of the worst finding about it."""
     findings = answer.verdict.all_findings
 
-    def raised(stage: Stage) -> Stage:
-        about = [one.severity for one in findings if declared()[one.code].stage == stage.kind]
-        if not about or stage.kind == "group":  # each group already has its own severity
+    def with_worst_severity(stage: Stage) -> Stage:
+        severities = [
+            finding.severity for finding in findings if declared()[finding.code].stage == stage.kind
+        ]
+        if not severities or stage.kind == "group":  # each group already has its own severity
             return stage
-        return replace(stage, severity=max(stage.severity or Severity.OK, *about, key=rank))
+        return replace(stage, severity=max(stage.severity or Severity.OK, *severities, key=rank))
 
-    return [raised(stage) for stage in tree(answer.facts)]
+    return [with_worst_severity(stage) for stage in tree(answer.facts)]
 
 
 def omitted(facts: Facts) -> str:
-    """Return the text "and N more topics" for the topics that are not displayed."""
+    """Return the text "and N more topics" for the topics that are not displayed; "" if all are."""
     topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else facts.names.topics
     more = len(topics) - TOPICS_SHOWN
     return f"and {count(more, 'more topic')}" if more > 0 else ""
@@ -81,49 +83,63 @@ def lines(facts: Facts, width: int | None = None) -> list[str]:
     return [*drawn, more] if (more := omitted(facts)) else drawn
 
 
-def blocks(found: list[Stage], width: int | None) -> list[list[str]]:
-    """Render the stages and return a list of text lines for each stage."""
-    labels = [f"{_branch(found, place)}{s.kind} {escaped(s.name)}" for place, s in enumerate(found)]
-    names = max(map(cell_len, labels))
-    states = max(cell_len(stage.state) for stage in found)
-    drawn = [
-        f"{padded(label, names)}  {padded(stage.state, states)}  {stage.numbers}".rstrip()
-        for label, stage in zip(labels, found, strict=True)
+def blocks(stages: list[Stage], width: int | None) -> list[list[str]]:
+    """Render the stages and return a list of text lines for each stage.
+
+    Each stage gets one line, in aligned columns. If any of these lines is wider than `width`, every stage
+    has its state and numbers below its label instead.
+    """
+    labels = [
+        f"{_branch(stages, place)}{stage.kind} {escaped(stage.name)}" for place, stage in enumerate(stages)
     ]
+    label_width = max(map(cell_len, labels))
+    state_width = max(cell_len(stage.state) for stage in stages)
+    drawn = [
+        f"{padded(label, label_width)}  {padded(stage.state, state_width)}  {stage.numbers}".rstrip()
+        for label, stage in zip(labels, stages, strict=True)
+    ]
+
     if width is None or max(map(cell_len, drawn)) <= width:
         return [[line] for line in drawn]
-    return [list(_narrow(found, place, label, width)) for place, label in enumerate(labels)]
+    return [list(_narrow(stages, place, label, width)) for place, label in enumerate(labels)]
 
 
-def _branch(found: list[Stage], place: int) -> str:
-    depth = found[place].depth
+def _branch(stages: list[Stage], place: int) -> str:
+    """Return the tree's lines that are drawn before the label of `stages[place]`."""
+    depth = stages[place].depth
     if depth == 0:
         return ""
-    above = ["│ " if _goes_on(found, place, level) else "  " for level in range(1, depth)]
-    return "".join(above) + ("├ " if _goes_on(found, place, depth) else "└ ")
+    above = ["│ " if _goes_on(stages, place, level) else "  " for level in range(1, depth)]
+    return "".join(above) + ("├ " if _goes_on(stages, place, depth) else "└ ")
 
 
-def _goes_on(found: list[Stage], place: int, level: int) -> bool:
-    for later in found[place + 1 :]:
+def _goes_on(stages: list[Stage], place: int, level: int) -> bool:
+    """Return whether the vertical line at depth `level` continues below `stages[place]`."""
+    for later in stages[place + 1 :]:
         if later.depth <= level:
             return later.depth == level
     return False
 
 
-def _narrow(found: list[Stage], place: int, label: str, width: int) -> Iterator[str]:
-    stage = found[place]
+def _narrow(stages: list[Stage], place: int, label: str, width: int) -> Iterator[str]:
+    """Yield the lines of `stages[place]` for a narrow terminal: its label, then its state and numbers."""
+    stage = stages[place]
     yield shortened(label, width)
-    below = place + 1 < len(found) and found[place + 1].depth > stage.depth
-    stem = "".join("│ " if _goes_on(found, place, level) else "  " for level in range(1, stage.depth + 1))
-    stem += "│ " if below else "  "
-    said = ", ".join(part for part in (stage.state, stage.numbers) if part)
+
+    has_children = place + 1 < len(stages) and stages[place + 1].depth > stage.depth
+    stem = "".join("│ " if _goes_on(stages, place, level) else "  " for level in range(1, stage.depth + 1))
+    stem += "│ " if has_children else "  "
+
+    # Non-breaking spaces keep each phrase on one line, if it fits on one.
+    details = ", ".join(part for part in (stage.state, stage.numbers) if part)
     room = width - len(stem) - 1
-    whole = [part.replace(" ", HARD_SPACE) if len(part) <= room else part for part in said.split(", ")]
-    for line in wrapped(", ".join(whole), width - len(stem)):
+    phrases = [part.replace(" ", HARD_SPACE) if len(part) <= room else part for part in details.split(", ")]
+    for line in wrapped(", ".join(phrases), width - len(stem)):
         yield stem + line.replace(HARD_SPACE, " ")
 
 
 def _sources(facts: Facts) -> list[Stage]:
+    """Return the stages before the topics: the table or the database, and what publishes its changes."""
     if facts.names.capture is Capture.OUTBOX:
         return [_table(facts), *_publishers(facts)]
     rate = f"{number(facts.insert_rate)} changes/s" if facts.insert_rate is not None else "rate unknown"
@@ -135,20 +151,22 @@ def _table(facts: Facts) -> Stage:
     outbox = facts.postgres.outbox if facts.postgres else None
     if outbox is None:
         return _absent(0, "table", facts.names.table, facts.sample.postgres)
+
     rate = f"{number(facts.insert_rate)} rows/s" if facts.insert_rate is not None else "rate unknown"
     # Both estimates are 0 until the first vacuum.
     parts = [f"about {count(max(outbox.estimated_rows, outbox.live), 'row')}"]
     if outbox.bytes:
         parts.append(size(outbox.bytes))
+
     status = facts.sample.reconciliation
     if status and status.missing:
         parts.append(f"{status.missing:,} missing")
-    elif waits := None if relayed(facts) else delivery.oldest_in_flight(facts):
-        parts.append(f"oldest undelivered {duration(waits)}")
+    elif oldest_seconds := None if relayed(facts) else delivery.oldest_in_flight(facts):
+        parts.append(f"oldest undelivered {duration(oldest_seconds)}")
     elif (
         status
         and status.rows_kept
-        and waits == 0
+        and oldest_seconds == 0
         and not (status.unknown or status.written_off or facts.sample.gaps)
     ):
         parts.append("all delivered")
@@ -156,16 +174,21 @@ def _table(facts: Facts) -> Stage:
 
 
 def _publishers(facts: Facts) -> list[Stage]:
+    """Return the relay and its destination, or else the slot and the connector.
+
+    A relay that does not publish is still shown, before the slot, while it has workers or dead letters.
+    """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):
         return [_relay(facts, relay), *_destination(facts)]
-    left = relay is not None and bool(relay.workers or relay.dead_letters)
-    return [*([_relay(facts, relay)] if left else []), _slot(facts), _connector(facts)]
+    has_leftovers = relay is not None and bool(relay.workers or relay.dead_letters)
+    return [*([_relay(facts, relay)] if has_leftovers else []), _slot(facts), _connector(facts)]
 
 
 def _relay(facts: Facts, relay: RelaySample | None) -> Stage:
     if relay is None:
         return _absent(1, "relay", facts.names.pipeline, facts.sample.postgres)
+
     state = count(relay.workers, "worker") if relayed(facts) or relay.workers else "not publishing"
     parts = [f"{len(relay.held)} of {count(relay.stripes, 'stripe')} owned"] if relay.stripes else []
     if relay.oldest_seconds is not None and relayed(facts):
@@ -186,6 +209,10 @@ def _destination(facts: Facts) -> Iterator[Stage]:
 
 
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
+    """Return the stage of an object that was not found.
+
+    It is "missing" if its server gave a `sample`, and "not seen" if that was unreachable or not asked.
+    """
     if isinstance(sample, UnreachableSource) or sample is None:
         return Stage(depth, kind, name, "not seen", "", None)
     return Stage(depth, kind, name, "missing", "", Severity.CRITICAL)
@@ -195,9 +222,16 @@ def _slot(facts: Facts) -> Stage:
     slot = facts.slot
     if slot is None:
         return _absent(1, "slot", facts.names.slot, facts.sample.postgres)
-    state = "lost" if slot.lost else ("active" if slot.active else "unused")
+
+    if slot.lost:
+        state = "lost"
+    elif slot.active:
+        state = "active"
+    else:
+        state = "unused"
     if slot.wal_status not in (None, "reserved", "lost"):
         state += f", {slot.wal_status}"
+
     parts = []
     if facts.retained is not None and facts.unconfirmed is not None:
         parts = [f"{size(facts.unconfirmed)} unconfirmed", f"{size(facts.retained)} kept"]
@@ -223,13 +257,16 @@ def _connector(facts: Facts) -> Stage:
         return Stage(2, "connector", name, "external", "judged by slot and topics", None)
     if connect is None or connect.state is None:
         return _absent(2, "connector", name, facts.sample.connect)
+
     tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
-    at = f"stored {lsn.text(connect.offset_lsn)}" if connect.offset_lsn is not None else "nothing stored yet"
+    offset = (
+        f"stored {lsn.text(connect.offset_lsn)}" if connect.offset_lsn is not None else "nothing stored yet"
+    )
     if not connect.offset_known:
-        at = "offset not known"
+        offset = "offset not known"
     kind = f" ({connect.offset_type})" if connect.offset_type else ""
     return Stage(
-        2, "connector", name, f"{connect.state}, {tasks}", f"{at}{kind}", _connector_severity(connect)
+        2, "connector", name, f"{connect.state}, {tasks}", f"{offset}{kind}", _connector_severity(connect)
     )
 
 
@@ -247,8 +284,10 @@ def _topics(facts: Facts) -> list[Stage]:
         return [_absent(3, "topic", name, facts.sample.kafka) for name in names]
     ends = kafka.totals()
     shown = sorted(ends)[:TOPICS_SHOWN]
-    found = [Stage(3, "topic", name, "", f"{count(ends[name], 'record')} so far") for name in shown]
-    return found + [Stage(3, "topic", name, "missing", "", Severity.WARNING) for name in kafka.missing_topics]
+    stages = [Stage(3, "topic", name, "", f"{count(ends[name], 'record')} so far") for name in shown]
+    return stages + [
+        Stage(3, "topic", name, "missing", "", Severity.WARNING) for name in kafka.missing_topics
+    ]
 
 
 def _groups(facts: Facts) -> list[Stage]:
@@ -260,6 +299,8 @@ def _groups(facts: Facts) -> list[Stage]:
 def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
     state = f"{group.group.state.lower()}, {count(group.group.members, 'member')}"
     age = f", oldest {duration(group.lag_seconds)}" if lag and group.lag_seconds is not None else ""
+
+    # The rules see only this group, so that the severity is its own.
     names = replace(facts.names, groups=(group.group.name,))
     alone = replace(facts, groups=(group,), sample=replace(facts.sample, names=names))
     finding = records_expired(alone) or group_stopped(alone) or group_lagging(alone)
@@ -272,9 +313,10 @@ def _reads(group: GroupFacts, topic: str) -> bool:
 
 
 def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
+    """Return the stage of a group below `topic`, with the group's lag in that topic alone."""
     kafka = facts.kafka
     assert kafka is not None
-    behind = sum(one.records for (name, _), one in kafka.unread(group.group).items() if name == topic)
+    behind = sum(unread.records for (name, _), unread in kafka.unread(group.group).items() if name == topic)
     return _group(facts, group, behind)
 
 

@@ -29,11 +29,12 @@ CURVE_COLUMNS = 72
 
 def sparkline(chart: Chart, series: ChartSeries, width: int) -> str:
     """Draw a series as block characters, scaled to the peak of all series in the chart. Gaps stay blank."""
-    top = max(one.peak for one in chart.series) or 1.0
+    top = max(other.peak for other in chart.series) or 1.0
     cells = [" "] * width
     for segment in series.segments:
         columns = [round((width - 1) * (at - chart.start) / (chart.now - chart.start)) for at, _ in segment]
         for (before, last), (_, value) in zip(pairwise([columns[0], *columns]), segment, strict=True):
+            # A point fills the columns since the previous point. In a shared column the highest wins.
             for column in range(min(before + 1, last), last + 1):
                 cells[column] = max(cells[column], BLOCKS[round((len(BLOCKS) - 1) * value / top)])
     return "".join(cells)
@@ -53,7 +54,9 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
     verdict = answer.verdict
     parts: list[RenderableType] = [_verdict(verdict)]
     unreachable = remarks(verdict).unreachable
-    parts += [Text(excerpt(f"not seen: {one.source}: {one.reason}"), "yellow") for one in unreachable]
+    parts += [
+        Text(excerpt(f"not seen: {server.source}: {server.reason}"), "yellow") for server in unreachable
+    ]
     parts += [Text(f"note: {excerpt(note)}", "dim") for note in verdict.notes]
     parts += [Text(), *_stages(answer, width), Text()]
     parts += [part for chart in charts_of(answer) for part in _chart(chart, width)]
@@ -71,11 +74,12 @@ def _verdict(verdict: Verdict) -> Text:
         text.append(f"\n  {label}: {escaped(part)}", "default")
     if verdict.severity is not Severity.OK:
         text.append(f"\n  read: {runbook.command(verdict.key)}")
+
     beside = remarks(verdict)
     if beside.same_cause:
         text.append(f"\n  same cause: {beside.same_cause}", "dim")
-    for found in beside.findings:
-        text.append(f"\n  also {found.severity}: {found.code}: {excerpt(found.cause)}", "dim")
+    for finding in beside.findings:
+        text.append(f"\n  also {finding.severity}: {finding.code}: {excerpt(finding.cause)}", "dim")
     return text
 
 
@@ -85,8 +89,8 @@ def _headline(verdict: Verdict) -> Text:
 
 
 def _stages(answer: Assessment, width: int) -> Iterator[Text]:
-    found = stages.judged(answer)
-    for stage, block in zip(found, stages.blocks(found, width - 2), strict=True):
+    judged_stages = stages.judged(answer)
+    for stage, block in zip(judged_stages, stages.blocks(judged_stages, width - 2), strict=True):
         mark, style = (MARKS[stage.severity], STYLES[stage.severity]) if stage.severity else ("?", "dim")
         text = "\n  ".join(map(excerpt, block))
         yield Text.assemble((mark, style), " ", (text, "" if stage.severity is Severity.OK else style))
@@ -95,15 +99,21 @@ def _stages(answer: Assessment, width: int) -> Iterator[Text]:
 
 
 def _chart(chart: Chart, width: int) -> Iterator[RenderableType]:
+    """Yield a chart's lines: its title, a sparkline for each series, a bar for its limit, and its note."""
     yield Text.assemble((chart.title, "bold"), (f", last {duration(chart.now - chart.start)}", "dim"))
-    names, values = (min(most, width * 3 // 8) for most in (NAME_COLUMNS, VALUE_COLUMNS))
-    curve = max(1, min(CURVE_COLUMNS, width - names - values - 2))
-    rows = [(excerpt(one.name), one.present, sparkline(chart, one, curve)) for one in chart.series]
+
+    name_width, value_width = (min(most, width * 3 // 8) for most in (NAME_COLUMNS, VALUE_COLUMNS))
+    curve_width = max(1, min(CURVE_COLUMNS, width - name_width - value_width - 2))
+    rows = [
+        (excerpt(series.name), series.present, sparkline(chart, series, curve_width))
+        for series in chart.series
+    ]
     if chart.limit and chart.limit.used is not None:
-        rows.append((chart.limit.label, f"{chart.limit.used:.0%} used", bar(chart.limit.used, curve)))
+        rows.append((chart.limit.label, f"{chart.limit.used:.0%} used", bar(chart.limit.used, curve_width)))
     for name, value, blocks in rows:
-        label = padded(shortened(f"  {name}", names), names)
-        yield Text.assemble(f"{label} {value:>{values}} ", (blocks, "cyan"), no_wrap=True)
+        label = padded(shortened(f"  {name}", name_width), name_width)
+        yield Text.assemble(f"{label} {value:>{value_width}} ", (blocks, "cyan"), no_wrap=True)
+
     if chart.note:
         severity = chart.forecast.severity if chart.forecast else Severity.OK
         yield Text(f"  {chart.note}", "dim" if severity is Severity.OK else STYLES[severity])

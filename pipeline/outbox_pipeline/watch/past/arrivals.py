@@ -86,7 +86,11 @@ class _Topics:
 
 
 def compared(before: Arrivals, sample: Sample) -> Arrivals:
-    """Add a sample to the evidence. One that lacks the answer of a server adds nothing."""
+    """Return the evidence `before` with a sample added to it.
+
+    A sample that lacks the answer of a server adds nothing. The evidence starts afresh on another server or
+    timeline, and is empty for an outbox that is not compared here.
+    """
     postgres = sample.postgres
     if not isinstance(postgres, PostgresSample):
         return before
@@ -234,9 +238,10 @@ def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics 
 def _counted(
     entry: TableArrivals, before: Arrivals, postgres: PostgresSample, topics: _Topics, at: float
 ) -> TableArrivals:
-    """Add the rows and the records that are new since the previous sample.
+    """Return the entry with the rows and records added that are new in the sample taken at the time `at`.
 
-    Any new record ends the wait for all earlier rows; from then on only the tally can show a shortfall.
+    Rows without a record become awaited once late statistics cannot explain them. Any new record ends the
+    wait for all earlier rows; from then on only the tally can show a shortfall.
     """
     table = entry.table
     records = 0
@@ -283,7 +288,7 @@ def _counted(
 def _followed(
     entry: TableArrivals, before: Arrivals, sample: Sample, postgres: PostgresSample, listing: TableListing
 ) -> TableArrivals:
-    """Note whether the awaited rows were sent to the connector, and whether its slot has passed them."""
+    """Return the entry with `sent_at` and `passed` updated for its awaited rows, if it has any."""
     slot = postgres.slot(sample.names.slot)
     # The table may have been given another name or a row filter since it was listed.
     if not entry.awaited_at or entry.passed or slot is None or listing.read_at_wal < entry.awaited_wal:
@@ -304,7 +309,11 @@ def _followed(
 
 
 def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: int) -> TableArrivals:
-    """Treat the rows that the tally lacks as skipped, once the slot has passed them."""
+    """Return the entry with the rows that its tally lacks marked as skipped, once the slot has passed them.
+
+    `passed_wal` is a position that the slot had passed before the topics were read. `at` and `wal_position`
+    are the time and the end of the WAL in this sample: a new shortfall is judged when the slot gets there.
+    """
     tally = entry.tally
     if entry.unknown or not tally.rows:
         return entry
@@ -322,6 +331,7 @@ def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: in
 
 
 def _with_new_tally(entry: TableArrivals, at: float) -> TableArrivals:
+    """Return the entry with its sums started again, noting the time `at` if they end with a shortfall."""
     short_at = at if entry.tally.is_short else entry.tally.short_at
     return replace(entry, tally=Tally(entry.ahead, short_at=short_at))
 
@@ -332,17 +342,22 @@ def scope_of(entry: TableArrivals, milliseconds: int) -> ScopePart:
 
 
 def written_off(arrivals: Arrivals, parts: Iterable[ScopePart]) -> Arrivals:
-    """Forget the rows without a record that a write-off has named, unless more have been counted since."""
+    """Return the evidence without the missing rows that the `parts` of write-offs have accepted.
+
+    A table keeps its rows if more have been counted since the time that its part names.
+    """
     accepted = [part for part in parts if part.kind is LossKind.TABLE]
 
     def remaining(entry: TableArrivals) -> TableArrivals:
         if not entry.rows and not entry.tally.due:
             return entry
 
-        shown = max((part.number for part in accepted if part == scope_of(entry, part.number)), default=0)
-        if entry.rows and entry.counted_at * 1000 <= shown:
+        accepted_until_ms = max(
+            (part.number for part in accepted if part == scope_of(entry, part.number)), default=0
+        )
+        if entry.rows and entry.counted_at * 1000 <= accepted_until_ms:
             return _with_new_tally(_without_awaited_rows(entry), entry.counted_at)
-        if entry.tally.due and entry.tally.due_at * 1000 <= shown:
+        if entry.tally.due and entry.tally.due_at * 1000 <= accepted_until_ms:
             return _with_new_tally(entry, entry.tally.due_at)
         return entry
 

@@ -47,6 +47,8 @@ def _expected_operations(postgres: PostgresSample) -> dict[int, str]:
 def committed_rows(before: TableStatistics, after: TableStatistics, operations: str) -> int | None:
     """Return a lower bound on the committed changes of these kinds; None if the statistics do not tell.
 
+    `operations` is a string of the one-letter constants INSERT, UPDATE and DELETE: the kinds to count.
+
     Only `since_analyze` and `live` leave out what was rolled back. ANALYZE sets the first to zero and
     estimates the second anew, so `live` is believed only if it has grown just as the other counters have.
     """

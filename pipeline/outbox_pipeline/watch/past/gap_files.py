@@ -87,7 +87,7 @@ class GapFiles:
         for gap in gaps:
             self.remove(gap)
 
-    def written_off(self) -> list[ScopePart]:
+    def read_written_off(self) -> list[ScopePart]:
         """Return what has been written off here. A line of the log that cannot be read accepts nothing."""
         parts: list[ScopePart] = []
         with suppress(OSError):

@@ -74,6 +74,7 @@ def remember(history: History, sample: Sample) -> History:
 
 
 def _latest_server(points: Sequence[Point]) -> str | None:
+    """Return the system identifier of the server that was seen last, or None if none was."""
     return next((point.system_identifier for point in reversed(points) if point.cluster), None)
 
 
@@ -117,7 +118,10 @@ def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
 
 
 def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
-    """Spread the WAL written since the last point over its buckets, and drop those older than a day."""
+    """Return the buckets with the WAL written since the last point spread over them, for the last day.
+
+    Nothing is added across a change of server or timeline, a step back, or a pause of more than a day.
+    """
     last = next((earlier for earlier in reversed(history.points) if earlier.wal is not None), None)
     buckets = {bucket.number: bucket for bucket in history.buckets}
     if last is not None and last.wal is not None and point.wal is not None and point.at > last.at:
@@ -253,8 +257,12 @@ def save(path: Path, history: History) -> None:
     document = {
         "format": FORMAT,
         "points": history.points,
-        "buckets": [[b.number, round(b.seconds, 1), round(b.bytes)] for b in history.buckets],
-        "trend": [[p.at, p.retained, p.inserted, p.produced, p.lags] for p in history.trend],
+        "buckets": [
+            [bucket.number, round(bucket.seconds, 1), round(bucket.bytes)] for bucket in history.buckets
+        ],
+        "trend": [
+            [point.at, point.retained, point.inserted, point.produced, point.lags] for point in history.trend
+        ],
         "arrivals": history.arrivals,
         "expected": history.expected,
     }
@@ -262,7 +270,7 @@ def save(path: Path, history: History) -> None:
 
 
 def _nonempty_fields(
-    point: Point | GroupPoint | Arrivals | TableArrivals | AskedTable | ExpectedChanges,
+    instance: Point | GroupPoint | Arrivals | TableArrivals | AskedTable | ExpectedChanges,
 ) -> dict[str, Any]:
     # dataclasses.asdict would copy every value, which takes ten times as long.
-    return {name: value for name in point.__slots__ if (value := getattr(point, name)) not in _EMPTY}
+    return {name: value for name in instance.__slots__ if (value := getattr(instance, name)) not in _EMPTY}

@@ -87,11 +87,14 @@ def point_of(sample: Sample) -> Point:
     point = Point(at=sample.at, unreachable=tuple(unreachable.source for unreachable in sample.unreachable))
     if sample.reconciliation is not None and not sample.reconciliation.unavailable:
         point = replace(point, in_first_pass=sample.reconciliation.compared_until is None)
+
     if isinstance(sample.postgres, PostgresSample):
         point = _with_postgres(point, sample.postgres, sample.names.slot)
         point = replace(point, data_bytes=sample.disk.data_bytes)
+
     if isinstance(sample.connect, ConnectSample):
         point = replace(point, offset=sample.connect.offset_lsn, offset_at=sample.connect.offset_at)
+
     if isinstance(sample.kafka, KafkaSample):
         totals = sample.kafka.own_totals()
         produced = None if totals is None else sum(totals.values())
@@ -102,6 +105,7 @@ def point_of(sample: Sample) -> Point:
 
 
 def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Point:
+    """Return the point with the measurements of the server, and those of the slot if it exists."""
     server, outbox, relay = postgres.server, postgres.outbox, postgres.relay
     point = replace(
         point,

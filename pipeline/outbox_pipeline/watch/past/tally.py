@@ -32,7 +32,10 @@ class Tally(NamedTuple):
 
 
 def with_due_rows(tally: Tally, at: float, wal_position: int) -> Tally:
-    """Begin to wait for the slot if the rows lack more records than late statistics can explain."""
+    """Return the tally with its rows due at `wal_position`, if clearly too few of them have records.
+
+    It is unchanged if rows are due already, or if late statistics or noise can explain the shortfall.
+    """
     due = tally.rows - tally.earlier
     if tally.due or not _exceeds(due, tally.records, LOST_ROWS):
         return tally
@@ -45,4 +48,5 @@ def lost_rows(tally: Tally) -> int:
 
 
 def _exceeds(rows: int, records: int, at_least: int) -> bool:
+    """Return whether the rows outnumber the records by `at_least`, and by NOISE_SHARE of the rows."""
     return rows - records >= max(at_least, rows * NOISE_SHARE)

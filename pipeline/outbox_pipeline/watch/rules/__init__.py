@@ -105,7 +105,11 @@ _RULES: list[tuple[str, Setup, Rule]] = []
 
 
 def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
-    """Decorate a further rule of a verdict that is declared elsewhere."""
+    """Return a decorator that registers a check as a rule of the verdict `key`, which applies in `setups`.
+
+    Use it for a further rule of a verdict that is declared elsewhere. The decorated function returns a
+    `Finding` with the code `key` in place of the check's `Diagnosis`, or None if the check finds no fault.
+    """
 
     def register(check: Check) -> Rule:
         def rule(facts: Facts) -> Finding | None:
@@ -153,8 +157,8 @@ def rules_in(setup: Setup) -> tuple[tuple[str, Rule], ...]:
 def urgency(facts: Facts, base: Severity, stalled: float = 0.0) -> Severity:
     """Return the severity for a finding whose normal severity is `base`.
 
-    The severity is raised if events may soon be lost, or if delivery has been stalled for too long.
-    `stalled` is the number of seconds for which delivery has been stalled.
+    A warning becomes critical once `stalled`, the seconds for which delivery has stood still, reaches
+    `thresholds.stalled_critical`. Any severity is raised if the slot will soon be lost or the disk full.
     """
     if base is Severity.WARNING and stalled >= facts.thresholds.stalled_critical:
         return Severity.CRITICAL
@@ -162,15 +166,15 @@ def urgency(facts: Facts, base: Severity, stalled: float = 0.0) -> Severity:
 
 
 def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Thresholds) -> Severity:
-    """Return the severity `base`, or a higher severity if little time is left."""
+    """Return `base`, or a higher severity if the forecast leaves little time in the worst case."""
     if left is None or left.earliest is None:
         return base
 
     # A few seconds of history say little about the next hour: checkpoints and vacuum write in bursts.
-    sight = left.history_seconds * limits.sight
-    if left.earliest < min(limits.critical_left, sight):
+    trusted_seconds = left.history_seconds * limits.sight
+    if left.earliest < min(limits.critical_left, trusted_seconds):
         return Severity.CRITICAL
-    near = left.earliest < min(limits.warn_left, sight)
+    near = left.earliest < min(limits.warn_left, trusted_seconds)
     return max(base, Severity.WARNING, key=rank) if near else base
 
 
@@ -186,7 +190,11 @@ def time_left(facts: Facts) -> str:
 
 
 def without_disk_size(sample: Sample, wal_rate: float | None) -> str | None:
-    """Return how fast WAL grows and which option gives the time, unless the user has described the disk."""
+    """Return advice on the option that gives the disk's size, with the growth of the WAL if there is any.
+
+    `wal_rate` is in bytes per second. Returns None if the free space is known, or if the sample reports a
+    problem with the disk.
+    """
     if sample.disk.free_bytes is not None or sample.disk.problem:
         return None
     option = "--disk-size SIZE (or watch.disk.size) gives the time until the disk is full"
@@ -209,6 +217,7 @@ def forecast_suffix(left: SecondsLeft | None) -> str:
 
 
 def _basis(left: SecondsLeft) -> str:
+    """Return a suffix that says how much history a forecast rests on; empty if that is about a day."""
     if left.history_seconds >= 86_400 * 0.9:
         return ""
     history = f"{duration(left.history_seconds)} of history"

@@ -44,10 +44,11 @@ def overdue(facts: Facts) -> list[TableArrivals]:
 def gap_of_skipped_rows(facts: Facts, stored: Gap | None) -> Gap | None:
     """Return a gap if the slot has passed rows that got no record, since later records do not bring them.
 
-    Rows that were counted before the `stored` gap are no new loss, so its printed write-off stays valid.
+    Returns None if there are no such rows, or if all were counted before the `stored` gap. Those are no new
+    loss, so its printed write-off stays valid.
     """
     passed = [entry for entry in overdue(facts) if entry.passed]
-    stored_at = (stored.id or 0) if stored else 0
+    stored_at = (stored.id or 0) if stored else 0  # the id is a time, in epoch milliseconds
     if all(int(entry.counted_at * 1000) <= stored_at for entry in passed):
         return None
     names = sorted(entry.table.name for entry in passed)
@@ -71,9 +72,11 @@ def unknown_topics(facts: Facts) -> str | None:
 
 @rule_of("events_unknown", Setup.TABLES)
 def _changes_without_records(facts: Facts) -> Diagnosis | None:
+    """Report the overdue tables. The one with the most rows decides the cause and the next step."""
     late = overdue(facts)
     if not late:
         return None
+
     first, table = late[0], late[0].table
     name, step = table.name, LOOK_FOR_THE_CAUSE
     if table.former_name:
@@ -81,23 +84,25 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
         step = NextStep(
             f"put the new name into the connector's include list, or undo the rename. {_AFTERWARDS}"
         )
+
     topics = some_of(list(table.topics))
     is_absent = facts.kafka is not None and facts.kafka.totals().keys().isdisjoint(table.topics)
     if is_absent and all(topic in facts.arrivals.ends for topic in table.topics):
-        seen = f"topic {topics} has been deleted"
+        topic_state = f"topic {topics} has been deleted"
         step = NextStep(f"create the topic again: Connect's producer waits for it. {_AFTERWARDS}")
     elif first.has_grown:
-        seen = f"topic {topics} has grown, but lacks that many records"
+        topic_state = f"topic {topics} has grown, but lacks that many records"
     elif is_absent:
-        seen = f"topic {topics} does not exist"
+        topic_state = f"topic {topics} does not exist"
     elif facts.sample.kafka:
-        seen = f"topic {topics} has not grown"
+        topic_state = f"topic {topics} has not grown"
     else:
-        seen = f"Connect has never used topic {topics}"
+        topic_state = f"Connect has never used topic {topics}"
+
     seconds = facts.sample.at - first.awaited_at
     cause = (
         f"changes of {name} do not seem to arrive: the statistics count about "
-        f"{count(first.rows, 'changed row')}, the connector has read past that point, and {seen}"
+        f"{count(first.rows, 'changed row')}, the connector has read past that point, and {topic_state}"
     )
     names = [entry.table.name for entry in late]
     if len(names) > 1:
@@ -108,13 +113,17 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
 
 
 def summary(facts: Facts) -> tuple[str, dict[str, object]]:
-    """Say how many tables were seen to arrive, were quiet, or cannot be compared: as text, and for JSON."""
+    """Say how many tables were seen to arrive, were quiet, or cannot be compared.
+
+    Returns the text and the evidence for JSON. The evidence is empty if no table was compared.
+    """
     arrivals = facts.arrivals
     listing = (facts.postgres.listing if facts.postgres else None) or TableListing()
     left_out = f"; {listing.left_out}" if listing.left_out else ""
     if listing.unknown or not arrivals.tables:
         because = f", because {listing.unknown}" if listing.unknown else ""
         return f"no table was compared with its topic{because}{left_out}", {}
+
     groups = _grouped(arrivals)
     seconds = facts.sample.at - arrivals.since
     not_compared = sum(map(len, groups.not_compared.values()))
@@ -130,9 +139,11 @@ def summary(facts: Facts) -> tuple[str, dict[str, object]]:
     if not_compared:
         reasons = "; ".join(f"{some_of(names)}: {why}" for why, names in groups.not_compared.items())
         parts.append(f"{not_compared:,} cannot be compared ({reasons})")
+
     text = f"in the last {duration(seconds)}, {', '.join(parts)}"
     if seconds < facts.thresholds.stuck and (groups.quiet or groups.awaited):
         text += "; a loss shows only over a longer time, such as between two runs"
+
     numbers = {
         "arrived": len(groups.arrived),
         "quiet": len(groups.quiet),
@@ -156,6 +167,7 @@ class _Groups:
 
 
 def _grouped(arrivals: Arrivals) -> _Groups:
+    """Sort the tables by what was seen of their changes since `arrivals.since`."""
     groups, shared = _Groups(), shared_topics(arrivals)
     for entry in arrivals.tables:
         table, has_grown = entry.table, entry.arrived_at > arrivals.since

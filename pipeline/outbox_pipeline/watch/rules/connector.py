@@ -52,10 +52,12 @@ def down_seconds(facts: Facts) -> float:
     """Return a lower bound on how many seconds the slot has been inactive, or 0 if it is active."""
     if facts.slot is None or facts.slot.active:
         return 0.0
-    watched = unchanged_seconds(
-        facts.points, lambda p: 0 if p.pid is None and p.confirmed is not None else p.pid
+
+    # unchanged_seconds skips None, so 0 stands for a slot that was seen without a reader.
+    observed_seconds = unchanged_seconds(
+        facts.points, lambda point: 0 if point.pid is None and point.confirmed is not None else point.pid
     )
-    return max(watched, facts.slot.inactive_seconds or 0.0)
+    return max(observed_seconds, facts.slot.inactive_seconds or 0.0)
 
 
 @VerdictKind(
@@ -70,12 +72,15 @@ def down_seconds(facts: Facts) -> float:
     explains=NO_TASK,
 )
 def slot_taken(facts: Facts) -> Diagnosis | None:
+    """Report another connector with the same slot, or a reader that is not known to be our connector."""
     sender, slot, names = facts.sender, facts.slot, facts.names
     if facts.connect is not None and facts.connect.rivals and facts.connect.state != "STOPPED":
         return _shared_slot(facts, facts.connect.rivals)
+
     finding = position(facts, PositionCode.SLOT_TAKEN)
     if slot is None or sender is None or finding is None:
         return None
+
     if finding.severity is Severity.CRITICAL:
         effect = "the connector cannot use it, and events which that process consumes never reach Kafka"
     else:
@@ -95,6 +100,7 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
 
 
 def _shared_slot(facts: Facts, rivals: tuple[str, ...]) -> Diagnosis:
+    """Describe a slot that the connectors named in `rivals` are configured to read too."""
     return Diagnosis(
         f"connector {facts.names.connector} shares slot {facts.names.slot} with {', '.join(rivals)}: only "
         "one can read it at a time, and the changes that it confirms never reach the other",
@@ -150,22 +156,26 @@ def unknown_holder(facts: Facts) -> str | None:
     explains=UNREAD,
 )
 def task_failed(facts: Facts) -> Diagnosis | None:
+    """Report that the connector or a task is FAILED. A task that failed on too large a row goes first."""
     connect, names = facts.connect, facts.names
     if connect is None:
         return None
-    failed = [task for task in connect.tasks if task.state == "FAILED"]
-    if not failed and connect.state != "FAILED":
+    failed_tasks = [task for task in connect.tasks if task.state == "FAILED"]
+    if not failed_tasks and connect.state != "FAILED":
         return None
-    if large := next((task for task in failed if task_failures.is_too_large(task.trace_line)), None):
+
+    too_large = next((task for task in failed_tasks if task_failures.is_too_large(task.trace_line)), None)
+    if too_large:
         what = f"connector {names.connector} fails at every start"
         what += " because a logical message or a row is too large"
-        trace, exceptions = large.trace_line, large.exceptions or (large.trace_line,)
-    elif failed:
-        what = f"task {failed[0].id} of connector {names.connector} has failed"
-        trace, exceptions = failed[0].trace_line, failed[0].exceptions
+        trace, exceptions = too_large.trace_line, too_large.exceptions or (too_large.trace_line,)
+    elif failed_tasks:
+        what = f"task {failed_tasks[0].id} of connector {names.connector} has failed"
+        trace, exceptions = failed_tasks[0].trace_line, failed_tasks[0].exceptions
     else:
         what = f"connector {names.connector} has failed"
         trace, exceptions = connect.trace_line, connect.exceptions
+
     failure = _explained(facts, exceptions)
     meaning = f"{failure.meaning}: " if failure.meaning else ""
     return Diagnosis(
@@ -181,7 +191,8 @@ def task_failed(facts: Facts) -> Diagnosis | None:
 
 
 def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
-    live = {topic for topic, _ in facts.kafka.ends} if facts.kafka else set()
+    """Return the cause, meaning and next step for the exceptions of a failed connector or task."""
+    existing_topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else set()
     publication = facts.postgres.publication if facts.postgres else None
     return task_failures.explain(
         exceptions,
@@ -190,7 +201,7 @@ def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Expla
             column_list=bool(publication and publication.column_list),
             config=facts.connect.config if facts.connect else None,
             foreign=bool(facts.sample.why_foreign),
-            unlisted_topics=tuple(sorted(live - set(facts.names.topics))),
+            unlisted_topics=tuple(sorted(existing_topics - set(facts.names.topics))),
             missing_privilege=missing_privilege(facts),
         ),
     )
@@ -233,23 +244,30 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
     explains=UNREAD | {"connect_unreachable"},
 )
 def connector_frozen(facts: Facts) -> Diagnosis | None:
+    """Report a reader that holds the slot, but has sent PostgreSQL no status update for too long."""
     slot, sender, postgres = facts.slot, facts.sender, facts.postgres
     if slot is None or sender is None or postgres is None or sender.reply_at is None:
         return None
-    silent = silence_of(facts.points, postgres.server).seconds
-    if silent <= _longest_silence(facts, postgres):
+
+    silent_seconds = silence_of(facts.points, postgres.server).seconds
+    if silent_seconds <= _longest_silence(facts, postgres):
         return None
+
     timeout = postgres.server.settings.wal_sender_timeout
     ending = (
         f"; the server ends the connection after wal_sender_timeout ({duration(timeout)})" if timeout else ""
     )
     return Diagnosis(
         f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, "
-        f"from {sender.client or 'this host'}) has not answered for {duration(silent)}: its process "
+        f"from {sender.client or 'this host'}) has not answered for {duration(silent_seconds)}: its process "
         f"hangs or the network is cut{ending}",
         _release_frozen(facts, sender),
-        evidence={"reply_seconds": silent, "wait_event": sender.wait_event, "flush_lag": sender.flush_lag},
-        stalled=silent,
+        evidence={
+            "reply_seconds": silent_seconds,
+            "wait_event": sender.wait_event,
+            "flush_lag": sender.flush_lag,
+        },
+        stalled=silent_seconds,
         suffixes=backlog_and_forecast(facts),
     )
 
@@ -308,7 +326,12 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     slot = facts.slot
     if slot is None or slot.lost or slot.confirmed_lsn is None:
         return None
-    points = [p for p in facts.points if p.spill_bytes is not None and p.confirmed == slot.confirmed_lsn]
+
+    points = [
+        point
+        for point in facts.points
+        if point.spill_bytes is not None and point.confirmed == slot.confirmed_lsn
+    ]
     rounds = 0
     for before, after in pairwise(points):
         grew = (after.spill_bytes or 0) > (before.spill_bytes or 0)
@@ -316,6 +339,7 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
             rounds += 1
     if rounds < 2:
         return None
+
     spilled = (points[-1].spill_bytes or 0) - (points[0].spill_bytes or 0)
     stalled = facts.sample.at - points[0].at
     return Diagnosis(
@@ -344,12 +368,14 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     explains=UNREAD,
 )
 def connector_flapping(facts: Facts) -> Diagnosis | None:
+    """Report a slot that one session after another has acquired in the last minutes."""
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
         return None
     restarts = restarts_of(facts.points, facts.thresholds.flapping)
     if restarts is None:
         return None
+
     progress = "and has confirmed nothing in that time"
     if facts.confirmed_still < restarts.seconds:
         progress = "but makes progress in between"
@@ -378,15 +404,16 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     unreachable = facts.unreachable("connect")
     if unreachable is None:
         return None
-    down = down_seconds(facts)
-    flowing = facts.slot is not None and facts.slot.active
-    effect = "the slot is still in use" if flowing else "nobody uses the slot"
+
+    seconds_down = down_seconds(facts)
+    slot_active = facts.slot is not None and facts.slot.active
+    effect = "the slot is still in use" if slot_active else "nobody uses the slot"
     return Diagnosis(
         f"{unreachable.reason}; {effect}",
         NextStep(unreachable.remedy or "start the Connect worker"),
-        evidence={"slot_active": flowing, "down_seconds": down},
-        stalled=down,
-        suffixes=() if flowing else backlog_and_forecast(facts),
+        evidence={"slot_active": slot_active, "down_seconds": seconds_down},
+        stalled=seconds_down,
+        suffixes=() if slot_active else backlog_and_forecast(facts),
     )
 
 
@@ -401,9 +428,14 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
 )
 def connector_down(facts: Facts) -> Diagnosis | None:
+    """Report a slot that nobody reads, or a RUNNING connector without a task whose slot is held.
+
+    It is no fault that nobody reads a standby's copy of the slot, or the slot during a snapshot.
+    """
     slot, connect = facts.slot, facts.connect
     if slot is None or facts.is_copy or snapshot_session(facts):
         return None
+
     is_held = slot.active and slot.confirmed_lsn is not None  # otherwise it is still being created
     if is_held and connect is not None and connect.state == "RUNNING" and not connect.tasks:
         return Diagnosis(
@@ -412,25 +444,28 @@ def connector_down(facts: Facts) -> Diagnosis | None:
             look_at_connector("unless it is just starting, read the worker's log for the reason"),
             suffixes=backlog_and_forecast(facts),
         )
+
     if not slot.unread:
         return None
-    down = down_seconds(facts)
+
+    seconds_down = down_seconds(facts)
     why, step = _DOWN_ELSEWHERE if facts.names.external else _why_down(connect, facts.names.connector)
     why, step = why_it_cannot_start(facts) or (why, step)
-    seconds = f" for {duration(down)}" if down >= 1 else ""
+    for_how_long = f" for {duration(seconds_down)}" if seconds_down >= 1 else ""
     return Diagnosis(
-        f"nobody has used slot {slot.name}{seconds}: {why}",
+        f"nobody has used slot {slot.name}{for_how_long}: {why}",
         step,
         evidence={
-            "down_seconds": down,
-            "sessions_seen": len({p.pid for p in facts.past if p.pid is not None}),
+            "down_seconds": seconds_down,
+            "sessions_seen": len({point.pid for point in facts.past if point.pid is not None}),
         },
-        stalled=down,
+        stalled=seconds_down,
         suffixes=backlog_and_forecast(facts),
     )
 
 
 def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
+    """Return a reason and a step for an unread slot, from Connect's status of the connector `name`."""
     if connect is None:
         return (
             "the reason is unknown, as Kafka Connect's status is unavailable",
@@ -443,6 +478,7 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
         )
     if connect.state == "STOPPED":
         return f"connector {name} is stopped", RESUME
+
     tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
     return (
         f"connector {name} is {connect.state}, {tasks}, but it is not connected to PostgreSQL",

@@ -53,8 +53,10 @@ PUBLISH_UNKNOWN = NextStep(
     alerts=("OutboxEventsAtRisk",),
 )
 def events_missing(facts: Facts) -> Diagnosis | None:
+    """Report events whose records the reconciliation has found missing, and the open gaps."""
     status = facts.sample.reconciliation or ReconciliationStatus()
     gaps = remembered(facts)
+
     causes = []
     if status.missing:
         causes.append(_describe_missing(status))
@@ -62,6 +64,7 @@ def events_missing(facts: Facts) -> Diagnosis | None:
         causes.append(described(gaps))
     if not causes:
         return None
+
     return Diagnosis(
         "; ".join(causes),
         _recovery_step(facts, status),
@@ -80,16 +83,18 @@ def _groups(status: ReconciliationStatus, *outcomes: Outcome) -> list[OutcomeCou
 
 
 def _first_few(names: list[str], total: int) -> str:
+    """Join the first SHOWN names, and add an ellipsis if they are fewer than `total`."""
     return ", ".join(names[:SHOWN]) + (", ..." if total > min(SHOWN, len(names)) else "")
 
 
 def _describe_missing(status: ReconciliationStatus) -> str:
     groups = _groups(status, Outcome.MISSING)
     topics = list(dict.fromkeys(group.topic for group in groups))
-    noticed = min((group.since for group in groups), default=status.at)
+    noticed_at = min((group.since for group in groups), default=status.at)
+
     text = (
         f"{count(status.missing, 'event is', 'events are')} missing from {_first_few(topics, len(topics))}, "
-        f"noticed {duration(max(0.0, status.at - noticed))} ago"
+        f"noticed {duration(max(0.0, status.at - noticed_at))} ago"
     )
     if reasons := [group.why for group in groups if group.why]:
         text += f"; {reasons[0]}"
@@ -99,7 +104,11 @@ def _describe_missing(status: ReconciliationStatus) -> str:
 
 
 def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
-    """Return the step that publishes the missing events, after repairing what still loses new ones."""
+    """Return the next step for missing events and open gaps.
+
+    Whatever still loses new events is repaired first. Then a recovery publishes the rows. A write-off is
+    advised only if nothing is left to publish.
+    """
     for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
         if facts.slot is not None and (fault := rule(facts)) is not None:
             return fault.next_step
@@ -107,9 +116,11 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
         return restore(facts, lost=True)
     if facts.slot and facts.kafka and facts.kafka.missing_topics:
         return RECREATE_TOPIC
+
     if status.unavailable and status.repair:
         # Until then, the checkpoint cannot learn what a recovery has published.
         return NextStep(status.remedy, (*status.repair, RECOVER))
+
     if status.missing > status.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
     if not status.missing:
@@ -121,12 +132,17 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
 
 
 def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
-    """Return a write-off for gaps that no audit can close, once a recovery has nothing left to do."""
+    """Return the step for open gaps while no event is known to be missing: a recovery or a write-off.
+
+    A write-off is advised only for gaps that no audit can close. That requires that a publisher is in place,
+    that the comparison is current and has passed every gap, and that rows could be deleted at the time.
+    """
     gaps = remembered(facts)
     relayed = facts.postgres is not None and facts.postgres.by_relay(facts.names.slot)
     slot_is_read = facts.slot is not None and facts.slot.active
     if not (relayed or slot_is_read) or not is_current(facts):
         return RECOVERY
+
     for gap in gaps:
         if status.had_rows_at(gap.seen_at) or (status.compared_until or 0.0) < (gap.seen_at or 0.0):
             return RECOVERY
@@ -139,16 +155,19 @@ def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
 
 
 def _decide_unknown(status: ReconciliationStatus) -> NextStep:
-    """Publish what may have been lost. Only what a recovery cannot settle is accepted."""
+    """Return the next step for events whose delivery is unknown.
+
+    It is a write-off if a recovery can settle none of the reasons. Otherwise it publishes the events again.
+    """
     reasons = {group.reason for group in _groups(status, Outcome.UNKNOWN)}
-    accepted = {
+    beyond_recovery = {
         ReasonCode.BEFORE_FIRST_LOOK,
         ReasonCode.ROW_DELETED,
         ReasonCode.SHARED_POSITION,
         ReasonCode.OTHER_TOPIC,
         *ONCE_DELIVERED,
     }
-    if not reasons <= accepted:
+    if not reasons <= beyond_recovery:
         return PUBLISH_UNKNOWN
     return NextStep(
         "if the consumers have these events, accept that; otherwise publish them with the option "
@@ -167,12 +186,14 @@ def _decide_unknown(status: ReconciliationStatus) -> NextStep:
     alerts=("OutboxEventsUnknown",),
 )
 def events_unknown(facts: Facts) -> Diagnosis | None:
+    """Report events that were not found on Kafka for a reason that may be harmless, such as retention."""
     status = facts.sample.reconciliation
     if status is None:
         return None
     groups = _groups(status, Outcome.UNKNOWN)
     if not groups:
         return None
+
     unknown = sum(group.count for group in groups)
     return Diagnosis(
         f"it is not known whether {count(unknown, 'event')} reached {groups[0].topic or 'Kafka'}: "
@@ -212,9 +233,14 @@ def oldest_in_flight(facts: Facts) -> float | None:
     alerts=("OutboxReconciliationStale",),
 )
 def reconciliation_stale(facts: Facts) -> Diagnosis | None:
+    """Report a comparison of rows with Kafka that is broken or has fallen too far behind.
+
+    Where not every event is compared, also report rows that were written while no topic grew.
+    """
     status, age = facts.sample.reconciliation, comparison_age(facts)
     if status is None or facts.postgres is None:
         return None
+
     if status.fault:
         return Diagnosis(status.fault, NextStep(status.remedy, status.repair))
     if not status.covers_every_event and (suspicion := _rows_without_records(facts)):
@@ -222,7 +248,7 @@ def reconciliation_stale(facts: Facts) -> Diagnosis | None:
     if status.unavailable:
         return None
 
-    if age is None:
+    if age is None:  # the first pass has not ended, so its duration counts
         age = lasted(facts.points, lambda point: point.in_first_pass)
     if age < facts.thresholds.reconciliation_stale:
         return None
@@ -255,7 +281,9 @@ def _describe_behind(facts: Facts, status: ReconciliationStatus) -> str:
 def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
     """Return the finding of a pipeline without faults: `healthy`, `idle`, `verifying` or `unverified`.
 
-    `flow` describes the traffic. `idle` does so instead if no events are being written.
+    Its cause says what is known about delivery, and ends with `flow`, a text that describes the traffic.
+    If no events are being written, the caller also passes the text `idle`. That replaces `flow`, and turns
+    `healthy` into `idle`.
     """
     status = facts.sample.reconciliation
     key = "idle" if idle else "healthy"
@@ -278,11 +306,13 @@ def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
         )
     else:
         known = f"{_describe_delivered(facts, status)}; "
+
     evidence = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     return Finding(key, Severity.OK, known + (idle or flow), step, evidence=evidence)
 
 
 def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
+    """Say which events are known to be delivered, claiming no more than the comparison has shown."""
     until = f"up to {duration(comparison_age(facts) or 0.0)} ago"
     others = {
         "superseded by compaction": status.superseded,
@@ -294,7 +324,7 @@ def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
     event = "event"
     if not status.rows_kept:
         event = "remaining row"
-    elif status.kept_since != 0.0:
+    elif status.kept_since != 0.0:  # older events may have lost their rows
         event = f"event written under trigger {delete_trigger.NAME}"
 
     if status.by_batch_numbers and not status.rows_kept:
@@ -324,6 +354,7 @@ def configuration_drift(facts: Facts) -> Diagnosis | None:
     drift = facts.sample.drift
     if not drift:
         return None
+
     misroutes = any(difference.routes for difference in drift)
     first = drift[0]
     others = f" (and {count(len(drift) - 1, 'more property', 'more properties')})" if len(drift) > 1 else ""
@@ -345,14 +376,19 @@ def restore(facts: Facts, *, lost: bool) -> NextStep:
     The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems
     to belong to someone else, such as one that reads another database. In that case, the command is
     `outboxctl connectors register --accept-change`, for the configuration that was seen.
+
+    `lost` says that events have not arrived, and adds the command that publishes them again.
     """
-    first = APPLY
+    restore_command = APPLY
     if facts.sample.drift_guarded:
-        shown = fingerprint((facts.connect.config if facts.connect else None) or {})
-        first = shell.command(
-            "outboxctl connectors register {} --accept-change --replaces {}", facts.names.connector, shown
+        seen_fingerprint = fingerprint((facts.connect.config if facts.connect else None) or {})
+        restore_command = shell.command(
+            "outboxctl connectors register {} --accept-change --replaces {}",
+            facts.names.connector,
+            seen_fingerprint,
         )
+
     advice = "give the connector the configuration of the definition again"
     if lost:
-        return NextStep(f"{advice}, then publish the events that did not arrive", (first, RECOVER))
-    return NextStep(advice, (first,))
+        return NextStep(f"{advice}, then publish the events that did not arrive", (restore_command, RECOVER))
+    return NextStep(advice, (restore_command,))

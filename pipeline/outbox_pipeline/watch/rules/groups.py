@@ -13,7 +13,7 @@ from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartit
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
 from outbox_pipeline.watch.rules.slot_and_offset import open_gaps
 
-GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
+GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})  # the states of a group without a running consumer
 
 
 @VerdictKind(
@@ -26,33 +26,40 @@ GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})
     alerts=("OutboxEventsAtRisk",),
 )
 def records_expired(facts: Facts) -> Diagnosis | None:
+    """Report the open gaps for records that Kafka removed before a watched group had read them."""
     losses = {gap.scope: loss for gap in open_gaps(facts) if (loss := ExpiredRecords.of(gap))}
-    shown = {part: loss for part, loss in losses.items() if loss.group in facts.names.groups}
-    watched = list(shown.values())
+    watched_by_scope = {scope: loss for scope, loss in losses.items() if loss.group in facts.names.groups}
+    watched = list(watched_by_scope.values())
     if not watched:
         return None
+
     worst = max(watched, key=lambda loss: loss.records)
-    others = sum(loss.records for loss in watched) - worst.records
-    replays = dict.fromkeys(_replay(loss) for loss in watched if loss.aggregate_type or loss.until)
+    other_records = sum(loss.records for loss in watched) - worst.records
+    replays = dict.fromkeys(_replay_command(loss) for loss in watched if loss.aggregate_type or loss.until)
     return Diagnosis(
-        worst.gap().cause + (f" (and {others:,} more, see --json)" if others else ""),
+        worst.gap().cause + (f" (and {other_records:,} more, see --json)" if other_records else ""),
         NextStep(
             "publish the events again whose rows are left; every group gets them, after newer ones. Then "
             "accept the loss of those that were pruned, unless you can restore them. A consumer that has "
             'stopped at the deleted offsets goes on with expired="continue"',
-            (*replays, write_off_command(shown, "loss accepted")),
+            (*replays, write_off_command(watched_by_scope, "loss accepted")),
         ),
-        evidence={"expired": [{"group": e.group, "topic": e.topic, "records": e.records} for e in watched]},
+        evidence={
+            "expired": [
+                {"group": expired.group, "topic": expired.topic, "records": expired.records}
+                for expired in watched
+            ]
+        },
     )
 
 
-def _replay(expired: ExpiredRecords) -> str:
-    words = []
+def _replay_command(expired: ExpiredRecords) -> str:
+    options = []
     if expired.aggregate_type:
-        words += ["--aggregate-type", expired.aggregate_type]
+        options += ["--aggregate-type", expired.aggregate_type]
     if expired.until:
-        words += ["--until", f"{datetime.fromtimestamp(expired.until, UTC):%Y-%m-%dT%H:%M:%SZ}"]
-    return shell.command("outboxctl replay {} --reason {}", words, "expired unread")
+        options += ["--until", f"{datetime.fromtimestamp(expired.until, UTC):%Y-%m-%dT%H:%M:%SZ}"]
+    return shell.command("outboxctl replay {} --reason {}", options, "expired unread")
 
 
 @VerdictKind(
@@ -65,40 +72,46 @@ def _replay(expired: ExpiredRecords) -> str:
     alerts=("OutboxGroupBehind",),
 )
 def group_stopped(facts: Facts) -> Diagnosis | None:
+    """Report the group with the largest lag among those that have no consumer or commit nothing."""
     worst: tuple[GroupFacts, str] | None = None
     for group in facts.groups:
-        problem = _stopped(facts, group)
+        problem = _why_stopped(facts, group)
         if problem and (worst is None or group.lag > worst[0].lag):
             worst = group, problem
     if worst is None:
         return None
+
     group, problem = worst
     age = f", the oldest {duration(group.lag_seconds)} old" if group.lag_seconds else ""
+    if group.stuck is not None and group.group.members:
+        step = _look_at_record(facts, group.stuck)
+    else:
+        step = NextStep("start the consumer, or check its log for the event on which it is stuck")
     return Diagnosis(
         f"consumer group {group.group.name} {problem}; {count(group.lag, 'record')} waiting{age}",
-        _look_at_record(facts, group.stuck)
-        if group.stuck is not None and group.group.members
-        else NextStep("start the consumer, or check its log for the event on which it is stuck"),
+        step,
         evidence={
             "lag": group.lag,
             "state": group.group.state,
             "members": group.group.members,
             "still_seconds": group.still_seconds,
         },
-        # A group that has never committed may belong to a consumer that is not deployed yet.
-        severity=(
-            Severity.CRITICAL
-            if group.still_seconds >= facts.thresholds.stalled_critical and group.group.committed
-            else Severity.WARNING
-        ),
+        severity=Severity.CRITICAL if _is_critical(facts, group) else Severity.WARNING,
     )
 
 
-def _stopped(facts: Facts, group: GroupFacts) -> str:
+def _is_critical(facts: Facts, stopped: GroupFacts) -> bool:
+    # A group that has never committed may belong to a consumer that is not deployed yet.
+    return bool(stopped.group.committed) and stopped.still_seconds >= facts.thresholds.stalled_critical
+
+
+def _why_stopped(facts: Facts, group: GroupFacts) -> str:
+    """Say why a group counts as stopped, in words that follow its name; "" if it reads or has no lag."""
     if group.lag == 0:
         return ""
     if group.group.state.upper() in GONE or group.group.members == 0:
         return "has no running consumer" if group.group.committed else "has never read anything"
+
     stalled = group.still_seconds >= facts.thresholds.group_stopped
     if stalled and (group.lag_seconds is None or group.lag_seconds >= facts.thresholds.group_stopped):
         members = count(group.group.members, "member")
@@ -111,7 +124,7 @@ def _place(stuck: StuckPartition) -> str:
     return f"offset {stuck.unread.offset} of partition {stuck.number} of {stuck.topic}"
 
 
-def _blocked(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
+def _stuck_on_record(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
     """Report a group that is stuck on a single record, which adding consumers cannot fix.
 
     A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
@@ -123,19 +136,28 @@ def _blocked(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
         if group.stuck is not None
         and group.stuck.seconds >= facts.thresholds.group_stuck / (4 if group in behind else 1)
         and group.group.members
-        and not _stopped(facts, group)
+        and not _why_stopped(facts, group)
     ]
     if not blocked:
         return None
-    group, stuck = max(blocked, key=lambda one: one[1].seconds)
+
+    group, stuck = max(blocked, key=lambda group_and_partition: group_and_partition[1].seconds)
     others = ", while it reads its other partitions" if stuck.others_move else ""
     unread = f"{count(stuck.unread.records, 'record')} unread"
+    if stuck.observed:
+        cause = (
+            f"consumer group {group.group.name} has been stuck at {_place(stuck)} for "
+            f"{duration(stuck.seconds)}{others}: it is not getting past that record, with {unread}; "
+            "more consumers cannot help"
+        )
+    else:
+        cause = (
+            f"consumer group {group.group.name} stands at {_place(stuck)}{others}: that record has waited "
+            f"for {duration(stuck.seconds)}, with {unread}"
+        )
+
     return Diagnosis(
-        f"consumer group {group.group.name} has been stuck at {_place(stuck)} for {duration(stuck.seconds)}"
-        f"{others}: it is not getting past that record, with {unread}; more consumers cannot help"
-        if stuck.observed
-        else f"consumer group {group.group.name} stands at {_place(stuck)}{others}: that record has waited "
-        f"for {duration(stuck.seconds)}, with {unread}",
+        cause,
         _look_at_record(facts, stuck),
         evidence={
             "lag": group.lag,
@@ -178,16 +200,23 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     alerts=("OutboxGroupBehind",),
 )
 def group_lagging(facts: Facts) -> Diagnosis | None:
+    """Report a running group that is stuck on one record, or else the one that is furthest behind.
+
+    A group is behind if its lag is large, and either grows or includes an old record.
+    """
     limits = facts.thresholds
     behind = [
-        g
-        for g in facts.groups
-        if g.lag >= limits.group_lag
-        and not _stopped(facts, g)
-        and (g.growing or (g.lag_seconds is not None and g.lag_seconds >= limits.group_lag_seconds))
+        group
+        for group in facts.groups
+        if group.lag >= limits.group_lag
+        and not _why_stopped(facts, group)
+        and (
+            group.growing or (group.lag_seconds is not None and group.lag_seconds >= limits.group_lag_seconds)
+        )
     ]
-    if (blocked := _blocked(facts, behind)) is not None:
+    if (blocked := _stuck_on_record(facts, behind)) is not None:
         return blocked
+
     if not behind:
         return None
     worst = max(behind, key=lambda group: group.lag)

@@ -82,9 +82,12 @@ def change_setting(name: str, value: str, advice: str) -> NextStep:
 
 
 def limit_wal(value: str, advice: str, *, on_standby: bool) -> NextStep:
-    """Return the command that sets max_slot_wal_keep_size, unless that would cost a slot when it is run."""
-    end = "pg_last_wal_replay_lsn()" if on_standby else "pg_current_wal_lsn()"
-    check = _CHECK_LIMIT.format(end, quoted(value))
+    """Return the command that sets max_slot_wal_keep_size to `value`, a size with its unit.
+
+    When it is run, the command fails without a change if a usable slot already keeps more WAL than that.
+    """
+    wal_end = "pg_last_wal_replay_lsn()" if on_standby else "pg_current_wal_lsn()"
+    check = _CHECK_LIMIT.format(wal_end, quoted(value))
     change = f"ALTER SYSTEM SET max_slot_wal_keep_size = {quoted(value)}"
     return NextStep(advice, (psql(check, change, "SELECT pg_reload_conf()", stop_on_error=True),))
 

@@ -37,20 +37,24 @@ _REPAIRED: Final = {"slot_lost", "slot_missing", "slot_taken", "history_diverged
     hides=frozenset({"offset_behind_slot", "connector_stopped", "connector_down", "catching_up"}),
 )
 def recovery_running(facts: Facts) -> Diagnosis | None:
-    """Report a running recovery. A repair stays critical until events flow again, in case it hangs."""
+    """Report that a recovery is running.
+
+    It is a warning if no event is missing, and events flow or the connector could resume. Otherwise it is a
+    repair, which stays critical until events flow again, in case it hangs.
+    """
     pid = facts.postgres.recovering_pid if facts.postgres else None
     if pid is None:
         return None
 
     status = facts.sample.reconciliation
     delivers = relayed(facts) or (facts.slot is not None and facts.slot.active)
-    sound = (delivers or _can_resume(facts)) and not (status and status.missing)
+    is_intact = (delivers or _can_resume(facts)) and not (status and status.missing)
     return Diagnosis(
         f"outboxctl recover is running (pid {pid} on the database server)"
         + ("" if delivers else ", and new events wait until the connector starts again"),
         NextStep("wait until it has finished, and leave the connector alone meanwhile"),
         evidence={"pid": pid},
-        severity=Severity.WARNING if sound else Severity.CRITICAL,
+        severity=Severity.WARNING if is_intact else Severity.CRITICAL,
         stalled=None if delivers else down_seconds(facts),  # never below connector_stopped, which it hides
         suffixes=(time_left(facts),),
     )
@@ -73,10 +77,14 @@ def _can_resume(facts: Facts) -> bool:
     setups=Setup.OUTBOX | Setup.RELAY,
 )
 def maintenance_overdue(facts: Facts) -> Diagnosis | None:
-    """Judge by the tables, so that it does not matter whether the watch or a scheduled job should do it."""
+    """Report daily partitions that are running out, and old rows that are not pruned.
+
+    The tables are judged, so it does not matter whether the watch or a scheduled job does the maintenance.
+    """
     postgres = facts.postgres
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
         return None
+
     signs = [_few_partitions(facts, postgres, postgres.outbox), _old_rows(facts, postgres, postgres.outbox)]
     if not any(signs):
         return None
@@ -91,15 +99,18 @@ def maintenance_overdue(facts: Facts) -> Diagnosis | None:
 
 
 def _few_partitions(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> str | None:
+    """Say when the daily partitions run out; None if there are none, or enough for the days ahead."""
     if not (facts.names.daily and outbox.partitions):
         return None
-    left = _end_of_last_day(outbox.partitions) - postgres.server.clock
-    if left >= DAYS_AHEAD * DAY_SECONDS - facts.thresholds.maintenance_overdue:
+
+    seconds_left = _end_of_last_day(outbox.partitions) - postgres.server.clock
+    if seconds_left >= DAYS_AHEAD * DAY_SECONDS - facts.thresholds.maintenance_overdue:
         return None
+
     table = facts.names.table
-    if left <= 0:
+    if seconds_left <= 0:
         return f"the daily partitions of {table} have run out, so new rows go to its default partition"
-    return f"the daily partitions of {table} run out in {duration(left)}"
+    return f"the daily partitions of {table} run out in {duration(seconds_left)}"
 
 
 def _end_of_last_day(partitions: Iterable[str]) -> float:
@@ -114,12 +125,15 @@ def _end_of_last_day(partitions: Iterable[str]) -> float:
 
 
 def _old_rows(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> str | None:
+    """Say which table has a row that should have been pruned days ago; None if there is no such sign."""
     retention, status = facts.names.retention_seconds, facts.sample.reconciliation
     if retention is None or (status and (status.missing or status.unknown)):
         return None  # such rows must be kept, and have a verdict of their own
+
     ages = {f"{facts.names.table}_history": postgres.relay.history_seconds if postgres.relay else None}
     if not relayed(facts):  # a relay's outbox holds only rows that are not published yet
         ages[facts.names.table] = outbox.oldest_seconds
+
     # A daily partition is dropped only once its youngest row is old, which takes one day more.
     limit = retention + DAY_SECONDS + facts.thresholds.maintenance_overdue
     for table, age in ages.items():

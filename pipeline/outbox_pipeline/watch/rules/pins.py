@@ -44,30 +44,38 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
     help. The cause can be any transaction on the server that has written data, including a prepared
     transaction (measured on PostgreSQL 13 to 18).
     """
-    slot, oldest = facts.slot, facts.pin
-    if slot is None or oldest is None or facts.retained is None or facts.unconfirmed is None:
+    slot, transaction = facts.slot, facts.pin
+    if slot is None or transaction is None or facts.retained is None or facts.unconfirmed is None:
         return None
-    if oldest == snapshot_session(facts):
+    if transaction == snapshot_session(facts):
         return None
+
     left = facts.left
-    near = left is not None and left.earliest is not None and left.earliest < facts.thresholds.warn_left
-    gap = facts.retained - facts.unconfirmed
-    if not near and (
-        gap < _pinned_bytes_limit(facts) or facts.unconfirmed > max(gap, facts.thresholds.quiet_bytes)
+    is_end_near = (
+        left is not None and left.earliest is not None and left.earliest < facts.thresholds.warn_left
+    )
+    pinned_bytes = facts.retained - facts.unconfirmed  # confirmed, but still kept
+
+    # With time to spare, the transaction must keep much WAL, and the connector's backlog must not be more.
+    if not is_end_near and (
+        pinned_bytes < _pinned_bytes_limit(facts)
+        or facts.unconfirmed > max(pinned_bytes, facts.thresholds.quiet_bytes)
     ):
         return None
-    age = f", open for {duration(oldest.seconds)}" if oldest.seconds is not None else ""
+
+    age = f", open for {duration(transaction.seconds)}" if transaction.seconds is not None else ""
+    shown_bytes = max(pinned_bytes, facts.retained if is_end_near else 0)
     return Diagnosis(
-        f"{oldest.title}{age} keeps {size(max(gap, facts.retained if near else 0))} of WAL for slot "
+        f"{transaction.title}{age} keeps {size(shown_bytes)} of WAL for slot "
         f"{slot.name}; the connector is not at fault and restarting it will not help",
-        look_at(oldest),
+        look_at(transaction),
         evidence={
-            "xid": oldest.xid,
+            "xid": transaction.xid,
             "catalog_xmin": slot.catalog_xmin,
-            "gap_bytes": gap,
-            "pid": oldest.pid,
-            "gid": oldest.gid,
-            "database": oldest.database,
+            "gap_bytes": pinned_bytes,
+            "pid": transaction.pid,
+            "gid": transaction.gid,
+            "database": transaction.database,
         },
         stalled=0.0,
         suffixes=(time_left(facts),),
@@ -85,6 +93,7 @@ def _slot_creation_waits(facts: Facts) -> Diagnosis | None:
         return None
     if not slot.active or slot.confirmed_lsn is not None:
         return None
+
     cause = f"slot {slot.name} is still being created, so nothing is delivered yet"
     writer = oldest_writer(postgres)
     if writer is None:
@@ -119,21 +128,24 @@ def _pinned_bytes_limit(facts: Facts) -> int:
     effect=Effect.WAL_GROWS,
 )
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
+    """Report a slot that is not ours, keeps much more WAL and stands still, if the disk is soon full."""
     other, postgres = facts.other, facts.postgres
-    end = next((forecast for forecast in facts.reserve if forecast.end is End.DISK), None)
-    if other is None or postgres is None or end is None:
+    disk_forecast = next((forecast for forecast in facts.reserve if forecast.end is End.DISK), None)
+    if other is None or postgres is None or disk_forecast is None:
         return None
-    severity = severity_by_time(end, Severity.OK, facts.thresholds)
+
+    severity = severity_by_time(disk_forecast, Severity.OK, facts.thresholds)
     if severity is Severity.OK:
         return None
-    kept = retained_bytes(postgres, other) or 0
+
+    kept_bytes = retained_bytes(postgres, other) or 0
     return Diagnosis(
-        f"{slot_title(other)} keeps {size(kept)} of WAL and does not move",
+        f"{slot_title(other)} keeps {size(kept_bytes)} of WAL and does not move",
         look_at_slot(other),
-        evidence={"slot": other.name, "retained": kept, "pid": other.active_pid},
+        evidence={"slot": other.name, "retained": kept_bytes, "pid": other.active_pid},
         severity=severity,
         suffixes=(
-            forecast_suffix(end),
+            forecast_suffix(disk_forecast),
             "; a full disk stops every database on this server, including this pipeline's",
         ),
     )
@@ -149,17 +161,20 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxEndIsNear",),
 )
 def time_running_out(facts: Facts) -> Diagnosis | None:
+    """Report that the slot will soon be invalidated or the disk full, with the likely causes."""
     slot, left = facts.slot, facts.left
     if slot is None or left is None or facts.will_be_gone or _awaits_next_flush(facts, slot, left):
         return None
     severity = urgency(facts, Severity.OK)
     if severity is Severity.OK:
         return None
+
     explanation = "No cause was found"
     step = NextStep("see which slot keeps WAL", ("outboxctl slots",))
     if causes := list(_likely_causes(facts, slot, left)):
         explanation = "Likely cause: " + "; ".join(cause for cause, _ in causes)
         _, step = causes[0]
+
     return Diagnosis(
         f"slot {slot.name} keeps {size(facts.retained or 0)} of WAL and does not advance",
         step,
@@ -170,20 +185,25 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
 
 
 def _awaits_next_flush(facts: Facts, slot: Slot, left: SecondsLeft) -> bool:
-    """Return whether the slot only stands as that of a working connector does, with time to spare.
+    """Return whether restart_lsn may be standing still only because it awaits the next offset flush.
 
     restart_lsn follows a record by up to two offset flushes, each a minute by default. So it still stands
     when a quiet spell has just ended, and when a busy one ends it keeps the WAL of the last minute or two.
+    The result is False if nobody reads the slot, a transaction holds it back, or only minutes are left.
     """
     is_end_near = left.earliest is not None and left.earliest < facts.thresholds.stalled_critical
-    moved = unchanged_since(facts.points, lambda point: point.restart)
-    if not slot.active or facts.pin is not None or is_end_near or moved is None:
+    last_move = unchanged_since(facts.points, lambda point: point.restart)
+    if not slot.active or facts.pin is not None or is_end_near or last_move is None:
         return False
 
-    if moved is not facts.points[0] and not facts.has_piled_up(min(moved.wal or 0, slot.confirmed_lsn or 0)):
+    # It was seen to move, and little WAL has piled up since.
+    if last_move is not facts.points[0] and not facts.has_piled_up(
+        min(last_move.wal or 0, slot.confirmed_lsn or 0)
+    ):
         return True
 
-    quiet_until = max(point.at for point in facts.points if point.produced == moved.produced)
+    # Or records have only just begun to arrive after a quiet spell.
+    quiet_until = max(point.at for point in facts.points if point.produced == last_move.produced)
     return facts.records_arrive and facts.sample.at - quiet_until < 2 * facts.thresholds.stuck
 
 
@@ -193,23 +213,26 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
     `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding names
     the cause and is at least as severe.
     """
-    others = [finding for finding in findings if Effect.WAL_GROWS in declared()[finding.code].effect]
-    worst = max((rank(finding.severity) for finding in others), default=-1)
+    causes = [finding for finding in findings if Effect.WAL_GROWS in declared()[finding.code].effect]
+    worst_rank = max((rank(finding.severity) for finding in causes), default=-1)
     return [
         finding
         for finding in findings
-        if finding.code != "time_running_out" or rank(finding.severity) > worst
+        if finding.code != "time_running_out" or rank(finding.severity) > worst_rank
     ]
 
 
 def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:
+    """Yield the possible reasons why WAL piles up, each with its step. The caller advises the first."""
     postgres = facts.postgres
     if postgres is None:
         return
+
     if snapshot_session(facts) is not None:
         advice = "make room for the WAL until it ends: a restart begins the snapshot again"
         yield "the connector takes a snapshot", NextStep(advice, ("outboxctl slots",))
         return
+
     if (holder := facts.pin) is not None:
         age = f", open for {duration(holder.seconds)}" if holder.seconds is not None else ""
         yield f"{holder.title}{age}", look_at(holder)

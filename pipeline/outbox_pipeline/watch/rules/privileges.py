@@ -24,7 +24,10 @@ _ROLE = shell.ShellVariable("CONNECTOR_ROLE", "set it to the role that is to hav
 
 
 def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if the connector's role cannot start to read its slot."""
+    """Return a reason and a step if the connector's role may not replicate, or read what its snapshot needs.
+
+    Returns None if it lacks nothing, or if the sample does not have its privileges.
+    """
     privileges = facts.postgres.privileges if facts.postgres else None
     if privileges is None:
         return None
@@ -54,4 +57,5 @@ def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
 
 
 def _consent(role: str) -> str:
+    """Return the sentence that asks the administrator to name the role in the command's shell variable."""
     return f"If you agree, first set {_ROLE.name}={shell.command('{}', [identifier(role)])} in your shell"

@@ -88,13 +88,13 @@ def queue_unbound(facts: Facts) -> Finding | None:
 )
 def events_unroutable(facts: Facts) -> Diagnosis | None:
     """Report events that became dead letters because RabbitMQ could not route them to any queue."""
-    relay_sample, names = relay.seen(facts), facts.names.destination
-    if relay_sample is None or not relay_sample.unroutable or names.name != RabbitMQ.name:
+    relay_sample, destination = relay.seen(facts), facts.names.destination
+    if relay_sample is None or not relay_sample.unroutable or destination.name != RabbitMQ.name:
         return None
-    more = "at least " if relay_sample.dead_letters == DEAD_LETTERS_COUNTED else ""
+    at_least = "at least " if relay_sample.dead_letters == DEAD_LETTERS_COUNTED else ""
     return Diagnosis(
-        f"RabbitMQ returned {more}{count(relay_sample.unroutable, 'event')}: no queue was bound to exchange "
-        f"{dict(names.parts)['exchange']} for the routing key",
+        f"RabbitMQ returned {at_least}{count(relay_sample.unroutable, 'event')}: no queue was bound to "
+        f"exchange {dict(destination.parts)['exchange']} for the routing key",
         NextStep(
             "bind a queue for the routing keys in the list, then retry the events",
             (relay.LIST_DEAD_LETTERS,),

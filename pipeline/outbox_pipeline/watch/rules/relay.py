@@ -24,11 +24,14 @@ def relayed(facts: Facts) -> bool:
         return True
     if facts.postgres is not None:
         return facts.postgres.by_relay(facts.names.slot)
-    return next((p.relayed for p in reversed(facts.sample_past) if p.relayed is not None), False)
+    return next((point.relayed for point in reversed(facts.sample_past) if point.relayed is not None), False)
 
 
 def oldest_event_seconds(facts: Facts) -> float | None:
-    """Return the age in seconds of the oldest unpublished event, or None if unknown."""
+    """Return the age in seconds of the oldest unpublished event: 0 without one, None if unknown.
+
+    If a connector publishes the outbox, the age is an upper bound.
+    """
     if not relayed(facts):
         return delivery.oldest_in_flight(facts)
     relay = facts.postgres.relay if facts.postgres else None
@@ -56,17 +59,23 @@ def seen(facts: Facts) -> RelaySample | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def switch_unfinished(facts: Facts) -> Diagnosis | None:
+    """Report an interrupted switch between connector and relay.
+
+    A switch to the connector that is running at this moment is reported with the severity OK.
+    """
     relay = seen(facts)
     if relay is None:
         return None
     if relay.switching:
         return Diagnosis("another process is switching the outbox to the connector", severity=Severity.OK)
+
     if relay.switch_begun and facts.slot is not None:
         to = "cdc"
     elif facts.slot is None and relay.slot_dropped_by_switch:
         to = "relay"
     else:
         return None
+
     publisher = "connector" if to == "cdc" else "relay"
     return Diagnosis(
         f"a switch of the outbox to the {publisher} was interrupted, so nothing is being published"
@@ -87,9 +96,11 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def two_publishers(facts: Facts) -> Diagnosis | None:
+    """Report a slot that appeared while the relay published, or a relay's connector that is not stopped."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
+
     if facts.slot is not None and relay.slot_appeared(names.slot):
         return Diagnosis(
             f"slot {names.slot} was created while the relay published outbox {names.table}, so the relay "
@@ -102,15 +113,15 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
             evidence={"workers": relay.workers, "slot_active": facts.slot.active},
             severity=Severity.WARNING if facts.slot.active and not relay.workers else Severity.CRITICAL,
         )
+
     if relayed(facts) and connect is not None and connect.state not in (None, "STOPPED"):
+        has_running_task = any(task.state == "RUNNING" for task in connect.tasks)
         return Diagnosis(
             f"the relay publishes outbox {names.table}, but connector {names.connector} is {connect.state}: "
             "it creates a slot when its task starts, and publishes the same rows",
             NextStep("stop the connector", ("outboxctl connectors stop",)),
             evidence={"connector_state": connect.state, "workers": relay.workers},
-            severity=Severity.CRITICAL
-            if any(task.state == "RUNNING" for task in connect.tasks)
-            else Severity.WARNING,
+            severity=Severity.CRITICAL if has_running_task else Severity.WARNING,
         )
     return None
 
@@ -127,7 +138,13 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
 )
 def relay_not_running(facts: Facts) -> Diagnosis | None:
     relay = seen(facts)
-    if relay is None or not relayed(facts) or relay.workers or relay.switching or not _confirmed(facts):
+    if (
+        relay is None
+        or not relayed(facts)
+        or relay.workers
+        or relay.switching
+        or not _is_absence_confirmed(facts)
+    ):
         return None
     return Diagnosis(
         f"the relay publishes outbox {facts.names.table}, but none of its workers runs{longest_wait(relay)}",
@@ -140,7 +157,7 @@ def relay_not_running(facts: Facts) -> Diagnosis | None:
     )
 
 
-def _confirmed(facts: Facts) -> bool:
+def _is_absence_confirmed(facts: Facts) -> bool:
     """Return whether to report now that the relay has no workers.
 
     Workers that have only just disappeared may be restarting. The result is therefore False if the
@@ -172,18 +189,27 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     alerts=("OutboxRelayStopped",),
 )
 def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
+    """Report stripes without a worker while other workers run.
+
+    Workers need a moment to take over a stripe. So nothing is reported until stripes have been free, or a
+    publishable row has waited, for `thresholds.relay_unowned` seconds.
+    """
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
         return None
+
     points = facts.points
-    owned = [point.at for point in points if point.unowned_stripes == 0 or not point.relay_workers]
-    lasted = facts.sample.at - max(owned, default=points[0].at)
-    if lasted < limit and (relay.oldest_free_seconds or 0.0) < limit:
+    times_without_fault = [
+        point.at for point in points if point.unowned_stripes == 0 or not point.relay_workers
+    ]
+    unowned_seconds = facts.sample.at - max(times_without_fault, default=points[0].at)
+    if unowned_seconds < limit and (relay.oldest_free_seconds or 0.0) < limit:
         return None
+
     have, their = ("has", "That stripe's") if relay.unowned == 1 else ("have", "Those stripes'")
     return Diagnosis(
-        f"{count(relay.unowned, 'stripe')} of {relay.stripes} {have} no worker{since(lasted)}, although "
-        f"{count(relay.workers, 'worker is', 'workers are')} running. "
+        f"{count(relay.unowned, 'stripe')} of {relay.stripes} {have} no worker{since(unowned_seconds)}, "
+        f"although {count(relay.workers, 'worker is', 'workers are')} running. "
         f"{their} events are not being published{longest_wait(relay)}",
         NextStep(
             "start another worker, which takes the free stripes. Then stop the old workers with SIGTERM and "
@@ -206,28 +232,33 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
 )
 def relay_behind(facts: Facts) -> Diagnosis | None:
+    """Report running workers whose oldest publishable row has waited for `thresholds.relay_behind`."""
     relay = seen(facts)
     if relay is None or not relayed(facts) or not relay.workers:
         return None
-    oldest = relay.oldest_free_seconds or 0.0
-    if oldest < facts.thresholds.relay_behind:
+    oldest_seconds = relay.oldest_free_seconds or 0.0
+    if oldest_seconds < facts.thresholds.relay_behind:
         return None
+
     why, step = _why_behind(facts)
     return Diagnosis(
-        f"the relay runs, but the oldest publishable event is {duration(oldest)} old: {why}",
+        f"the relay runs, but the oldest publishable event is {duration(oldest_seconds)} old: {why}",
         step,
-        evidence={"oldest_free_seconds": oldest, "workers": relay.workers, "stripes": relay.stripes},
+        evidence={"oldest_free_seconds": oldest_seconds, "workers": relay.workers, "stripes": relay.stripes},
         severity=severity_by_wait(facts, relay),
     )
 
 
 def _why_behind(facts: Facts) -> tuple[str, NextStep]:
-    if known := facts.names.destination.why_behind:
-        return known
-    arriving = rate(facts.points, lambda point: point.produced)
+    """Return the likely reason why the relay is behind, and a step. A destination's own text goes first."""
+    if reason_and_step := facts.names.destination.why_behind:
+        return reason_and_step
+
+    records_per_second = rate(facts.points, lambda point: point.produced)
     unreachable = facts.unreachable("kafka")
     if unreachable is not None:
         return unreachable.reason, NextStep(unreachable.remedy or _START_BROKERS)
+
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         topic = missing[0]
@@ -235,9 +266,11 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
             f"topic {topic} does not exist",
             NextStep(f"create topic {topic}; the relay resumes by itself"),
         )
-    if arriving:
+
+    if records_per_second:
         return (
-            f"{number(facts.insert_rate or 0.0)} rows/s come in, {number(arriving)} records/s arrive",
+            f"{number(facts.insert_rate or 0.0)} rows/s come in, "
+            f"{number(records_per_second)} records/s arrive",
             NextStep("start one more process; the processes divide the stripes among them", (START,)),
         )
     return (
@@ -260,12 +293,13 @@ def relay_dead_letters(facts: Facts) -> Diagnosis | None:
     relay = seen(facts)
     if relay is None or not relay.dead_letters:
         return None
-    more = "at least " if relay.dead_letters >= DEAD_LETTERS_COUNTED else ""
+
+    at_least = "at least " if relay.dead_letters >= DEAD_LETTERS_COUNTED else ""
     behind = "; later events of their aggregates wait behind them" if relay.blocking else ""
     are = "is" if relay.dead_letters == 1 else "are"
     return Diagnosis(
-        f"{more}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be published "
-        f"and {are} in no {facts.names.destination.holder}{behind}",
+        f"{at_least}{count(relay.dead_letters, 'event')} of outbox {facts.names.table} could not be "
+        f"published and {are} in no {facts.names.destination.holder}{behind}",
         NextStep("see why each one failed, then retry or discard them", (LIST_DEAD_LETTERS,)),
         evidence={"dead_letters": relay.dead_letters, "blocking": relay.blocking},
     )
@@ -273,26 +307,30 @@ def relay_dead_letters(facts: Facts) -> Diagnosis | None:
 
 @rule_of("kafka_unreachable", Setup.RELAY)
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
+    """Report that Kafka cannot be reached from here, and whether the relay seems to publish anyway."""
     unreachable, relay = facts.unreachable("kafka"), seen(facts)
     if unreachable is None:
         return None
+
     waits = longest_wait(relay) if relay is not None else ""
-    published = relay is not None and not relay.oldest_free_seconds and bool(facts.insert_rate)
+
+    # Rows are being written and none is waiting, so the relay must be reaching Kafka.
+    still_publishes = relay is not None and not relay.oldest_free_seconds and bool(facts.insert_rate)
     effect = (
         "but the relay still publishes, so only this command cannot reach Kafka"
-        if published
+        if still_publishes
         else f"it is not known whether events arrive{waits}"
     )
     return Diagnosis(
         f"{unreachable.reason}{since(facts.unreachable_seconds('kafka'))}; {effect}",
         NextStep(unreachable.remedy or _START_BROKERS),
         evidence={"seconds": facts.unreachable_seconds("kafka")},
-        severity=Severity.WARNING if relay is None or published else severity_by_wait(facts, relay),
+        severity=Severity.WARNING if relay is None or still_publishes else severity_by_wait(facts, relay),
     )
 
 
 def while_rows_wait(facts: Facts, cause: str, next_step: NextStep) -> Diagnosis:
-    """Describe a fault that stops the relay. It is as severe as the rows have waited."""
+    """Describe a fault that stops the relay. Its severity depends on how long rows have waited."""
     relay_sample = seen(facts) or RelaySample()
     return Diagnosis(
         cause + longest_wait(relay_sample), next_step, severity=severity_by_wait(facts, relay_sample)
@@ -300,15 +338,17 @@ def while_rows_wait(facts: Facts, cause: str, next_step: NextStep) -> Diagnosis:
 
 
 def destination_fault(facts: Facts, key: str) -> Diagnosis | None:
-    """Report the fault `key` of the destination's sample as one that stops the relay."""
+    """Report the fault `key` as one that stops the relay; None if the destination's sample lacks it."""
     fault = next((fault for fault in facts.destination.faults if fault.code == key), None)
     return while_rows_wait(facts, fault.cause, fault.next_step) if fault else None
 
 
 def longest_wait(relay: RelaySample) -> str:
-    """Return text to append to a message: `; the oldest event has waited <duration>`."""
-    waits = relay.oldest_seconds
-    return f"; the oldest event has waited {duration(waits)}" if waits is not None and waits >= 1 else ""
+    """Return the suffix `; the oldest event has waited <duration>`; empty unless it is a second or more."""
+    seconds = relay.oldest_seconds
+    if seconds is not None and seconds >= 1:
+        return f"; the oldest event has waited {duration(seconds)}"
+    return ""
 
 
 def in_order(facts: Facts) -> Finding:
@@ -317,22 +357,23 @@ def in_order(facts: Facts) -> Finding:
     if relay is None:
         cause = "this server is a standby, which does not show whether the relay of its primary publishes"
         return Finding("unverified", Severity.OK, cause, NextStep("watch the primary"))
+
     workers = f"{count(relay.workers, 'worker')}, {count(relay.stripes or 0, 'stripe')}"
-    if relay.oldest_seconds is None and relay.stripes and _quiet(facts):
+    if relay.oldest_seconds is None and relay.stripes and _is_outbox_idle(facts):
         words = f"the relay ({workers}) has nothing left to publish, and no new events are being written"
         return delivery.in_order(facts, words, idle=words)
+
     flow = f"{number(facts.insert_rate)} rows/s in, " if facts.insert_rate is not None else ""
-    waits = (
-        "no row waits"
-        if relay.oldest_seconds is None
-        else f"the oldest event has waited {duration(relay.oldest_seconds)}"
-    )
+    waits = "no row waits"
+    if relay.oldest_seconds is not None:
+        waits = f"the oldest event has waited {duration(relay.oldest_seconds)}"
     if relay.stripes is None:
         waits = "this role cannot see the backlog"
     return delivery.in_order(facts, f"the relay publishes: {flow}{waits} ({workers})")
 
 
-def _quiet(facts: Facts) -> bool:
-    counted = [p for p in facts.points if p.inserted is not None]
-    same = [p.at for p in counted if p.inserted == counted[-1].inserted]
-    return bool(same) and facts.sample.at - min(same) >= facts.thresholds.idle
+def _is_outbox_idle(facts: Facts) -> bool:
+    """Return whether the samples show that no row was inserted for `thresholds.idle` seconds."""
+    counted = [point for point in facts.points if point.inserted is not None]
+    unchanged_at = [point.at for point in counted if point.inserted == counted[-1].inserted]
+    return bool(unchanged_at) and facts.sample.at - min(unchanged_at) >= facts.thresholds.idle

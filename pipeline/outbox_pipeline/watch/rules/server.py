@@ -46,9 +46,11 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     effect=Effect.UNVERIFIED,
 )
 def postgres_unreachable(facts: Facts) -> Diagnosis | None:
+    """Report that PostgreSQL did not answer: as a warning at once, as critical once that has lasted."""
     unreachable = facts.sample.postgres
     if not isinstance(unreachable, UnreachableSource):
         return None
+
     seconds = facts.unreachable_seconds("postgres")
     subject = "outbox" if facts.names.destination.only_relay else "slot"
     return Diagnosis(
@@ -70,9 +72,14 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     explains=NO_KAFKA,
 )
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
+    """Report that this process cannot reach Kafka, and what is known about delivery meanwhile.
+
+    A single failed sample is not always enough; see `Facts.unreachable`.
+    """
     unreachable = facts.unreachable("kafka")
     if unreachable is None:
         return None
+
     seconds = facts.unreachable_seconds("kafka")
     if unreachable.refused:
         effect = "it is not known whether events arrive and are read"
@@ -82,6 +89,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
         effect = "Kafka Connect keeps its state in Kafka and cannot answer or deliver without it"
     else:
         effect = "nothing can be delivered"
+
     return Diagnosis(
         f"{unreachable.reason}{since(seconds)}; {effect}",
         NextStep(unreachable.remedy or "start the brokers; the connector resumes by itself"),
@@ -92,7 +100,10 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 
 
 def still_delivers(facts: Facts) -> bool:
-    """Return whether the connector is still delivering, although this process cannot reach Kafka."""
+    """Return whether the connector is still delivering, although this process cannot reach Kafka.
+
+    The evidence is that the slot has advanced more than ACKNOWLEDGED_SECONDS after the outage began.
+    """
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unreachable_seconds("kafka")
 
 
@@ -105,11 +116,13 @@ def still_delivers(facts: Facts) -> bool:
     setups=Setup.ANY_SLOT,
 )
 def wal_unbounded(facts: Facts) -> Diagnosis | None:
+    """Report that max_slot_wal_keep_size is not set, however little WAL the slot keeps at present."""
     postgres, slot = facts.postgres, facts.slot
     if postgres is None or slot is None or facts.is_copy or slot.lost:
         return None
     if postgres.server.settings.slot_cap_bytes is not None:
         return None
+
     return Diagnosis(
         "max_slot_wal_keep_size is -1: a slot that does not advance keeps WAL until the disk is full and "
         f"PostgreSQL stops; slot {slot.name} keeps {size(facts.retained or 0)} now",
@@ -124,19 +137,24 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
 
 
 def _limit_wal(postgres: PostgresSample, free_bytes: int | None) -> NextStep:
-    """Return the step that sets a limit which fits the disk, and which invalidates no slot at once."""
+    """Return the step that sets a limit which fits the disk, and which invalidates no slot at once.
+
+    If no limit does both, the step is advice without a command. `free_bytes` is None if it is not known.
+    """
     advice = "choose more than the WAL written in your longest outage, but at most half the free disk space"
-    kept = max((retained_bytes(postgres, slot) or 0 for slot in postgres.slots), default=0)
-    limit = max(USUAL_LIMIT_BYTES, 2 * kept)
+    most_retained = max((retained_bytes(postgres, slot) or 0 for slot in postgres.slots), default=0)
+    limit = max(USUAL_LIMIT_BYTES, 2 * most_retained)
     if free_bytes is not None:
         limit = min(limit, free_bytes // 2)
-    if limit < kept + postgres.server.settings.segment_bytes:
+
+    if limit < most_retained + postgres.server.settings.segment_bytes:
         return NextStep(f"first let the slots advance or enlarge the disk. For the limit, {advice}")
     value = "10GB" if limit == USUAL_LIMIT_BYTES else f"{limit // MIB}MB"
     return limit_wal(value, advice, on_standby=postgres.server.in_recovery)
 
 
 def _kept_most(facts: Facts) -> str:
+    """Return a message suffix that names a stalled slot which keeps more WAL than ours; empty without one."""
     kept = size(retained_bytes(facts.postgres, facts.other) or 0)
     return f"; the most WAL is kept by {slot_title(facts.other)}, {kept}" if facts.other else ""
 
@@ -162,9 +180,11 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
     server = postgres.server
     if server.wal_dir_bytes is None:
         return None
+
     excess = server.wal_dir_bytes - explained_bytes(postgres)
     if excess < facts.thresholds.unexplained_bytes:
         return None
+
     if server.archive_failing:
         reason = "archive_command fails"
         step = NextStep(
@@ -180,6 +200,7 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
             "let the server free the WAL that it no longer needs",
             (psql("SELECT pg_current_xact_id()", "CHECKPOINT"),),
         )
+
     return Diagnosis(
         f"pg_wal holds {size(server.wal_dir_bytes)}, which is {size(excess)} more than expected from the "
         f"slots, wal_keep_size and max_wal_size: {reason}",
@@ -195,7 +216,7 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
 def explained_bytes(postgres: PostgresSample) -> int:
     """Return the largest expected size of pg_wal in bytes: retained WAL plus segments kept for recycling."""
     server = postgres.server
-    starts = [s.restart_lsn for s in postgres.slots if s.restart_lsn is not None and not s.lost]
+    starts = [slot.restart_lsn for slot in postgres.slots if slot.restart_lsn is not None and not slot.lost]
     retained = max((server.wal_position - start for start in starts), default=0)
     since_redo = server.wal_position - server.redo_position
     settings = server.settings
@@ -212,18 +233,25 @@ def explained_bytes(postgres: PostgresSample) -> int:
     setups=Setup.OUTBOX | Setup.RELAY,
 )
 def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
+    """Report that the outbox has many dead rows, if a transaction or slot is found that keeps them."""
     postgres, limits = facts.postgres, facts.thresholds
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
         return None
     outbox = postgres.outbox
     if outbox.dead < max(limits.dead_rows, limits.dead_ratio * outbox.live):
         return None
+
     holder = _vacuum_holder(facts, postgres)
     if holder is None:
         return None
     title, step, evidence = holder
-    recent = outbox.autovacuum_seconds is not None and outbox.autovacuum_seconds < limits.vacuum_recent
-    ran = f"; autovacuum ran {duration(outbox.autovacuum_seconds or 0)} ago without effect" if recent else ""
+
+    ran_recently = outbox.autovacuum_seconds is not None and outbox.autovacuum_seconds < limits.vacuum_recent
+    ran = (
+        f"; autovacuum ran {duration(outbox.autovacuum_seconds or 0)} ago without effect"
+        if ran_recently
+        else ""
+    )
     return Diagnosis(
         f"{table(facts.names.table)} has {count(outbox.dead, 'dead row')} and only "
         f"{count(outbox.live, 'live one')} "
@@ -242,20 +270,24 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). Neither does
     a logical slot's catalog_xmin.
     """
-    holders: list[tuple[int, OpenTransaction | Slot]] = []
+    holders: list[tuple[int, OpenTransaction | Slot]] = []  # each with its age, counted in transactions
     for holder in postgres.transactions:
         age = max(holder.xid_age or 0, holder.xmin_age or 0)
-        old = holder.seconds is None or holder.seconds >= facts.thresholds.vacuum_holder
-        if holder.database == facts.names.database and old:
+        open_long_enough = holder.seconds is None or holder.seconds >= facts.thresholds.vacuum_holder
+        if holder.database == facts.names.database and open_long_enough:
             holders.append((age, holder))
-    holders += [(s.xmin_age, s) for s in postgres.slots if s.kind == "physical" and s.xmin_age and not s.lost]
+    for slot in postgres.slots:
+        if slot.kind == "physical" and slot.xmin_age and not slot.lost:
+            holders.append((slot.xmin_age, slot))
     if not holders:
         return None
+
     age, oldest = max(holders, key=lambda pair: pair[0])
     if isinstance(oldest, Slot):
         title = f"a query on the standby that uses slot {oldest.name} (hot_standby_feedback)"
         step = NextStep("end the long query on that standby, or drop the slot if the standby is gone")
         return title, step, {"slot": oldest.name, "xmin_age": age}
+
     title = oldest.title + (f", open for {duration(oldest.seconds)}," if oldest.seconds is not None else "")
     evidence: dict[str, object] = {"gid": oldest.gid} if oldest.gid else {"pid": oldest.pid, "xmin_age": age}
     return title, look_at(oldest), evidence
@@ -270,18 +302,26 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     setups=Setup.ANY_SLOT,
 )
 def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
+    """Report that the slot's catalog_xmin is very old.
+
+    The next step points to an open transaction that is past the same threshold, or else to the connector.
+    """
     slot, limits = facts.slot, facts.thresholds
     if slot is None or slot.lost or slot.catalog_xmin_age is None:
         return None
     age = slot.catalog_xmin_age
     if age < limits.catalog_xmin_warn:
         return None
-    holders = facts.postgres.transactions if facts.postgres else ()
-    old = [holder for holder in holders if (holder.xid_age or 0) >= limits.catalog_xmin_warn]
-    if old:
-        step = look_at(old[0])
+
+    transactions = facts.postgres.transactions if facts.postgres else ()
+    old_transactions = [
+        transaction for transaction in transactions if (transaction.xid_age or 0) >= limits.catalog_xmin_warn
+    ]
+    if old_transactions:
+        step = look_at(old_transactions[0])
     else:
         step = look_at_connector("catalog_xmin is released when the slot is consumed or dropped")
+
     return Diagnosis(
         f"the catalog_xmin of slot {slot.name} is {number(age / 1e6)} million transactions old: the system "
         "catalogs bloat, query plans get worse, and in the end PostgreSQL stops to avoid wraparound",
@@ -300,12 +340,14 @@ def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     setups=Setup.ANY_SLOT | Setup.RELAY,
 )
 def slots_nearly_full(facts: Facts) -> Diagnosis | None:
+    """Report that nearly all of max_replication_slots are taken. A single slot is never reported."""
     postgres = facts.postgres
     if postgres is None:
         return None
     used, limit = len(postgres.slots), postgres.server.settings.max_replication_slots
     if used < 2 or not catalog.nearly_full(used, limit):
         return None
+
     idle = [slot.name for slot in postgres.slots if not slot.active and slot.name != facts.names.slot]
     example = f"; unused: {', '.join(sorted(idle)[:5])}" if idle else ""
     return Diagnosis(
@@ -327,17 +369,19 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     setups=Setup.ANY_SLOT,
 )
 def failover_not_ready(facts: Facts) -> Diagnosis | None:
-    """Report that the slot would be missing or unusable after a failover.
+    """Report that the slot would be missing or unusable after a failover, or waits for an absent standby.
 
-    Failover slots require PostgreSQL 17 or later.
+    Failover slots require PostgreSQL 17 or later. On a standby, its copy of the slot is judged, unless the
+    connector reads from that standby.
     """
     postgres, slot = facts.postgres, facts.slot
     if postgres is None:
         return None
     if postgres.server.in_recovery:
-        return _standby(facts, slot) if facts.read_elsewhere else None
+        return _standby_not_ready(facts, slot) if facts.read_elsewhere else None
     if postgres.server.major < 17 or slot is None or slot.lost:
         return None
+
     absent = catalog.absent_standbys(postgres.server.settings.synchronized_standby_slots, postgres.slots)
     if slot.failover and absent:
         return Diagnosis(
@@ -348,6 +392,7 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
             stalled=facts.confirmed_still,
             suffixes=(time_left(facts),),
         )
+
     if facts.names.failover and not slot.failover:
         return Diagnosis(
             f"slot {slot.name} was created without failover, so no standby keeps a copy: after a failover "
@@ -358,12 +403,17 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
     return None
 
 
-def _standby(facts: Facts, slot: Slot | None) -> Diagnosis | None:
+def _standby_not_ready(facts: Facts, slot: Slot | None) -> Diagnosis | None:
+    """Report why a standby's copy of the slot would not survive a promotion; None if it would.
+
+    `slot` is the standby's slot with the name of ours, or None if it has none.
+    """
     if slot is not None and slot.synced and not slot.lost and not slot.temporary:
         return None
     if slot is not None and slot.temporary and not slot.lost:
         cause = f"this standby's copy of slot {slot.name} is not complete yet, and a promotion would drop it"
         return Diagnosis(cause, NextStep("wait until the slot has advanced"))
+
     if slot is None:
         problem = f"this standby has no copy of slot {facts.names.slot}"
     elif slot.lost:
@@ -372,6 +422,7 @@ def _standby(facts: Facts, slot: Slot | None) -> Diagnosis | None:
         )
     else:
         problem = f"this standby's slot {slot.name} is not synced: a slot with that name already existed"
+
     step = NextStep(
         "set sync_replication_slots, hot_standby_feedback, primary_slot_name, and dbname in primary_conninfo"
     )

@@ -28,8 +28,9 @@ _SNAPSHOT_OR_ACCEPT = (
 
 @rule_of("events_missing", Setup.TABLES | Setup.UNKNOWN)
 def _gaps(facts: Facts) -> Diagnosis | None:
+    """Report the open gaps, unless there are none or only the statistics suggest a loss (NO_RECORDS)."""
     gaps = remembered(facts)
-    return None if all(gap.code == NO_RECORDS for gap in gaps) else _of_gaps(facts, gaps)
+    return None if all(gap.code == NO_RECORDS for gap in gaps) else _diagnosis_of_gaps(facts, gaps)
 
 
 @rule_of("events_unknown", Setup.TABLES)
@@ -38,10 +39,11 @@ def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
     gaps = remembered(facts)
     if [gap.code for gap in gaps] != [NO_RECORDS] or overdue(facts):
         return None
-    return _of_gaps(facts, gaps)
+    return _diagnosis_of_gaps(facts, gaps)
 
 
-def _of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Diagnosis:
+def _diagnosis_of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Diagnosis:
+    """Describe the gaps and the tables whose changes lack records, with a command that writes off both."""
     # The rows that a gap has skipped were counted, and would otherwise be reported next.
     tables = [entry for entry in facts.arrivals.tables if entry.rows or entry.tally.due][:NAMES_IN_EVIDENCE]
     names = [entry.table.name for entry in tables]
@@ -62,12 +64,13 @@ def _captured_tables(facts: Facts) -> Diagnosis | None:
     """Report a table whose changes do not arrive: as a warning, while nothing was ever written to it."""
     if facts.postgres is None or not facts.postgres.skipped or _publication_is_being_updated(facts):
         return None
-    first = max(facts.postgres.skipped, key=lambda skipped: bool(skipped.written))
+
+    worst = max(facts.postgres.skipped, key=lambda skipped: bool(skipped.written))
     return Diagnosis(
-        first.finding.cause,
-        first.finding.next_step,
-        {"finding": first.finding.code, "tables": some_of(list(first.written))},
-        Severity.CRITICAL if first.written else Severity.WARNING,
+        worst.finding.cause,
+        worst.finding.next_step,
+        {"finding": worst.finding.code, "tables": some_of(list(worst.written))},
+        Severity.CRITICAL if worst.written else Severity.WARNING,
     )
 
 
@@ -80,14 +83,21 @@ def _publication_is_being_updated(facts: Facts) -> bool:
 
 @rule_of("table_not_published", Setup.OUTBOX)
 def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
-    postgres, config = facts.postgres, facts.connect.config if facts.connect else None
+    """Report partitions of the outbox that are published under names which the connector's filters omit.
+
+    Nothing is reported if the publication itself is at fault, or if the filters cannot be evaluated here.
+    """
+    postgres = facts.postgres
+    config = facts.connect.config if facts.connect else None
     if postgres is None or postgres.outbox is None or postgres.publication is None or config is None:
         return None
     if postgres.publication.via_root or slot.table_not_published(facts) is not None:
         return None
+
     missed = [name for name in postgres.outbox.partitions if not passes_filters(config, name)]
     if not missed or not understands_filters(config):
         return None
+
     publication = facts.names.publication
     return Diagnosis(
         f"publication {publication} sends rows under the names of partitions, and the connector does not "
@@ -106,7 +116,8 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
 @rule_of("configuration_drift", Setup.OUTBOX)
 def _router_is_bypassed(facts: Facts) -> Finding | None:
     """Report a predicate that keeps rows from the router, unless a comparison of the rows would show it."""
-    status, config = facts.sample.reconciliation, facts.connect.config if facts.connect else None
+    status = facts.sample.reconciliation
+    config = facts.connect.config if facts.connect else None
     if facts.sample.drift or status is None or status.covers_every_event or not config:
         return None
     if "topic.prefix" not in config or _rows_are_routed(facts, config["topic.prefix"]):
@@ -116,11 +127,11 @@ def _router_is_bypassed(facts: Facts) -> Finding | None:
 
 def _rows_are_routed(facts: Facts, topic_prefix: str) -> bool:
     """Return whether the connector has written to the event topics, and never to that of the table itself."""
-    used = (facts.connect.used_topics if facts.connect else None) or ()
-    own = (facts.kafka.own_totals() if facts.kafka else None) or {}
-    if f"{topic_prefix}.{facts.names.table}" in used or overdue(facts):
+    used_topics = (facts.connect.used_topics if facts.connect else None) or ()
+    end_offsets = (facts.kafka.own_totals() if facts.kafka else None) or {}
+    if f"{topic_prefix}.{facts.names.table}" in used_topics or overdue(facts):
         return False
-    return any(own.get(topic) for topic in used)
+    return any(end_offsets.get(topic) for topic in used_topics)
 
 
 @rule_of("configuration_drift", Setup.CONNECTOR)
@@ -135,5 +146,6 @@ def _router_does_not_fit(facts: Facts) -> Finding | None:
 
 @lru_cache(maxsize=1024)  # a watch asks again at every sample, for each of its connectors
 def _predicate_mistake(config: tuple[tuple[str, str], ...]) -> Finding | None:
+    """Return the finding `predicate_pattern` of a configuration, given as items so that it is hashable."""
     findings = checks.check(dict(config), own_format=True)
     return next((finding for finding in findings if finding.code == "predicate_pattern"), None)

@@ -38,14 +38,16 @@ _REASONS = {
     gap="slot {0.slot} was lost",
 )
 def slot_lost(facts: Facts) -> Diagnosis | None:
+    """Report that PostgreSQL has invalidated the slot, why, and how far it had delivered."""
     slot, finding = facts.slot, position(facts, PositionCode.SLOT_LOST)
     if slot is None or finding is None:
         return None
-    reason, words = loss_of(slot)
-    since = f" Delivered up to {lsn.text(slot.confirmed_lsn)}." if slot.confirmed_lsn is not None else ""
+
+    reason, meaning = loss_of(slot)
+    up_to = f" Delivered up to {lsn.text(slot.confirmed_lsn)}." if slot.confirmed_lsn is not None else ""
     return Diagnosis(
-        f"slot {slot.name} is lost ({reason}): {words}; "
-        f"every event after its position is missing on Kafka until it is sent again from the table.{since}",
+        f"slot {slot.name} is lost ({reason}): {meaning}; "
+        f"every event after its position is missing on Kafka until it is sent again from the table.{up_to}",
         finding.next_step,
         evidence={"reason": reason, "wal_status": slot.wal_status, "confirmed_flush_lsn": slot.confirmed_lsn},
         severity=finding.severity,
@@ -75,10 +77,12 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     """Report that the slot does not exist.
 
     No WAL is being retained. If the connector starts, it creates a new slot at the current WAL position.
+    If a relay is set up but has never run, the advice is to start it, since a relay needs no slot.
     """
     postgres, finding = facts.postgres, position(facts, PositionCode.SLOT_MISSING)
     if postgres is None or finding is None:
         return None
+
     relay = postgres.relay
     awaits_relay = relay is not None and relay.set_up and relay.stored is None and not relay.unreadable
     if awaits_relay and finding.next_step == SET_UP:
@@ -86,6 +90,7 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
             "nothing publishes the outbox: a relay is set up but has never run, and there is no slot",
             NextStep("start the relay; for a connector instead, run outboxctl apply", ("outboxctl relay",)),
         )
+
     return Diagnosis(
         f"slot {facts.names.slot} does not exist on this server"
         + (", although it did a moment ago" if seen_before(facts) else "")
@@ -110,6 +115,7 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
 )
 def slot_foreign(facts: Facts) -> Diagnosis | None:
+    """Report that a slot has the pipeline's name, but is of another kind, plug-in or database."""
     slot, finding = facts.slot, position(facts, PositionCode.SLOT_FOREIGN)
     if slot is None or finding is None:
         return None
@@ -136,26 +142,28 @@ def slot_unreserved(facts: Facts) -> Diagnosis | None:
     slot, postgres = facts.slot, facts.postgres
     if slot is None or postgres is None or not slot.unreserved or facts.is_copy:
         return None
+
     settings = postgres.server.settings
-    due = checkpoints.next_start(postgres.server, facts.wal_rate)
-    needed = (facts.retained or 0) * 2
-    cap = f"{max(1, -(-needed // (1024 * 1024)))}MB"
-    limit, allowed = _limit(settings)
-    when = f"at the end of the next checkpoint, {_due(due)}"
+    checkpoint_in_seconds = checkpoints.next_start(postgres.server, facts.wal_rate)
+    needed_bytes = (facts.retained or 0) * 2
+    new_limit = f"{max(1, -(-needed_bytes // (1024 * 1024)))}MB"  # rounded up
+    setting, allowed = _limit(settings)
+
+    when = f"at the end of the next checkpoint, {_due(checkpoint_in_seconds)}"
     if facts.on_standby:
         when = "at this standby's next restartpoint, which may come at any time"
     return Diagnosis(
-        f"slot {slot.name} is {_beyond(slot)}past what {limit} ({size(allowed)}) allows; it can still be "
+        f"slot {slot.name} is {_beyond(slot)}past what {setting} ({size(allowed)}) allows; it can still be "
         f"saved, but it will be lost {when}",
         limit_wal(
-            cap,
+            new_limit,
             "look at the free disk space first, then raise the limit; do not run CHECKPOINT",
             on_standby=postgres.server.in_recovery,
         ),
         evidence={
             "safe_wal_size": slot.safe_wal_bytes,
             "retained": facts.retained,
-            "next_checkpoint": due,
+            "next_checkpoint": checkpoint_in_seconds,
         },
     )
 
@@ -180,6 +188,7 @@ def _beyond(slot: Slot) -> str:
 
 
 def _due(seconds: float) -> str:
+    """Return the clause that says when the next checkpoint begins, which is `seconds` from now."""
     return "which may have begun" if seconds < 1 else f"which begins in {duration(seconds)} at the latest"
 
 
@@ -194,9 +203,11 @@ def _due(seconds: float) -> str:
     gap="publication {0.publication} was missing",
 )
 def publication_missing(facts: Facts) -> Diagnosis | None:
+    """Report that the publication does not exist on the server that the connector reads."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.publication is not None or facts.read_elsewhere:
         return None
+
     effect = (
         "PostgreSQL 18 reports no error, and the connector will never see the rows written now"
         if postgres.server.major >= 18
@@ -222,6 +233,7 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     gap="table {0.table} was missing or renamed",
 )
 def table_missing(facts: Facts) -> Diagnosis | None:
+    """Report that the outbox does not exist. The step is to create it only if nothing else is set up yet."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.outbox is not None:
         return None
@@ -232,6 +244,7 @@ def table_missing(facts: Facts) -> Diagnosis | None:
 
 
 def _was_set_up(facts: Facts, postgres: PostgresSample) -> bool:
+    """Return whether a slot, a publication or a relay's state shows that the outbox once existed."""
     relay = postgres.relay
     return bool(facts.slot or postgres.publication or (relay and (relay.set_up or relay.stored)))
 
@@ -262,6 +275,7 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.publication is None or postgres.outbox is None:
         return None
+
     publication, name = postgres.publication, identifier(names.publication)
     advice = "repair the publication, then publish the rows that were skipped"
     if not publication.covers_table and postgres.outbox.unlogged:
@@ -283,6 +297,7 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
         repair += add_table(names)
     else:
         return None
+
     return Diagnosis(
         f"{problem}; rows written meanwhile are skipped without any error and never reach Kafka",
         NextStep(advice, (psql(repair), RECOVER)),
@@ -299,6 +314,7 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxEventsAtRisk",),
 )
 def history_diverged(facts: Facts) -> Diagnosis | None:
+    """Report a stored offset that points into WAL which this server does not have, as after a restore."""
     finding = position(facts, PositionCode.HISTORY_DIVERGED)
     if finding is None or facts.connect is None or facts.postgres is None:
         return None
@@ -325,14 +341,20 @@ def history_diverged(facts: Facts) -> Diagnosis | None:
     gap="the stored offset was older than the slot's oldest WAL",
 )
 def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
+    """Report that the slot no longer has the WAL at which the connector would resume.
+
+    The message gives the slot's position in the previous sample, if known; `confirmed_before` says why.
+    """
     slot, connect = facts.slot, facts.connect
     finding = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
     if slot is None or connect is None or connect.offset_lsn is None or finding is None:
         return None
     if connect.offset_lsn == UNFINISHED_OFFSET:  # it is no position, so there is no distance to tell
         return finding
-    before = confirmed_before(facts)
-    confirmed = before if before is not None else slot.confirmed_lsn or connect.offset_lsn
+
+    confirmed = confirmed_before(facts)
+    if confirmed is None:
+        confirmed = slot.confirmed_lsn or connect.offset_lsn
     return Diagnosis(
         f"connector {facts.names.connector} has stored position {lsn.text(connect.offset_lsn)}, but slot "
         f"{slot.name} starts at {lsn.text(confirmed)}: the {size(confirmed - connect.offset_lsn)} of WAL in "
@@ -386,6 +408,7 @@ def others_are_live(facts: Facts) -> bool:
     effect=Effect.UNVERIFIED,
 )
 def shards_differ(facts: Facts) -> Finding | None:
+    """Report what `shard_layout.judge` finds, as critical if the live shards are not the definition's."""
     if facts.postgres is None:
         return None
     finding = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
+from outbox_connectors.connector.versions import MODES_WITHOUT_SNAPSHOT
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
 from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, OpenTransaction, Slot
@@ -36,7 +37,10 @@ SAMPLE_SECONDS = 5.0
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
-    """Check the replication slot and the connector's stored offset for the problem `code`."""
+    """Return the finding `code` if `positions.judge` makes it about the slot and the stored offset.
+
+    The result is also None if PostgreSQL did not answer, or is a standby that the connector does not read.
+    """
     if facts.postgres is None or facts.read_elsewhere:
         return None
     return next((finding for finding in judge(state_of(facts, facts.postgres)) if finding.code == code), None)
@@ -46,12 +50,13 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
     """Build the input for `positions.judge`, which compares the slot with the connector's offset."""
     config = facts.connect.config if facts.connect else None
     if config is None and facts.slot and facts.names.capture is not Capture.OUTBOX:
+        # Without a configuration to compare with, whichever plug-in the slot has is accepted.
         config = {"plugin.name": facts.slot.plugin or ""}
     return SlotAndOffset(
         facts.names.slot,
         facts.names.database,
-        None if facts.slot is None else _slot(facts, facts.slot),
-        _offset(facts.connect),
+        None if facts.slot is None else _slot_as_before(facts, facts.slot),
+        _stored_offset(facts.connect),
         _log_end(facts, postgres),
         expected_plugin(config),
         slot_existed=seen_before(facts) or _may_have_offset(facts, postgres),
@@ -67,6 +72,7 @@ def offset_unknown(facts: Facts) -> bool:
 
 
 def _may_have_offset(facts: Facts, postgres: PostgresSample) -> bool:
+    """Return whether the connector may have stored an offset that cannot be read from here."""
     if facts.names.external and postgres.publication is None:
         return False  # apply has not run yet
     return offset_unknown(facts)
@@ -88,17 +94,20 @@ def fails_before_first_offset(facts: Facts) -> bool:
 
 
 def confirmed_before(facts: Facts) -> int | None:
-    """Return the slot's confirmed position in the previous sample, or None if unknown.
+    """Return the slot's confirmed position in the latest earlier sample that has one, or else None.
 
     Use this value when comparing the slot with Kafka Connect's stored offset. Within one sample, the slot may
     be read later than the offset, and would then wrongly appear to be ahead.
     """
-    before = [point.confirmed for point in facts.past if point.confirmed is not None]
-    return before[-1] if before else None
+    positions = [point.confirmed for point in facts.past if point.confirmed is not None]
+    return positions[-1] if positions else None
 
 
 def holder(facts: Facts) -> HolderKind:
-    """Determine who is using the replication slot: this pipeline's connector or another client."""
+    """Determine who is using the replication slot: this pipeline's connector or another client.
+
+    The result is UNKNOWN if that cannot be told, and also if nobody uses the slot.
+    """
     sender, connect = facts.sender, facts.connect
     if sender is None:
         return HolderKind.UNKNOWN
@@ -106,6 +115,7 @@ def holder(facts: Facts) -> HolderKind:
         return HolderKind.UNKNOWN
     if not sender.application and sender.backend_type not in (None, "walsender"):
         return HolderKind.UNKNOWN
+
     return holder_kind(
         sender,
         connect.config if connect else None,
@@ -125,7 +135,7 @@ def is_snapshot_due(facts: Facts) -> bool:
     if facts.connect is None:
         return False
     mode = (facts.connect.config or {}).get("snapshot.mode", "initial")
-    return mode == "always" or (mode not in ("no_data", "never") and not facts.connect.offset_type)
+    return mode == "always" or (mode not in MODES_WITHOUT_SNAPSHOT and not facts.connect.offset_type)
 
 
 def snapshot_session(facts: Facts) -> OpenTransaction | None:
@@ -135,7 +145,8 @@ def snapshot_session(facts: Facts) -> OpenTransaction | None:
     # At every start the connector reads its tables' columns in such a transaction, too.
     if not is_snapshot_due(facts):
         return None
-    user = facts.names.connector_user
+
+    user = facts.names.connector_user  # if it is empty, any user matches
     ours = (
         transaction
         for transaction in facts.postgres.transactions
@@ -146,15 +157,20 @@ def snapshot_session(facts: Facts) -> OpenTransaction | None:
     )
 
 
-def _slot(facts: Facts, slot: Slot) -> Slot:
-    before = confirmed_before(facts)
+def _slot_as_before(facts: Facts, slot: Slot) -> Slot:
+    """Return the slot with the confirmed position of the previous sample, and a restart_lsn no later.
+
+    Without such a sample, the confirmed position is None. `confirmed_before` gives the reason.
+    """
+    confirmed = confirmed_before(facts)
     restart = slot.restart_lsn
-    if restart is not None and before is not None:
-        restart = min(restart, before)
-    return replace(slot, restart_lsn=restart, confirmed_lsn=before)
+    if restart is not None and confirmed is not None:
+        restart = min(restart, confirmed)
+    return replace(slot, restart_lsn=restart, confirmed_lsn=confirmed)
 
 
-def _offset(connect: ConnectSample | None) -> StoredOffset | None:
+def _stored_offset(connect: ConnectSample | None) -> StoredOffset | None:
+    """Return the stored offset, without a position if it is unreadable; None if none is known."""
     if connect is None or (connect.offset_lsn is None and not connect.offset_unreadable):
         return None
     return StoredOffset(connect.offset_lsn)
@@ -170,10 +186,15 @@ def _log_end(facts: Facts, postgres: PostgresSample) -> int:
     offset was read before PostgreSQL was sampled, so timing cannot explain the difference.
     """
     end = postgres.server.wal_position
-    stored = [point.offset for point in facts.whole_past if point.offset is not None]
+    earlier_offsets = [point.offset for point in facts.whole_past if point.offset is not None]
     offset = facts.connect.offset_lsn if facts.connect else None
-    proven = bool(stored) and stored[-1] > end and offset is not None and offset >= stored[-1]
-    return end if proven else end + facts.thresholds.quiet_bytes
+    was_beyond_end = (
+        bool(earlier_offsets)
+        and earlier_offsets[-1] > end
+        and offset is not None
+        and offset >= earlier_offsets[-1]
+    )
+    return end if was_beyond_end else end + facts.thresholds.quiet_bytes
 
 
 def diverged(facts: Facts) -> bool:
@@ -188,16 +209,18 @@ def diverged(facts: Facts) -> bool:
         return False
     if offset in (gap.position for gap in remembered(facts)):
         return True
-    seen = [
+
+    with_same_offset = [
         point
         for point in facts.whole_past
         if (point.offset, point.offset_at) == (offset, facts.present.offset_at)
     ]
-    if not seen:
+    if not with_same_offset:
         return False
-    since = seen[0].at
-    later = [point for point in facts.whole_past if point.at >= since]
-    if contradicts(offset, since, _marks(later), SAMPLE_SECONDS):
+
+    first_seen_at = with_same_offset[0].at
+    later = [point for point in facts.whole_past if point.at >= first_seen_at]
+    if contradicts(offset, first_seen_at, _marks(later), SAMPLE_SECONDS):
         return True
     # The WAL position went backwards after the offset was seen, and the slot is now before that offset.
     return _went_backwards([*later, facts.present]) and _beyond_slot(facts, offset)
@@ -212,17 +235,19 @@ def reader_passed_offset(facts: Facts) -> bool:
     config = (facts.connect.config if facts.connect else None) or {}
     if config.get("lsn.flush.mode") == "connector_and_driver":
         return True
+
+    # Otherwise, one and the same session must have held the slot while restart_lsn passed the offset.
     offset = facts.present.offset or 0
-    held = [point for point in facts.points if point.restart is not None]
+    with_slot = [point for point in facts.points if point.restart is not None]
     return any(
         before.pid is not None and before.pid == after.pid
-        for before, after in pairwise(held)
+        for before, after in pairwise(with_slot)
         if (before.restart or 0) <= offset < (after.restart or 0)
     )
 
 
 def open_gaps(facts: Facts) -> tuple[Gap, ...]:
-    """Return the open gaps of all kinds."""
+    """Return the open gaps of all kinds: the sample's own if it has them, or else those of the gap table."""
     if facts.sample.gaps is not None:
         return facts.sample.gaps
     table = facts.postgres.gap_table if facts.postgres else None
@@ -241,8 +266,8 @@ def _marks(points: Sequence[Point]) -> Iterator[LogMark]:
 
 
 def _went_backwards(points: Sequence[Point]) -> bool:
-    walls = [point.wal for point in points if point.wal is not None]
-    return any(after < before for before, after in pairwise(walls))
+    wal_positions = [point.wal for point in points if point.wal is not None]
+    return any(after < before for before, after in pairwise(wal_positions))
 
 
 def _beyond_slot(facts: Facts, offset: int) -> bool:

@@ -47,6 +47,11 @@ _CHECK_KAFKA = NextStep(
     explains=NO_KAFKA,
 )
 def kafka_not_acking(facts: Facts) -> Diagnosis | None:
+    """Report a connector that reads the slot, but confirms nothing although data is waiting.
+
+    A missing topic and brokers that cannot be reached are reported without waiting for `thresholds.stuck`.
+    A frozen connector is left to `connector_frozen`.
+    """
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
@@ -54,12 +59,13 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
         return missing
     if not (_rows_waiting(facts) or sending_heartbeats(facts)):
         return None  # there is nothing to acknowledge
-    kafka = facts.unreachable("kafka")
+
+    outage = facts.unreachable("kafka")
     stalled = unacknowledged_seconds(facts)
-    if kafka is not None and not kafka.refused:
+    if outage is not None and not outage.refused:
         if still_delivers(facts) or not facts.unconfirmed:
             return None  # unreachable only from here, or nothing to deliver
-        reason = kafka.reason
+        reason = outage.reason
         step = NextStep("start the brokers; the connector resumes by itself")
     else:
         if stalled < facts.thresholds.stuck or not facts.undelivered:
@@ -67,6 +73,7 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
         reason, step = _why_not_taken(facts), _CHECK_KAFKA
         if facts.names.capture is not Capture.OUTBOX:
             reason, step = _without_outbox(facts)
+
     rows = f" ({count(facts.waiting.count, 'row')} written since)" if facts.waiting.count else ""
     return Diagnosis(
         f"the connector reads slot {slot.name} but has confirmed nothing for {duration(stalled)}{rows}: "
@@ -89,6 +96,8 @@ def _rows_waiting(facts: Facts) -> int | None:
     number is too high, because it includes the rows of other shards. To avoid a false alarm, 0 is returned
     while the reconciliation finds the rows of all shards on Kafka. The same holds if the stored offset is not
     known: the slot confirms delivered rows only with the next record.
+
+    The result is None if the number is not known yet.
     """
     too_high = facts.names.shard is not None or offset_unknown(facts)
     status = facts.sample.reconciliation
@@ -107,14 +116,15 @@ def _topic_missing(facts: Facts) -> Diagnosis | None:
     """
     config = facts.connect.config if facts.connect else None
     created_by_connect = config is None or any(key.startswith("topic.creation.") for key in config)
-    before = {name for point in facts.sample_past for name in point.topics}
+    existed_before = {name for point in facts.sample_past for name in point.topics}
     missing = [
         name
         for name in (facts.kafka.missing_topics if facts.kafka else ())
-        if name in before or not created_by_connect
+        if name in existed_before or not created_by_connect
     ]
     if not missing or not facts.slot:
         return None
+
     others = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
     stalled = unacknowledged_seconds(facts)
     waits = f"; nothing was confirmed for {duration(stalled)}" if stalled >= 1 else ""
@@ -137,8 +147,10 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
     if facts.names.capture is Capture.OUTBOX or connect is None or kafka is None or postgres is None:
         return None
     view = View(connect.config or {})
-    creates = any(key.startswith("topic.creation.default.") for key in view.config)
-    if creates or not facts.past or len({(point.confirmed, point.offset) for point in facts.points}) > 1:
+    created_by_connect = any(key.startswith("topic.creation.default.") for key in view.config)
+    if created_by_connect or not facts.past:
+        return None
+    if len({(point.confirmed, point.offset) for point in facts.points}) > 1:  # slot or offset has changed
         return None
     if facts.records_arrive:  # so the producer is not waiting
         return None
@@ -154,6 +166,7 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
         missing += sorted(set(needed) - set(kafka.totals()))
     if not missing:
         return None
+
     return Diagnosis(
         f"Kafka has no topic {some_of(missing)}: unless the brokers create it on demand, Connect's producer "
         "waits for it forever, and all later changes wait behind it",
@@ -168,9 +181,11 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
 
 
 def _why_not_taken(facts: Facts) -> str:
+    """Say why Kafka takes no records from an outbox's connector: a missing topic, or the possible causes."""
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         return f"topic {missing[0]} does not exist, and Connect's producer waits for it forever"
+
     reason = "Kafka accepts nothing: a broker is down, a topic or an ACL is missing, or a record is too large"
     if facts.names.external:
         reason += "; or the connector is paused, or lacks the configuration of outboxctl render"
@@ -203,6 +218,7 @@ def unacknowledged_seconds(facts: Facts) -> float:
     """
     heartbeats_waited = min(facts.confirmed_still, facts.heartbeat_sender_seconds)
     waited = max(heartbeats_waited, facts.waiting.seconds)
+    # Only the time of the present session counts, but the server's flush lag may show a longer wait.
     stalled = max(min(waited, facts.session_seconds), facts.waiting.flush_lag)
     # Debezium confirms to the slot only with the next record, so a stored offset is more accurate.
     return stalled if facts.offset_still is None else min(stalled, facts.offset_still)
@@ -236,35 +252,40 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
             f"advance while the outbox is quiet"
         )
         return Diagnosis(cause, SET_UP, stalled=0.0, suffixes=(time_left(facts),))
+
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
     if not facts.has_piled_up(slot.confirmed_lsn or 0) or _has_just_reconnected(facts):
         return None
     if _rows_waiting(facts) != 0 or sending_heartbeats(facts) or facts.records_arrive:
         return None
-    lag, limit = facts.flush_lag, facts.thresholds.stuck
-    long_enough = facts.confirmed_still >= limit or (lag or 0.0) >= limit
+
+    lag, stuck_seconds = facts.flush_lag, facts.thresholds.stuck
+    long_enough = facts.confirmed_still >= stuck_seconds or (lag or 0.0) >= stuck_seconds
     # If only other databases write WAL, the slot sends nothing: it has no lag and decodes no transactions.
-    sends_nothing = lag is None and facts.decoded_since == 0 and facts.confirmed_still >= limit / 3
+    sends_nothing = lag is None and facts.decoded_since == 0 and facts.confirmed_still >= stuck_seconds / 3
     if not (long_enough or sends_nothing or _offset_shows_standstill(facts)):
         return None
+
     if facts.sample.why_no_heartbeat:
-        who = f"no heartbeat is sent ({facts.sample.why_no_heartbeat})"
+        no_heartbeat = f"no heartbeat is sent ({facts.sample.why_no_heartbeat})"
     elif facts.names.heartbeat_sender:
-        who = f"no heartbeat sender ({facts.names.heartbeat_sender}) is connected"
+        no_heartbeat = f"no heartbeat sender ({facts.names.heartbeat_sender}) is connected"
     else:
-        who = "no heartbeat arrives"
+        no_heartbeat = "no heartbeat arrives"
+
     quiet = "the outbox is" if facts.names.capture is Capture.OUTBOX else "the captured tables are"
-    why = f"{quiet} quiet and {who}; other tables or databases keep writing WAL"
+    why = f"{quiet} quiet and {no_heartbeat}; other tables or databases keep writing WAL"
     outlook = "the next event will advance the slot"
     if _has_changes_without_progress(facts):
-        why = f"the connector has confirmed none of the latest changes, and {who}"
+        why = f"the connector has confirmed none of the latest changes, and {no_heartbeat}"
         outlook = "it may have been told to leave them out; if not, read the worker's log"
     if facts.on_standby:
         outlook = "or else Kafka accepts nothing: a standby counts no rows, so it cannot tell the two apart"
+
     return Diagnosis(
         f"slot {slot.name} does not advance, because {why}",
-        _bring_heartbeats_back(facts),
+        _heartbeat_step(facts),
         evidence={"still_seconds": facts.confirmed_still, "flush_lag": lag, "heartbeat_senders": 0},
         stalled=0.0,
         suffixes=(*backlog_and_forecast(facts), f"; {outlook}"),
@@ -272,20 +293,27 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
 
 
 def _has_just_reconnected(facts: Facts) -> bool:
-    """Return whether the connector has had no time yet to deliver what was written while it was away."""
+    """Return whether the connector has had no time yet to deliver what was written while it was away.
+
+    That is assumed if another process, or none, held the slot within the last third of `thresholds.stuck`.
+    """
     lately = facts.sample.at - facts.thresholds.stuck / 3
     return any(point.pid != facts.present.pid for point in facts.past if point.at >= lately and point.wal)
 
 
 def _has_changes_without_progress(facts: Facts) -> bool:
     """Return whether rows have changed lately, of whatever kind, while the slot stood still."""
-    return unchanged_seconds(facts.points, lambda point: point.inserted) < min(
-        facts.thresholds.stuck, facts.confirmed_still - LONGEST_DELAY_SECONDS
-    )
+    seconds_since_change = unchanged_seconds(facts.points, lambda point: point.inserted)
+    # The statistics come late, so a change counted just after the slot's last advance may precede it.
+    return seconds_since_change < min(facts.thresholds.stuck, facts.confirmed_still - LONGEST_DELAY_SECONDS)
 
 
 def _offset_shows_standstill(facts: Facts) -> bool:
-    """Return whether a first look shows the standstill: all WAL was read, and the stored offset is old."""
+    """Return whether the age of the stored offset shows a standstill that the history is too short for.
+
+    This applies only to a connector without an outbox in which `doctor` finds no heartbeat. It must have read
+    all WAL, and neither the slot nor the count of changes may differ between two or more samples.
+    """
     postgres, connect = facts.postgres, facts.connect
     if postgres is None or postgres.no_heartbeat is None or connect is None or connect.offset_at is None:
         return False
@@ -300,7 +328,8 @@ def _has_read_all(facts: Facts) -> bool:
     return sent is None or (facts.present.wal or 0) - sent < facts.thresholds.quiet_bytes
 
 
-def _bring_heartbeats_back(facts: Facts) -> NextStep:
+def _heartbeat_step(facts: Facts) -> NextStep:
+    """Return the next step of `heartbeat_missing`, which depends on who should send the heartbeats."""
     if facts.postgres is not None and facts.postgres.no_heartbeat is not None:
         return facts.postgres.no_heartbeat.next_step
     if facts.names.heartbeat_sender and not facts.sample.why_no_heartbeat:
@@ -352,13 +381,20 @@ def _without_heartbeat_sender(facts: Facts) -> NextStep:
     alerts=(),
 )
 def catching_up(facts: Facts) -> Diagnosis | None:
+    """Report a backlog of WAL in an active slot, which is no fault in itself.
+
+    If the slot was unused or a server unreachable within the last two minutes, a much smaller backlog counts.
+    """
     slot = facts.slot
     if slot is None or not slot.active or facts.undelivered is None:
         return None
-    came_back = any(p.pid is None or p.unreachable for p in facts.past if facts.sample.at - p.at < 120)
-    enough = facts.thresholds.quiet_bytes if not came_back else 64 * 1024
-    if facts.undelivered < enough or (not came_back and _keeps_up(facts)):
+
+    recent = (point for point in facts.past if facts.sample.at - point.at < 120)
+    came_back = any(point.pid is None or point.unreachable for point in recent)
+    least_backlog_bytes = 64 * 1024 if came_back else facts.thresholds.quiet_bytes
+    if facts.undelivered < least_backlog_bytes or (not came_back and _keeps_up(facts)):
         return None
+
     when = f", done in {duration(facts.eta)}" if facts.eta is not None else ""
     cause = f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}"
     if facts.eta is None and not facts.drain_rate:

@@ -34,22 +34,30 @@ from outbox_pipeline.watch.rules.slot_and_offset import (
 def _slot_lost(facts: Facts) -> Diagnosis | None:
     if facts.slot is None or not facts.slot.lost:
         return None
-    reason, words = slot.loss_of(facts.slot)
-    cause = f"slot {facts.names.slot} is lost ({reason}): {words}; no change after its position is delivered"
+    reason, meaning = slot.loss_of(facts.slot)
+    cause = (
+        f"slot {facts.names.slot} is lost ({reason}): {meaning}; no change after its position is delivered"
+    )
     return Diagnosis(cause, NEW_SNAPSHOT, {"reason": reason})
 
 
 @rule_of("slot_missing", Setup.TABLES | Setup.UNKNOWN)
 def _slot_missing(facts: Facts) -> Diagnosis | None:
+    """Report that the slot does not exist: either it has not been created yet, or it has disappeared."""
     if facts.slot is not None or facts.postgres is None or facts.read_elsewhere:
         return None
     if fails_before_first_offset(facts) and not seen_before(facts):
         return None  # the task has not come as far as creating it, and `task_failed` says why
+
     connect = facts.connect
     if connect and connect.offset_known and connect.offset_lsn is None and not seen_before(facts):
-        waiting = ("the connector has not created it yet", NextStep("if this lasts, read the worker's log"))
-        why, step = connector.why_it_cannot_start(facts) or waiting
+        not_created_yet = (
+            "the connector has not created it yet",
+            NextStep("if this lasts, read the worker's log"),
+        )
+        why, step = connector.why_it_cannot_start(facts) or not_created_yet
         return Diagnosis(f"slot {facts.names.slot} does not exist, and no offset is stored: {why}", step)
+
     cause = f"slot {facts.names.slot} does not exist on this server, so no change is kept for its reader"
     step = NextStep(f"make sure that this is its server. If the slot was dropped, {NEW_SNAPSHOT.advice}")
     evidence = {"slots": [slot.name for slot in facts.postgres.slots]}
@@ -58,6 +66,10 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
 
 @rule_of("publication_missing", Setup.TABLES)
 def publication_missing(facts: Facts) -> Finding | None:
+    """Report a missing publication if the slot uses pgoutput.
+
+    Nothing is reported if the task has failed before it ever delivered; `task_failed` covers that.
+    """
     if fails_before_first_offset(facts):
         return None
     return slot.publication_missing(facts) if facts.slot and facts.slot.plugin == "pgoutput" else None
@@ -73,6 +85,7 @@ def publication_missing(facts: Facts) -> Finding | None:
     alerts=(),
 )
 def snapshot_running(facts: Facts) -> Diagnosis | None:
+    """Report that the connector is taking a snapshot, initial or incremental, which is no fault."""
     session, name = snapshot_session(facts), facts.names.connector
     if session is not None:
         began = f" for {duration(session.seconds)}" if session.seconds is not None else ""
@@ -85,7 +98,11 @@ def snapshot_running(facts: Facts) -> Diagnosis | None:
 
 
 def _reader_stalled(key: str, facts: Facts) -> Finding | None:
-    """Report a slot that does not advance, without assuming what kind of program reads it."""
+    """Report a slot that does not advance, without assuming what kind of program reads it.
+
+    This is registered once for each of three verdicts, which `key` names. It asks their rules for connectors,
+    and rewords the first finding if that is the one of `key`. So at most one of the three is reported.
+    """
     finding = (
         connector.connector_down(facts)
         or slot_progress.kafka_not_acking(facts)
@@ -93,8 +110,9 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     )
     if finding is None or finding.code != key or facts.slot is None or facts.postgres is None:
         return None
+
     still = duration(facts.confirmed_still)
-    words, advice = {
+    problem, advice = {
         "connector_down": (
             "has no reader",
             "start its reader, or ask its owner whether it may be dropped",
@@ -108,7 +126,8 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
             "give its reader a heartbeat that writes to this database",
         ),
     }[key]
-    cause = f"{slot_title(facts.slot)} {words}"
+
+    cause = f"{slot_title(facts.slot)} {problem}"
     step = NextStep(advice, (show_slot(facts.slot.name),))
     return replace(finding, cause=cause, next_step=step, suffixes=backlog_and_forecast(facts))
 
@@ -118,12 +137,16 @@ for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):
 
 
 def in_order(facts: Facts) -> Finding:
-    """Return the finding for a slot without faults."""
-    flow = [f"{number(facts.insert_rate)} changes/s"] if facts.insert_rate is not None else []
-    flow += [f"{size(facts.unconfirmed)} of WAL unconfirmed"] if facts.unconfirmed is not None else []
+    """Return the finding for a slot without faults: `unverified`, since there are no event ids to compare."""
+    flow = []
+    if facts.insert_rate is not None:
+        flow.append(f"{number(facts.insert_rate)} changes/s")
+    if facts.unconfirmed is not None:
+        flow.append(f"{size(facts.unconfirmed)} of WAL unconfirmed")
+
     cause = "nothing is wrong with the slot; without event ids, the delivery of each change cannot be proven"
     evidence: dict[str, object] = {"unconfirmed": facts.unconfirmed, "insert_rate": facts.insert_rate}
     if facts.names.capture is Capture.TABLES:
-        seen, numbers = arrivals.summary(facts)
-        cause, evidence = f"no fault was found; {seen}", evidence | numbers
+        summary, arrival_evidence = arrivals.summary(facts)
+        cause, evidence = f"no fault was found; {summary}", evidence | arrival_evidence
     return Finding("unverified", Severity.OK, "; ".join((cause, *flow)), evidence=evidence)

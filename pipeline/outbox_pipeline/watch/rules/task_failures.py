@@ -143,9 +143,9 @@ class ExplainedFailure:
 
 def cause_of(exceptions: Sequence[str]) -> FailureCause:
     """Return the failure cause for a chain of exceptions, each given as `package.Class: message`."""
-    taken_apart = [_parts(exception) for exception in exceptions]
+    names_and_messages = [_parts(exception) for exception in exceptions]
     for pattern in PATTERNS:
-        for name, message in taken_apart:
+        for name, message in names_and_messages:
             if re.fullmatch(pattern.exception, name) and re.search(pattern.message, message):
                 return pattern.cause
     return FailureCause.UNKNOWN
@@ -157,19 +157,24 @@ def is_too_large(trace_line: str) -> bool:
 
 
 def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
-    """Return the cause, explanation and suggested fix for a chain of exceptions."""
+    """Return the cause, explanation and suggested fix for a chain of exceptions.
+
+    The texts come from _MEANINGS, and are adjusted to what `context` and the trace show. The explanation may
+    be empty. For a connector that `apply` did not create, a step that would run `apply` runs `plan` instead.
+    """
     cause = cause_of(exceptions)
     meaning, step = _MEANINGS.get(cause, ("", NextStep("restart the task", (RESTART,))))
     if context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:
         return ExplainedFailure(cause, *_without_outbox(cause, exceptions, context))
+
     if cause is FailureCause.COLUMN_MISSING and context.column_list:
         meaning, step = _column_list(context.names)
     elif cause is FailureCause.LOGIN and not context.names.sets_password:
-        step = _set_password(context)
+        step = _password_step(context)
     elif cause is FailureCause.TOPIC_RIGHT:
         meaning, step = _topic_right(exceptions, context)
     elif cause in (FailureCause.CLUSTER_RIGHT, FailureCause.TRANSACTION_RIGHT):
-        step = _grant(context, _right(cause, context.names))
+        step = _grant_step(context, _acl_options(cause, context.names))
     elif cause is FailureCause.REQUEST_TOO_LARGE and not _limit_was_lowered(exceptions):
         meaning, step = "", RECOVERY
     elif cause is FailureCause.RECORD_TOO_LARGE and context.unlisted_topics:
@@ -186,8 +191,9 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
         step = NextStep(
             f"{step.advice}. If a row makes it fail again, recover sets that row aside", step.commands
         )
-    elif cause is FailureCause.KAFKA_LOGIN and not _overridden(context):
+    elif cause is FailureCause.KAFKA_LOGIN and not _overrides_login(context):
         step = NextStep("first correct producer.sasl.* and producer.ssl.* of the worker", (RESTART,))
+
     if context.foreign and APPLY in step.commands:
         step = NextStep(
             "review the changes first: apply would replace the configuration of this connector, which was "
@@ -310,6 +316,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
 def _without_outbox(
     cause: FailureCause, exceptions: Sequence[str], context: FailureContext
 ) -> tuple[str, NextStep]:
+    """Return the explanation and the next step for the failure of a connector of ordinary tables."""
     trace = "\n".join(exceptions)
     meaning, advice = _WITHOUT_OUTBOX.get(cause, ("", _NOT_RECOGNIZED))
     if cause is FailureCause.PRIVILEGE and _OF_THE_PUBLICATION.search(trace):
@@ -327,7 +334,8 @@ def _without_outbox(
     return meaning, NextStep(advice, (RESTART,))
 
 
-def _right(cause: FailureCause, names: WatchedNames) -> list[object]:
+def _acl_options(cause: FailureCause, names: WatchedNames) -> list[object]:
+    """Return the options of kafka-acls.sh for the missing ACL: on the cluster or the transactional id."""
     if cause is FailureCause.CLUSTER_RIGHT:
         return ["--operation", "IdempotentWrite", "--operation", "Create", "--cluster"]
     transactional_id = shell.ShellVariable(
@@ -337,6 +345,7 @@ def _right(cause: FailureCause, names: WatchedNames) -> list[object]:
 
 
 def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
+    """Return the explanation and the next step for a publication whose column list omits a column."""
     drop = f"ALTER PUBLICATION {identifier(names.publication)} DROP TABLE {table(names.table)}"
     both = f"{drop}; {add_table(names)}"  # one -c, so one transaction
     return (
@@ -348,7 +357,8 @@ def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
     )
 
 
-def _set_password(context: FailureContext) -> NextStep:
+def _password_step(context: FailureContext) -> NextStep:
+    """Return the step that has the operator type the role's password, which the definition does not hold."""
     ask = psql(rf"\password {identifier(context.names.connector_user)}")
     return NextStep("type the password that the worker reads for database.password", (ask, APPLY))
 
@@ -362,8 +372,8 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
     refused = next((exception for exception in exceptions if "TopicAuthorizationException" in exception), "")
     topic_list = _NAMES.search(refused)
     names = context.names
-    known = [name.strip() for name in topic_list[1].split(",")] if topic_list else []
-    topics = known or list(names.topics)
+    refused_topics = [name.strip() for name in topic_list[1].split(",")] if topic_list else []
+    topics = refused_topics or list(names.topics)
     which = f"topic {topics[0]}" if len(topics) == 1 else f"one of the topics {', '.join(topics)}"
 
     options: list[object] = []
@@ -371,14 +381,15 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
         options += ["--topic", topic]
     return (
         f"the user of the connector's producer may not write to {which}",
-        _grant(context, [*_WRITE.split(), *options]),
+        _grant_step(context, [*_WRITE.split(), *options]),
     )
 
 
-def _grant(context: FailureContext, right: Sequence[object]) -> NextStep:
-    """Return the command that grants an ACL to the connector's producer and restarts the task.
+def _grant_step(context: FailureContext, right: Sequence[object]) -> NextStep:
+    """Return the step that grants an ACL to the connector's producer and restarts the task.
 
-    The principal is left as a shell variable, because only the broker knows its name.
+    `right` holds the options of kafka-acls.sh that name the operations and the resource. The principal is
+    left as a shell variable, because only the broker knows its name.
     """
     grant = shell.command(
         'kafka-acls.sh --bootstrap-server {} --add --allow-principal "User:${CONNECT_USER:?}" {}',
@@ -392,16 +403,19 @@ def _grant(context: FailureContext, right: Sequence[object]) -> NextStep:
 
 
 def _limit_was_lowered(exceptions: Sequence[str]) -> bool:
+    """Return whether the trace names a max.request.size below the producer's default."""
     limits = [
         int(limit_match[1]) for exception in exceptions if (limit_match := _REQUEST_LIMIT.search(exception))
     ]
     return bool(limits) and limits[0] < DEFAULT_REQUEST_BYTES
 
 
-def _overridden(context: FailureContext) -> bool:
+def _overrides_login(context: FailureContext) -> bool:
+    """Return whether the connector overrides the worker's SASL, SSL or security settings for its producer."""
     return any(_OVERRIDES.match(key) for key in context.config or {})
 
 
 def _parts(exception: str) -> tuple[str, str]:
+    """Split `package.Class: message` into the class's name, without its package, and the message."""
     name, _, message = exception.partition(": ")
     return name.rpartition(".")[2], message.strip()

@@ -41,13 +41,13 @@ class CombinedWatch:
     `stop` may be called from a signal handler or another thread.
     """
 
-    def __init__(self, found: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
-        self._definitions, self._new_watch, self._report = found.definitions, new_watch, report
+    def __init__(self, loaded: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
+        self._definitions, self._new_watch, self._report = loaded.definitions, new_watch, report
         self._costly = Turns(COSTLY_AT_ONCE, COSTLY_SLOW_SECONDS)
         self._answering, self._silent = Turns(), Turns()
         self._stopped = threading.Event()
         self._running: dict[str, RunningWatch] = {}
-        self._errors: dict[str, OutboxError] = dict(found.rejected)
+        self._errors: dict[str, OutboxError] = dict(loaded.rejected)
 
     def stop(self) -> None:
         """Ask all watches to stop, without waiting for `run` to return."""
@@ -78,17 +78,21 @@ class CombinedWatch:
         return CombinedPages(sites, self._errors.copy()).reply(path)
 
     def _keep_watching(self, definition: Definition, pause_seconds: float) -> None:
+        """Watch a pipeline until `stop` is called, beginning after `pause_seconds`.
+
+        A failure is reported and kept for the status pages, and a new watch starts after RESTART_SECONDS.
+        """
         while not self._stopped.wait(pause_seconds):
             pause_seconds = RESTART_SECONDS
             try:
                 self._watch(definition)
             except Exception as error:
-                known = (
+                failure = (
                     error if isinstance(error, OutboxError) else Failed(f"{type(error).__name__}: {error}")
                 )
-                self._errors[definition.source] = known
+                self._errors[definition.source] = failure
                 self._report(
-                    f"{definition.pipeline}: not watched for the next {RESTART_SECONDS:g} s: {known}"
+                    f"{definition.pipeline}: not watched for the next {RESTART_SECONDS:g} s: {failure}"
                 )
 
     def _turns_of(self, watch: RunningWatch) -> Turns:
@@ -103,6 +107,7 @@ class CombinedWatch:
         return self._silent if answer.facts.sample.unreachable else self._answering
 
     def _watch(self, definition: Definition) -> None:
+        """Create a pipeline's watch and run it until it stops. Raises Failed if a thread of it fails."""
         watch, show = self._new_watch(definition)
         self._running[definition.pipeline] = watch
         self._errors.pop(definition.source, None)

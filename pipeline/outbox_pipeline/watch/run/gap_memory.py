@@ -61,6 +61,7 @@ def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
 
 
 def _skips(facts: Facts, finding: Finding) -> bool:
+    """Return whether the fault in `finding` loses rows, rather than only delaying them."""
     if finding.code == "offset_behind_slot" and reader_passed_offset(facts):
         return False
     if finding.kind is FindingKind.STOPS:
@@ -126,7 +127,7 @@ class GapMemory:
                     on_machine.pop(gap.code, None)
 
         known = on_machine | in_table
-        accepted = self._files.written_off()
+        accepted = self._files.read_written_off()
         facts = replace(facts, arrivals=written_off(facts.arrivals, accepted))
         self._note_faults(facts, known, accepted)
         self._note_expired(facts, known)
@@ -158,6 +159,7 @@ class GapMemory:
         """Return whether both the database and the topics that a gap was about have been thrown away.
 
         Another PostgreSQL server is not enough: after an upgrade or a move, the topics still lack the events.
+        Kafka may be asked for the age of the topics. What cannot be found out counts as False.
         """
         server, kafka, connect = facts.present.system_identifier, facts.kafka, facts.connect
         if server is None or gap.server in (None, server) or gap.seen_at is None:
@@ -171,7 +173,7 @@ class GapMemory:
 
         try:
             reader = OffsetReader(self._definition.kafka, NO_GROUP)
-            first_since_gap = reader.offsets(written, int(gap.seen_at * 1000))
+            first_since_gap = reader.read_offsets(written, int(gap.seen_at * 1000))
         except (OutboxError, KafkaException):
             return False
 
@@ -181,7 +183,12 @@ class GapMemory:
         return all(first_since_gap.get(partition) == 0 for partition in written)
 
     def _note_faults(self, facts: Facts, known: dict[str, Gap], accepted: list[ScopePart]) -> None:
-        """Add the gaps of the present faults. One that has come back is a loss that was not shown yet."""
+        """Add the gaps of the present faults to `_unstored`.
+
+        A fault that has lasted since the last sample is not added again while its gap is open. One that has
+        come back is, because it is a loss that was not shown yet. `known` has the stored gaps by code, and
+        `accepted` what has been written off on this machine.
+        """
         gaps = present_gaps(facts, compared=self._compared)
         # The slot of an outbox is made anew by outboxctl recover, which records a gap itself.
         if facts.names.capture is not Capture.OUTBOX:
@@ -197,7 +204,11 @@ class GapMemory:
         self._present = {gap.code for gap in gaps}
 
     def _note_expired(self, facts: Facts, known: dict[str, Gap]) -> None:
-        """Add the gaps of consumer groups, and take those that they continue out of `known`."""
+        """Add to `_unstored` a gap for each new loss of records that a consumer group had not read.
+
+        It replaces an earlier gap of the same group and topic, which is taken out of `known`, and whose file
+        is removed.
+        """
         shard = self._definition.shard
         if facts.read_elsewhere or (shard and shard.number > 1):  # all shards see the same groups
             return
@@ -214,7 +225,11 @@ class GapMemory:
             self._unstored[gap.code] = _seen(gap, None, facts.present)
 
     def _store_unstored(self, facts: Facts) -> dict[str, Gap]:
-        """Store the gaps. Returns those that went into the table, with the ids that they have there."""
+        """Write the gaps in `_unstored` to the gap table, or failing that to files on this machine.
+
+        Returns those that went into the table, by code, with the ids that they have there. A gap whose file
+        has an unknown format stays in `_unstored`. Raises OSError if a file cannot be written.
+        """
         in_table = {}
         table = facts.postgres.gap_table if facts.postgres else None
         if self._unstored and table and table.writable and self._store and not facts.sample.why_foreign:

@@ -81,7 +81,8 @@ def repeat(
 ) -> None:
     """Run `job` every `every_seconds`, each time within a `turn`, until `stopped()` is true.
 
-    A failure is reported and counted in `runs`, and the job runs again when it is next due.
+    The first run comes after FIRST_SECONDS at the latest. What the job returns is reported unless it is
+    empty. A failure is reported and counted in `runs`, and the job runs again when it is next due.
     """
     wait(min(every_seconds, FIRST_SECONDS))
     while not stopped():
@@ -89,7 +90,7 @@ def repeat(
             with turn():
                 if stopped():  # while it waited for its turn
                     return
-                said = str(job())
+                summary = str(job())
         except Exception as error:  # the watch must survive any failure of the job
             runs.failed += 1
             runs.failed_in_a_row += 1
@@ -99,8 +100,8 @@ def repeat(
             runs.done += 1
             runs.failed_in_a_row = 0
             runs.last_done_at = clock()
-            if said:
-                report(f"{name}: {said}")
+            if summary:
+                report(f"{name}: {summary}")
         wait(every_seconds)
 
 
@@ -137,6 +138,8 @@ class WatchOptions:
 
 
 class _WatchedShard:
+    """What a watch keeps for one slot: its sampler, history, heartbeats and automatic restarts."""
+
     def __init__(
         self,
         definition: Definition,
@@ -149,6 +152,7 @@ class _WatchedShard:
         self._definition, self._options, self._stopped = definition, options, stopped
         self._report: Callable[[str], None] = lambda line: report(definition.about(line))
         self._history_file = history.of_shard(options.history_file, definition.shard)
+
         interval = definition.watch.heartbeat_interval
         self._relayed = False  # written by the thread that samples
         self.heartbeat_seconds = 0.0  # no heartbeats
@@ -156,12 +160,14 @@ class _WatchedShard:
             self.heartbeat_seconds = interval.total_seconds()
         self.heartbeat_counts = heartbeat_sender.HeartbeatCounts()
         self.latency = LatencyProbe(definition.heartbeat_topic if definition.watch.heartbeat_interval else "")
+
         self.sampler = Sampler.of(definition, reconciliation)
         past = history.load(self._history_file) if self._history_file else history.History()
         memory = GapMemory(definition, store=options.store)
         limits = thresholds_of(definition.watch, options.interval_seconds)
         self._assessor = Assessor(limits, past, memory.record_gaps, extends_trend=True)
         self._clock_origin = time.time() - time.monotonic()
+
         self.restarts = FailedTaskRestarts(
             definition.connect.connector,
             self._restart,
@@ -171,10 +177,12 @@ class _WatchedShard:
         )
 
     def step(self) -> Assessment:
+        """Take a sample of the servers and assess it, which stores any gaps that it shows."""
         self._follow_clock()
         sample = self.sampler.take(
             self.latency.seconds(3 * self.heartbeat_seconds) if self.heartbeat_seconds else None
         )
+
         if isinstance(sample.postgres, PostgresSample):
             self._relayed = sample.postgres.by_relay(sample.names.slot)
         if self._relayed:
@@ -189,12 +197,14 @@ class _WatchedShard:
             self._assessor.history = history.shifted(self._assessor.history, origin - self._clock_origin)
         self._clock_origin = origin
 
-    def _why_no_heartbeat(self, check: HeartbeatCheck) -> str | None:
+    def _check_heartbeat(self, check: HeartbeatCheck) -> str | None:
+        """Return why no heartbeat may be sent, or None if one may. Asks the servers through `check`."""
         if self._relayed:
             return "the relay publishes the outbox, and there is no slot to advance"
         return check.why_not(only_ours=self._options.only_ours)
 
     def send_heartbeats(self) -> None:
+        """Send heartbeats until the watch stops."""
         with closing(HeartbeatCheck(self._definition)) as check:
             heartbeat_sender.run(
                 self._open_heartbeat_session,
@@ -205,8 +215,8 @@ class _WatchedShard:
                 clock=time.monotonic,
                 report=self._report,
                 counts=self.heartbeat_counts,
-                on_sent=self.latency.sent,
-                why_not=lambda: self._why_no_heartbeat(check),
+                on_sent=self.latency.note_sent,
+                why_not=lambda: self._check_heartbeat(check),
             )
 
     def _open_heartbeat_session(self) -> psycopg.Connection[TupleRow]:
@@ -218,6 +228,10 @@ class _WatchedShard:
             raise Unreachable(str(error)) from error
 
     def _restart(self) -> bool:
+        """Restart the connector's failed tasks, unless this is a dry run. Returns False if none has failed.
+
+        Raises Refused if the restart would fail or lose rows.
+        """
         definition = self._definition
         name, admin = definition.connect.connector, definition.postgres.admin
         with ConnectClient(definition.connect) as client:
@@ -225,6 +239,7 @@ class _WatchedShard:
             return control.restart_failed(target, dry_run=self._options.restart_dry_run)
 
     def save(self) -> None:
+        """Write the history to its file, if there is one. A failure is reported, not raised."""
         if self._history_file is not None:
             try:
                 history.save(self._history_file, self._assessor.history)
@@ -241,6 +256,7 @@ class RunningWatch:
         self._definition, self._options, self._report = definition, options, report
         self._stopped = threading.Event()
         self._maintenance_runs = ScheduledRuns()
+
         self._reconciliation = ReconciliationSource(
             definition, store=options.store, seconds=max(STEP_SECONDS, options.interval_seconds)
         )
@@ -248,6 +264,7 @@ class RunningWatch:
             _WatchedShard(shard, options, self._reconciliation, self._stopped, report, self._announce)
             for shard in definition.shards
         ]
+
         self.state = AssessmentLog(partial(assess_all, [shard.step for shard in self._shards]))
         stale_seconds = 3 * options.interval_seconds + LONGEST_SECONDS
         self.pages = StatusPages(self.state, self.counts, stale_seconds)
@@ -292,16 +309,18 @@ class RunningWatch:
             for shard in self._shards:
                 stack.callback(shard.sampler.close)
             self._check_session()  # before the threads start, so that it is reported once
+
             if options.serve:
                 server = StatusServer(self.pages.reply, *listen_address(options.serve, "--serve"))
                 self._report(f"serving {stack.enter_context(server).url}")
             if not options.store:
                 self._report("observing only: no heartbeats are sent, no partitions created, no rows pruned")
-            for shard, defined in zip(self._shards, self._definition.shards, strict=True):
+
+            for shard, shard_definition in zip(self._shards, self._definition.shards, strict=True):
                 if not options.sample:
                     self._report(
                         f"sending a heartbeat every {shard.heartbeat_seconds:g} s "
-                        f"for connector {defined.connect.connector}"
+                        f"for connector {shard_definition.connect.connector}"
                     )
                 if shard.heartbeat_seconds:
                     self._start(stack, "heartbeat", shard.send_heartbeats)
@@ -311,6 +330,7 @@ class RunningWatch:
                     )
             if options.maintain is not None:
                 self._start(stack, "maintenance", partial(self._maintain, options.maintain, maintenance_turn))
+
             if options.sample:
                 self._sample(show, turn)
             else:
@@ -344,7 +364,12 @@ class RunningWatch:
             ).close()
 
     def _sample(self, show: Callable[[Assessment], None], turn: Turn) -> None:
-        due = saved = time.monotonic()
+        """Assess the pipeline again and again, until the watch stops.
+
+        Each assessment is shown, and may lead to a notification or to the restart of a failed task. The
+        history is saved every SAVE_SECONDS.
+        """
+        due = saved_at = time.monotonic()
         while not self._stopped.is_set():
             with turn():
                 if self._stopped.is_set():
@@ -352,13 +377,16 @@ class RunningWatch:
                 answer = self.state.step()
             show(answer)
             self._notify(answer)
+
             facts = [assessment.facts for assessment in answer.shards or (answer,)]
             if self._options.restart_failed:
-                for shard, own in zip(self._shards, facts, strict=True):
-                    shard.restarts.consider(own)
-            if time.monotonic() - saved >= SAVE_SECONDS:
+                for shard, shard_facts in zip(self._shards, facts, strict=True):
+                    shard.restarts.consider(shard_facts)
+
+            if time.monotonic() - saved_at >= SAVE_SECONDS:
                 self._save()
-                saved = time.monotonic()
+                saved_at = time.monotonic()
+
             pause = min(
                 next_pause(self._options.interval_seconds, shard_facts.reserve) for shard_facts in facts
             )
@@ -366,8 +394,10 @@ class RunningWatch:
             wait_awake(self._stopped, due - time.monotonic())
 
     def _maintain(self, maintain: Callable[[], object], turn: Turn) -> None:
+        """Run `maintain` periodically until the watch stops, but skip it while the pipeline is not ours."""
+
         def unless_foreign() -> object:
-            if self._options.only_ours and (reason := self._not_ours()):
+            if self._options.only_ours and (reason := self._check_ownership()):
                 return f"skipped: {reason}"
             return maintain()
 
@@ -383,8 +413,8 @@ class RunningWatch:
             turn=turn,
         )
 
-    def _not_ours(self) -> str | None:
-        """Return the reason to skip outbox maintenance, or None if maintenance should run.
+    def _check_ownership(self) -> str | None:
+        """Ask the servers, and return the reason to skip outbox maintenance, or None if it should run.
 
         Maintenance runs only on pipelines that outboxctl manages. This means that either the connector was
         created by `outboxctl apply`, or the events are published by the built-in relay.
@@ -396,6 +426,7 @@ class RunningWatch:
             return check.why_foreign()
 
     def _announce(self, line: str) -> None:
+        """Report `line`, which is about an automatic restart, and send it as a notification."""
         self._report(line)
         answer = self.state.answer
         status = document.status(answer.facts, answer.verdict) if answer else None
@@ -403,6 +434,7 @@ class RunningWatch:
         self._send(content, f"pipeline {self._definition.pipeline}: {line}")
 
     def _notify(self, answer: Assessment) -> None:
+        """Send a notification of the verdict in a new thread, if `notify.decide` says that one is due."""
         if not self._options.on_change and not self._options.notify_url:
             return
         self._notification, notice = notify.decide(
@@ -414,6 +446,10 @@ class RunningWatch:
             threading.Thread(target=self._send, args=(content, message), name="notify").start()
 
     def _send(self, content: Mapping[str, object] | None, message: str) -> None:
+        """Run the `on_change` command with `content`, if there is any, and post `message` to `notify_url`.
+
+        Each is done only if that option is set. A failure is reported, not raised.
+        """
         command, url = self._options.on_change, self._options.notify_url
         channels = [partial(notify.run_command, command, content)] if command and content else []
         channels += [partial(notify.post, url, message)] if url else []

@@ -50,17 +50,17 @@ def look(
     assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()
     sample = sampler.take(longest_seconds=FIRST_SECONDS + sampler.login_seconds)
-    left = seconds_left(clock() - began - sampler.login_seconds)
+    second_sample_seconds = seconds_left(clock() - began - sampler.login_seconds)
 
     # Rates need two samples. The last command's may serve as the first.
     newest = assessor.history.points[-1] if assessor.history.points else Point(at=0.0)
     is_recent = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
     has_new_outage = any(server.source not in newest.unreachable for server in sample.unreachable)
     needs_second_sample = not is_recent or has_new_outage
-    if needs_second_sample and isinstance(sample.postgres, PostgresSample) and left > 0:
+    if needs_second_sample and isinstance(sample.postgres, PostgresSample) and second_sample_seconds > 0:
         assessor.step(sample)
         sleep(interval_seconds)
-        sample = sampler.take(longest_seconds=left)
+        sample = sampler.take(longest_seconds=second_sample_seconds)
     assessment = assessor.step(sample)
 
     # A command must not be advised for a database that is not the pipeline's.
@@ -78,7 +78,7 @@ def look(
         assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
         awaited &= arrivals.awaited(assessment.facts)
 
-    if wait_seconds and sampler.reconciliation is not None and _undecided(assessment):
+    if wait_seconds and sampler.reconciliation is not None and _is_undecided(assessment):
         allowed = sample.heartbeat_allowed is True and sample.why_foreign is None
         may_send_heartbeat = allowed and assessment.facts.slot is not None
         sampler.reconciliation.settle(wait_seconds, send_heartbeats=may_send_heartbeat)
@@ -90,7 +90,7 @@ def look(
     return assessment
 
 
-def _undecided(assessment: Assessment) -> bool:
+def _is_undecided(assessment: Assessment) -> bool:
     """Return whether waiting for the reconciliation can change the verdict."""
     status, findings = assessment.facts.sample.reconciliation, assessment.verdict.all_findings
     critical = {finding.code for finding in findings if finding.severity is Severity.CRITICAL}

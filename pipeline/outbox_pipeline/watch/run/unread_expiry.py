@@ -30,24 +30,32 @@ class UnreadExpiry:
         """Return a gap for each loss that is not known yet. It replaces the open one of its `subject`."""
         if not (isinstance(sample.kafka, KafkaSample) and isinstance(sample.postgres, PostgresSample)):
             return []
+
         open_losses = list(filter(None, map(ExpiredRecords.of, still_open)))
         known = {
             (loss.subject, loss.starts)
             for loss in (*open_losses, *filter(None, map(ExpiredRecords.of, closed)))
         }
+
         relay = sample.postgres.relay
         transactional = self._definition.connect.exactly_once or bool(relay and relay.set_up)
-        return [
-            loss.gap()
-            for group in sample.kafka.groups
-            for loss in self._losses(sample.kafka, group, sample.at, transactional=transactional)
-            if (loss.subject, loss.starts) not in known
-        ]
 
-    def _losses(
+        gaps = []
+        for group in sample.kafka.groups:
+            for loss in self._detect_losses(sample.kafka, group, sample.at, transactional=transactional):
+                if (loss.subject, loss.starts) not in known:
+                    gaps.append(loss.gap())
+        return gaps
+
+    def _detect_losses(
         self, kafka: KafkaSample, group: GroupSample, now: float, *, transactional: bool
     ) -> Iterator[ExpiredRecords]:
-        # By topic: the offsets that were lost, and the time of the oldest record that is left.
+        """Yield a loss for each topic of which Kafka has deleted records that `group` had not committed.
+
+        For a partition without a loss it remembers the offset of the first unread record, so that the
+        deletion of mere transaction markers before that offset is not taken for a loss later.
+        """
+        # By topic, for each partition: the number of lost offsets, and the time of the oldest record left.
         lost: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
         for partition, unread in kafka.unread(group).items():
             if partition not in group.committed or partition not in kafka.starts:
@@ -56,6 +64,7 @@ class UnreadExpiry:
             if committed >= start:
                 self._first_unread[group.name, partition] = committed, unread.offset
                 continue
+
             # A consumer that commits after each record stays before the last transaction marker.
             first = committed + 1 if transactional else committed
             seen_committed, seen_first = self._first_unread.get((group.name, partition), (None, 0))
@@ -63,14 +72,21 @@ class UnreadExpiry:
                 first = max(first, seen_first)
             if first < start:
                 lost[partition[0]].append((start - first, min(unread.written_at or inf, now)))
+
         for topic, partitions in lost.items():
             records, times = zip(*partitions, strict=True)
             # Of all partitions, so that it stays the same loss while the group skips one after the other.
             starts = sum(start for (name, _), start in kafka.starts.items() if name == topic)
-            kind = aggregate_type_of(self._definition.kafka.topic, topic)
-            yield ExpiredRecords(group.name, topic, kind, sum(records), starts, self._until(max(times), now))
+            aggregate_type = aggregate_type_of(self._definition.kafka.topic, topic)
+            yield ExpiredRecords(
+                group.name, topic, aggregate_type, sum(records), starts, self._until(max(times), now)
+            )
 
     def _until(self, oldest_left: float, now: float) -> int:
+        """Return the epoch time before which the lost events occurred; 0 if the rows have no time.
+
+        `oldest_left` is the timestamp of the oldest record that Kafka still has.
+        """
         columns = self._definition.outbox.columns
         if columns is not None and not columns.occurred_at:
             return 0

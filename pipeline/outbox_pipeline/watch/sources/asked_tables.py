@@ -22,6 +22,7 @@ def listing_of(live: CapturedTables) -> TableListing:
     view, topics = View(live.config), table_topics(live.config)
     by_oid = {table.oid: table for table in (*live.tables, *live.unlogged)}
     ignored = view.names("signal.data.collection")
+
     parts: dict[str, list[AskedTable]] = defaultdict(list)
     others = {}
     for table in by_oid.values():
@@ -34,6 +35,7 @@ def listing_of(live: CapturedTables) -> TableListing:
             others[table.oid] = sent_as.name
         else:
             parts[name].append(_part(live, topics, name, lineage, sent_as))
+
     unevaluated = unevaluated_filter(live.config)
     return TableListing(
         asked=tuple(map(_joined, parts.values())),
@@ -88,11 +90,11 @@ def _lineage(table: SourceTable | None, by_oid: Mapping[int, SourceTable]) -> It
 
 
 def _sent_as(live: CapturedTables, lineage: list[SourceTable]) -> SourceTable:
-    """Return the table under whose name the changes of the first one are sent, or would be."""
+    """Return the table under whose name the changes of `lineage[0]` are sent, or would be."""
     table = lineage[0]
     if not live.via_root or table.root == table.name:
         return table
-    return next((one for one in reversed(lineage) if one.published), lineage[-1])
+    return next((ancestor for ancestor in reversed(lineage) if ancestor.published), lineage[-1])
 
 
 def _asked_as(
@@ -101,18 +103,21 @@ def _asked_as(
     """Return the name by which a user expects the changes of `lineage[0]`; None if they are not expected."""
     if all(live.is_left_out(table) for table in lineage):
         return None
+
     if not _has_include_list(view):
         # The publication is the filter then, unless Debezium makes it from the lists.
         is_made = view.get("publication.autocreate.mode") == "filtered"
-        is_published = is_made or any(live.is_sent(one) for one in lineage)
+        is_published = is_made or any(live.is_sent(table) for table in lineage)
         is_asked = is_published and lineage[0].logged and passes_filters(live.config, sent_as.name)
         return sent_as.name if is_asked else None
+
     if passes_filters(live.config, sent_as.name):
         return sent_as.name
     excluded = view.get("table.exclude.list")
     if excluded and not passes_filters({"table.exclude.list": excluded}, sent_as.name):
         return None
-    named = next((one for one in lineage if passes_filters(live.config, one.name)), None)
+
+    named = next((table for table in lineage if passes_filters(live.config, table.name)), None)
     if named is None:
         return None
     # Its own name keeps these rows apart from those of the named table that do arrive.
@@ -122,6 +127,7 @@ def _asked_as(
 def _part(
     live: CapturedTables, topics: TableTopics, name: str, lineage: list[SourceTable], sent_as: SourceTable
 ) -> AskedTable:
+    """Describe which records the changes of `lineage[0]` must become, as a part of the asked table `name`."""
     table, topic = lineage[0], topics.topic_of(sent_as.name)
     operations = set(topics.operations)
     if not table.has_identity:
@@ -129,6 +135,7 @@ def _part(
     for operation, word in ((UPDATE, "update"), (DELETE, "delete")):
         if word not in live.operations:
             operations.discard(operation)
+
     unknown = topics.unknown
     if topic is None:
         unknown = unknown or "only Kafka Connect can evaluate the pattern that routes the records"
@@ -151,6 +158,11 @@ def _part(
 
 
 def _joined(parts: list[AskedTable]) -> AskedTable:
+    """Merge the parts of one asked table, such as its partitions.
+
+    The result expects the operations of the part that has the fewest, and is unknown or filtered if any
+    part is.
+    """
     if len(parts) == 1:
         return parts[0]
     return replace(

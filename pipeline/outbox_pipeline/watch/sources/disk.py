@@ -26,8 +26,8 @@ UNPACED: Final = 2  # measurements at the start, so that one run of `status` see
 REFRESH_SECONDS: Final = 1.0  # a sample waits no longer for a newer figure than the one it has
 
 
-def of_path(path: str, seen: PostgresSample | None) -> DiskSample:
-    """Measure the file system of `path`, on this machine."""
+def measure_path(path: str, seen: PostgresSample | None) -> DiskSample:
+    """Measure the file system of `path`, on this machine. A failure is returned as `problem`."""
     try:
         usage = shutil.disk_usage(path)
     except OSError as error:
@@ -79,10 +79,14 @@ class SizedDisk:
             self._measuring = background_thread.start(self._measure)
 
     def await_result(self, seen: PostgresSample, seconds: float) -> DiskSample:
-        """Return the room that is left, after waiting at most `seconds` for the first measurement."""
+        """Wait for the measurement of the data, and return the room that is left.
+
+        The wait is at most `seconds` for the first measurement, and at most REFRESH_SECONDS for a later one.
+        """
         if self._measuring is not None:
             with suppress(TimeoutError):
                 self._measuring.result(min(seconds, REFRESH_SECONDS) if self._measurements else seconds)
+
         if self._data_bytes is None:
             return DiskSample(problem=f"the free disk space is not known: {self._problem}")
         disk = of_size(self._size_bytes, self._data_bytes, seen)
@@ -94,14 +98,21 @@ class SizedDisk:
             self._measuring.add_done_callback(lambda _: self._disconnect())
 
     def _measure(self) -> None:
+        """Ask the server for the size of its data, and set when that is next due.
+
+        A failure is not raised: it makes the size unknown, and is kept in `_problem`.
+        """
         try:
             self._conn = self._conn or self._connect()
             began = time.monotonic()
             ((self._data_bytes,),) = self._conn.execute(sql.get("watch_data_size")).fetchall()
             self._is_fresh = True
+
             if self._measurements + 1 >= UNPACED:
                 pause = (time.monotonic() - began) / MEASURING_SHARE
                 self._due_at = began + min(LONGEST_PAUSE_SECONDS, pause)
+
+            # This is shown only if the statement has returned NULL.
             self._problem = "this role may not measure every tablespace: GRANT pg_monitor TO this role"
         except (OutboxError, psycopg.Error) as error:
             self._disconnect()

@@ -33,15 +33,21 @@ class IdentitySource:
         self._reason: str | None = None
 
     def look(self, seen: PostgresSample, seconds: float) -> str | None:
-        """Return why this is not the pipeline's database; None if nothing says so. Waits up to `seconds`."""
+        """Return why this is not the pipeline's database; None if nothing says so.
+
+        Starts a check in the background if one is due. It waits for that, up to `seconds`, only if the slot
+        does not exist. Otherwise the result may be that of an earlier check.
+        """
         slot, database = self._shard.postgres.slot, self._shard.postgres.database
         if seen.server.in_recovery or seen.by_relay(slot) or identity.is_streamed(seen.slot(slot), database):
             self._running, self._reason = None, None
             return None
+
         if self._running is None or (self._running.done() and time.monotonic() - self._began > PAUSE_SECONDS):
             self._running, self._began = background_thread.start(self._check), time.monotonic()
             if seen.slot(slot) is None:  # as on most copies, whose first verdict must not advise a recovery
                 self.settle(min(seconds, WAIT_SECONDS))
+
         self.settle(0.0)
         return self._reason
 
@@ -53,6 +59,10 @@ class IdentitySource:
         return self._reason is not None
 
     def _check(self) -> str | None:
+        """Ask PostgreSQL and Kafka Connect, and return the evidence that the connector reads elsewhere.
+
+        Returns None if there is none, and also if a server fails.
+        """
         shard = self._shard
         timeout, patience = time_limits.SAMPLE_ANSWER, time_limits.SAMPLE_REBALANCE
         try:

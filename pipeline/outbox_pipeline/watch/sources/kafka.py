@@ -86,21 +86,26 @@ class KafkaSource:
             self._clients = self._connect()
         clients = self._clients
         _forget_reasons(clients)
+
         if self._clock() - self._listed_at >= TOPICS_SECONDS or not self._partitions:
-            self._list(clients)
-        ends, starts = self._ends_and_starts(clients)
-        missing = [name for name in self._named() if name not in {topic for topic, _ in self._partitions}]
+            self._refresh_partitions(clients)
+        ends, starts = self._fetch_ends_and_starts(clients)
+        existing_topics = {topic for topic, _ in self._partitions}
+        missing = [name for name in self._defined_topics() if name not in existing_topics]
+
         sample = KafkaSample(
             ends=ends,
             starts=starts,
             groups=self._look_at_groups(clients),
             missing_topics=tuple(missing),
             heartbeat_topic=self._heartbeat_topic_exists,
-            recent=None if self._has_looked else self._recent(clients, ends),
+            recent=None if self._has_looked else self._count_recent_records(clients, ends),
         )
         self._has_looked = True
+
+        # This may read records, to count those that a group has not consumed.
         groups = (
-            replace(group, unread=clients.unread.of(group.name, sample.ranges(group)))
+            replace(group, unread=clients.unread.count_unread(group.name, sample.ranges(group)))
             for group in sample.groups
         )
         return replace(sample, groups=tuple(groups))
@@ -114,56 +119,74 @@ class KafkaSource:
         unread = UnreadRecords(self._kafka, NO_GROUP)
         return _Clients(topics, groups, _ADMINS.of(self._kafka), _LISTINGS.of(self._kafka), unread)
 
-    def _named(self) -> tuple[str, ...]:
+    def _defined_topics(self) -> tuple[str, ...]:
         return tuple(spec.name for spec in self._kafka.aggregates.values())
 
-    def _topics(self, clients: _Clients) -> Mapping[str, Sequence[int]]:
+    def _fetch_topics(self, clients: _Clients) -> Mapping[str, Sequence[int]]:
         """Return the partition numbers of each topic in the Kafka cluster.
 
         Pipelines share the result to save requests. If another pipeline fetched the topics recently, its
         result is reused, provided that it includes every topic that this pipeline expects.
         """
         at, topics = clients.listing.latest
-        expected = filter(None, (*self._named(), self._heartbeat_topic))
+        expected = filter(None, (*self._defined_topics(), self._heartbeat_topic))
         recent = at > max(self._listed_at, self._clock() - SHARED_SECONDS)
         if not (recent and all(name in topics for name in expected)):
-            at, topics = clients.listing.latest = self._clock(), clients.topics.partitions(self._named())
+            at, topics = clients.listing.latest = (
+                self._clock(),
+                clients.topics.read_partitions(self._defined_topics()),
+            )
         self._listed_at = at
         return topics
 
     def _forget_topics(self, clients: _Clients) -> None:
+        """Discard the list of topics, also for the other pipelines that share it."""
         self._listed_at, clients.listing.latest = -inf, (-inf, {})
 
-    def _list(self, clients: _Clients) -> None:
-        pattern, topics = topic_pattern(self._kafka.topic), self._topics(clients)
+    def _refresh_partitions(self, clients: _Clients) -> None:
+        """List the cluster's topics, and store which partitions to sample.
+
+        Also stores whether the heartbeat topic exists, which is unknown (None) if this user may not see it.
+        """
+        pattern, topics = topic_pattern(self._kafka.topic), self._fetch_topics(clients)
         if self._heartbeat_topic:
             listed = self._heartbeat_topic in topics
             hidden = not listed and clients.topics.is_forbidden(self._heartbeat_topic)
             self._heartbeat_topic_exists = None if hidden else listed
+
         wanted = {name for name in topics if pattern.fullmatch(name)} | (
-            {*self._named(), *self._further_topics} & set(topics)
+            {*self._defined_topics(), *self._further_topics} & set(topics)
         )
         self._partitions = tuple((name, number) for name in sorted(wanted) for number in topics[name])
 
-    def _ends_and_starts(self, clients: _Clients) -> tuple[Offsets, Offsets]:
+    def _fetch_ends_and_starts(self, clients: _Clients) -> tuple[Offsets, Offsets]:
+        """Ask the brokers for the end offset and the start offset of each partition.
+
+        If that fails because a partition is gone, the topics are listed again for one more try. If a
+        partition is merely absent from the answer, they are listed again for the next sample.
+        """
         reader = clients.topics
         try:
-            ends, starts = (reader.offsets(self._partitions, at) for at in (OFFSET_END, OFFSET_BEGINNING))
+            ends, starts = (
+                reader.read_offsets(self._partitions, at) for at in (OFFSET_END, OFFSET_BEGINNING)
+            )
         except KafkaException as error:
             self._forget_topics(clients)
             if error.args[0].code() not in GONE:
                 raise
-            self._list(clients)
-            ends, starts = (reader.offsets(self._partitions, at) for at in (OFFSET_END, OFFSET_BEGINNING))
+            self._refresh_partitions(clients)
+            ends, starts = (
+                reader.read_offsets(self._partitions, at) for at in (OFFSET_END, OFFSET_BEGINNING)
+            )
         if len(ends) < len(self._partitions):
             self._forget_topics(clients)
         return ends, starts
 
-    def _recent(self, clients: _Clients, ends: Offsets) -> dict[str, int] | None:
+    def _count_recent_records(self, clients: _Clients, ends: Offsets) -> dict[str, int] | None:
         """Count each topic's records of the last RECENT_SECONDS by their timestamps; None if that fails."""
         since_ms = int((time.time() - RECENT_SECONDS) * 1000)
         try:
-            firsts = clients.topics.offsets(ends, since_ms)
+            firsts = clients.topics.read_offsets(ends, since_ms)
         except KafkaException:
             return None
         recent: Counter[str] = Counter()
@@ -186,10 +209,14 @@ class KafkaSource:
     def _read_group(
         self, admin: Administrator, name: str, described: Future[Any], reader: OffsetReader
     ) -> GroupSample:
+        """Wait for a group's description, and fetch its committed offsets.
+
+        A group that does not exist, or has no coordinator, is returned as DEAD.
+        """
         known = set(self._partitions)
         try:
             description = admin.wait(described, time_limits.KAFKA_OFFSETS, "DESCRIBE", f"group {name}")
-            committed = reader.committed(self._partitions)
+            committed = reader.read_group_offsets(self._partitions)
         except KafkaException as error:
             if error.args[0].code() not in NO_SUCH_GROUP:
                 raise

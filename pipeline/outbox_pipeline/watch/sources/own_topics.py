@@ -17,7 +17,11 @@ from outbox_pipeline.watch.verdict import UnreachableSource
 
 
 def mark_foreign_topics(sample: Sample, definition: Definition | None) -> Sample:
-    """Return the sample with `KafkaSample.foreign_topics` set. `definition` is None without an outbox."""
+    """Return the sample with other people's topics named in `KafkaSample.foreign_topics`.
+
+    They are removed from the sample instead if only the definition's aggregates are published, or if every
+    topic of the cluster fits the template. `definition` is None without an outbox.
+    """
     kafka = sample.kafka
     if not isinstance(kafka, KafkaSample):
         return sample

@@ -28,7 +28,7 @@ from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnectio
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.positions import RECOVER, publication_of
 from outbox_pipeline.servers.state import gap_table, origin
-from outbox_pipeline.servers.state.gap_table import read_gaps
+from outbox_pipeline.servers.state.gap_table import parse_gaps
 from outbox_pipeline.servers.state.relay_names import RelayNames
 from outbox_pipeline.watch.sources.asked_tables import listing_of
 from outbox_pipeline.watch.sources.relay import RelaySource, age, first
@@ -84,7 +84,11 @@ class _ConnectedSource:
     _router_due_at = -inf
 
     def _check_router(self, conn: psycopg.Connection[Any]) -> tuple[Finding, ...]:
-        """Compare the Event Router with its table: rarely while they fit, and at every look otherwise."""
+        """Return the mistakes that a comparison of the Event Router with its table finds.
+
+        The table is read rarely while they fit, and at every look otherwise. The result is also empty if the
+        connector's configuration is not known, or the table cannot be read.
+        """
         config = self.live_config
         if config is None or (config == self._fitting_config and time.monotonic() < self._router_due_at):
             return ()
@@ -108,7 +112,7 @@ class _ConnectedSource:
         self._conn = None
 
 
-def _unanswered(error: psycopg.Error) -> str:
+def _describe_failure(error: psycopg.Error) -> str:
     problem = " ".join(str(error).split()) or type(error).__name__
     return f"PostgreSQL did not answer the status query: {problem}"
 
@@ -132,6 +136,7 @@ class PostgresSource(_ConnectedSource):
         self._policy = policy
         self._table, self._columns = table, columns
         self._shape = OutboxShape(table)
+
         self._parameters = {
             **catalog.publication_values(names.publication, table, members=False),
             "heartbeat_sender": names.heartbeat_sender,
@@ -140,16 +145,18 @@ class PostgresSource(_ConnectedSource):
             "gap": gap_table.relation(table)["gap"],
         }
         self._lock = {"key": lock_key(names.pipeline)}
+
         self._shard, self._key = names.shard, names.key_column
         suffix = f"_{names.shard.suffix}" if names.shard else ""
         self._base_names = names.slot.removesuffix(suffix), names.publication.removesuffix(suffix)
         self._parameters["base_publication"] = self._base_names[1]
         self._wrong_filter = False
         self._relay = RelaySource(RelayNames(table.schema, table.name, names.pipeline))
+
         self._look_again = False
         self._may_list_wal = False
-        self._readable = False
-        self._trusted = False
+        self._readable = False  # the outbox is trusted, and this role may select from it
+        self._trusted = False  # the trust check has found nothing against the outbox
         self._gap_oid: int | None = None  # of the gap table, once it is known to be trusted
         self._has_events = True  # until a statement shows that the table lacks the columns
 
@@ -160,6 +167,7 @@ class PostgresSource(_ConnectedSource):
                 self._conn = self._open()
                 self._look(self._conn)  # finds out what the session may read
             sample = self._look(self._conn)
+
             if self._look_again:  # a relay was set up, or a switch has stored a publisher
                 self._has_events = self._read_shape(self._conn)  # `relay --init` may have added a column
                 self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._policy)
@@ -168,9 +176,10 @@ class PostgresSource(_ConnectedSource):
         except psycopg.Error as error:
             self.close()
             kind = AccessDenied if isinstance(error, errors.InsufficientPrivilege) else Unreachable
-            raise kind(_unanswered(error)) from error
+            raise kind(_describe_failure(error)) from error
 
     def _open(self) -> psycopg.Connection[Any]:
+        """Connect, set the time-outs, and find out the columns of the outbox and whether it is trusted."""
         conn = self._conn = self._connect()
         try:
             conn.cursor().execute(sql.get("watch_session"), TIMEOUTS)
@@ -195,6 +204,9 @@ class PostgresSource(_ConnectedSource):
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
         """Run the sampling queries in one round trip, skipping any for which the role lacks privileges.
 
+        Each call finds out which optional queries the next one may send. If one of them fails harmlessly,
+        this sample lacks its value and those of the queries after it.
+
         Each statement is prepared on first use, to avoid a problem in psycopg 3.3. By default, psycopg
         prepares a statement only after five uses. If the batch of queries is aborted at that moment, psycopg
         wrongly believes that the statement has been prepared.
@@ -202,6 +214,7 @@ class PostgresSource(_ConnectedSource):
         major = conn.info.server_version // 10000
         main, publication, gap_table_lookup, wal, gaps, oldest, row_filter = (conn.cursor() for _ in range(7))
         lock_holder = conn.cursor()
+
         try:
             with conn.pipeline() as pipeline:
                 main.execute(sample_statement(), self._parameters, prepare=True)
@@ -212,8 +225,9 @@ class PostgresSource(_ConnectedSource):
                 lock_holder.execute(sql.get("read_pipeline_lock_holder"), self._lock, prepare=True)
                 self._relay.send_objects(conn)
                 pipeline.sync()  # a failure of what follows does not affect the sample
+
                 if self._gap_oid is not None:  # before anything that waits for a lock on the outbox
-                    gaps.execute(self._open_gaps(), self._parameters, prepare=True)
+                    gaps.execute(self._open_gaps_statement(), self._parameters, prepare=True)
                     pipeline.sync()
                 if self._may_list_wal:
                     wal.execute(sql.get("watch_wal_size"), prepare=True)
@@ -223,6 +237,7 @@ class PostgresSource(_ConnectedSource):
                         publication_statement("watch_shard_filter", major), self._parameters, prepare=True
                     )
                     pipeline.sync()
+
                 self._relay.send_contents(conn, self._shape, trusted=self._trusted, readable=self._readable)
                 pipeline.sync()
                 if self._readable and (self._has_events or not self._shape.live):
@@ -236,14 +251,16 @@ class PostgresSource(_ConnectedSource):
             if gaps.description is None:  # otherwise the gaps were read before another statement failed
                 self._gap_oid = None
             self._has_events = self._has_events and not isinstance(error, errors.UndefinedColumn)
+
         document = first(main)
         if document is None:
             raise psycopg.OperationalError("the statement was cut short by a lock or its time-out")
         sample = read(document, first(publication), first(wal), first(oldest))
         sample = self._with_shards(sample, document["publications"], first(row_filter))
+
         self._may_list_wal = document["may_list_wal"]
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
-        sample = replace(sample, gap_table=self._gaps(conn, first(gap_table_lookup), first(gaps)))
+        sample = replace(sample, gap_table=self._check_gap_table(conn, first(gap_table_lookup), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
         return replace(sample, relay=relay, recovering_pid=_recovering_pid(lock_holder))
 
@@ -252,6 +269,8 @@ class PostgresSource(_ConnectedSource):
 
         `row_filter` is the WHERE clause of the watched shard's publication. It is None if a lock on
         the outbox table prevented reading the clause. The result of the previous check is then reused.
+
+        For a shard, `Publication.row_filter` in the result is True if the filter is wrong or missing.
         """
         sample = replace(sample, layout=shard_layout.parse(comments, sample.slots, *self._base_names))
         if self._shard is None or sample.publication is None:
@@ -261,28 +280,32 @@ class PostgresSource(_ConnectedSource):
         wrong = self._wrong_filter or not sample.publication.row_filter
         return replace(sample, publication=replace(sample.publication, row_filter=wrong))
 
-    def _gaps(self, conn: psycopg.Connection[Any], found: Any, gaps: Any) -> GapTable | None:
-        """Return the state of the gap table.
+    def _check_gap_table(self, conn: psycopg.Connection[Any], table_info: Any, gaps: Any) -> GapTable | None:
+        """Return the state of the gap table, or None if there is none.
+
+        `table_info` and `gaps` are the results of the statements `gap_find` and `gap_read_open`.
 
         The first call that finds the table returns no rows. It only checks that the table is safe to read.
         Reading a view, or a table with a row-security policy, could run someone else's code with the
         privileges of this connection.
         """
         name = gap_table.name_of(self._table).as_string(None)
-        if found is None:
+        if table_info is None:
             self._gap_oid = None
             return None
-        if found["oid"] != self._gap_oid:
-            trusted = found["readable"] and not trust.find_untrusted(conn, [name], self._policy)
-            self._gap_oid, gaps = (found["oid"] if trusted else None), None
-        writable = found["writable"] and self._gap_oid is not None
-        return GapTable(writable, read_gaps(gaps or ()), read_gaps(gaps or (), closed=True))
 
-    def _open_gaps(self) -> composed.Composed:
+        if table_info["oid"] != self._gap_oid:
+            trusted = table_info["readable"] and not trust.find_untrusted(conn, [name], self._policy)
+            self._gap_oid, gaps = (table_info["oid"] if trusted else None), None
+        writable = table_info["writable"] and self._gap_oid is not None
+        return GapTable(writable, parse_gaps(gaps or ()), parse_gaps(gaps or (), closed=True))
+
+    def _open_gaps_statement(self) -> composed.Composed:
         return composed.SQL(sql.get("gap_read_open")).format(gap=gap_table.name_of(self._table))
 
 
 def _recovering_pid(lock_holder: psycopg.Cursor[Any]) -> int | None:
+    """Return the pid of the `outboxctl recover` that holds the pipeline's lock, or None."""
     holders = lock_holder.fetchall() if lock_holder.description else []
     return next((pid for pid, _, application, _ in holders if application == RECOVER), None)
 
@@ -297,6 +320,7 @@ def sample_statement() -> bytes:
 
 
 def _counts_statement(tables: LiteralString = "%(tables)s") -> composed.Composed:
+    """Return the statement `watch_row_counts`. `tables` is an SQL expression for an array of oids."""
     return composed.SQL(sql.get("watch_row_counts")).format(oids=composed.SQL(tables))
 
 
@@ -310,7 +334,10 @@ def read(
     wal_dir_bytes: int | None,
     oldest: float | None,
 ) -> PostgresSample:
-    """Build a `PostgresSample` from the JSON results of the sampling queries."""
+    """Build a `PostgresSample` from the JSON results of the sampling queries. Performs no I/O.
+
+    `oldest` is the age of the oldest outbox row, in seconds.
+    """
     outbox, settings = document["outbox"], _settings(document["settings"])
     server = ServerSample(**document["server"], wal_dir_bytes=wal_dir_bytes, settings=settings)
     return PostgresSample(
@@ -326,6 +353,8 @@ def read(
 
 
 def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
+    """Convert each setting's value and unit to bytes or seconds. One that the server lacks counts as 0."""
+
     def number(name: str) -> float:
         setting, unit = raw.get(name, ("0", None))
         return float(setting) * _UNITS.get(unit or "", 1) if float(setting) >= 0 else -1.0
@@ -373,7 +402,11 @@ class TablesSource(_ConnectedSource):
     ) -> PostgresSample | UnreachableSource:
         """Return the sample as far as it holds for the connector's live `config`, and use that from now on.
 
-        While the filters are new, no table counts as skipped. Another server or slot is not followed.
+        After a change of the filters or the routing, the sample loses its listing, and the next look lists
+        the tables again. For RESTART_SECONDS after a change of the filters, no table counts as skipped. If
+        the connector has moved to another server or slot, the result is an `UnreachableSource`.
+
+        `config` is None if it could not be read. Performs no I/O.
         """
         if config is not None:
             self._first_live_config = self._first_live_config or config
@@ -381,17 +414,20 @@ class TablesSource(_ConnectedSource):
         if self._moved:
             reason = f"the connector's {self._moved[0]} has changed, so it reads another slot now"
             return UnreachableSource("postgres", reason, "start the watch again", refused=True)
+
         if config is not None and _filters(config) != _filters(self._config):
             self._reconfigured_at = time.monotonic()
-        if config is not None and _routing(config) != _routing(self._config):
+        if config is not None and _filters_and_routing(config) != _filters_and_routing(self._config):
             self._config, self._next_listing_at = config, -inf
             sample = replace(sample, listing=None)
+
         if time.monotonic() - self._reconfigured_at >= RESTART_SECONDS:
             return sample
         self._next_listing_at = -inf
         return replace(sample, skipped=())
 
     def look(self) -> PostgresSample:
+        """Read the server's state and the tables' row counts, connecting if needed. Raises Unreachable."""
         try:
             if self._conn is None or self._conn.closed:
                 self._conn = self._connect()
@@ -401,15 +437,17 @@ class TablesSource(_ConnectedSource):
             return replace(sample, no_heartbeat=self._no_heartbeat, written_tables=self._written)
         except psycopg.Error as error:
             self.close()
-            raise Unreachable(_unanswered(error)) from error
+            raise Unreachable(_describe_failure(error)) from error
 
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
         is_listed_anew = time.monotonic() >= self._next_listing_at
         if is_listed_anew:
             self._list_tables(conn)
+
         # Before the WAL position is read, so that every row that is counted was committed before it.
         asked = (oid for table in self._listing.asked for oid in table.oids)
-        counts = self._other_counts | self._count(conn, {*self._tables, *asked})
+        counts = self._other_counts | self._read_row_counts(conn, {*self._tables, *asked})
+
         major = conn.info.server_version // 10000
         no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
         values = {**no_outbox, "settings": list(SETTINGS), "heartbeat_sender": "", "base_publication": None}
@@ -419,42 +457,53 @@ class TablesSource(_ConnectedSource):
         sample = read(document, first(publication), first(wal), None)
         if is_listed_anew:
             self._listing = replace(self._listing, read_at_wal=sample.server.wal_position)
+
         captured = [counts[oid] for oid in self._tables]
         return replace(
             sample,
-            changed_rows=sum(one.inserted + one.updated + one.deleted for one in captured),
+            changed_rows=sum(table.inserted + table.updated + table.deleted for table in captured),
             skipped=self._skipped,
             listing=self._listing,
             counts=counts,
-            privileges=self._privileges(conn, sample),
+            privileges=self._read_privileges(conn, sample),
             router_mistakes=self._check_router(conn),
         )
 
-    def _privileges(
+    def _read_privileges(
         self, conn: psycopg.Connection[Any], sample: PostgresSample
     ) -> ConnectorPrivileges | None:
+        """Read the rights of the connector's role; None if no role is named, or if the slot is being read."""
         view = View(self._config)
         role, slot = view.get("database.user"), sample.slot(view.get("slot.name", "debezium"))
         if not role or (slot is not None and slot.active):
             return None
         return captured_tables.read_privileges(conn, role, self._asked_tables)
 
-    def _count(self, conn: psycopg.Connection[Any], oids: Iterable[int]) -> dict[int, TableStatistics]:
+    def _read_row_counts(
+        self, conn: psycopg.Connection[Any], oids: Iterable[int]
+    ) -> dict[int, TableStatistics]:
         return _row_counts(first(conn.execute(_counts_statement(), {"tables": list(oids)}, prepare=True)))
 
     def _list_tables(self, conn: psycopg.Connection[Any]) -> None:
+        """Read from the catalog which tables the connector captures, skips and asks for, and store that.
+
+        Also sets when the next listing is due: the longer this one took, the later.
+        """
         began = time.monotonic()
         live = captured_tables.read(conn, self._config)
         self._tables = [table.oid for table in live.captured]
         self._skipped = captured_table.skipped(live)
         self._listing = listing_of(live)
+
         asked = {table.name for table in self._listing.asked}
         self._asked_tables = [table.oid for table in live.tables if table.name in asked]
-        self._other_counts = self._count(conn, self._listing.others)
+        self._other_counts = self._read_row_counts(conn, self._listing.others)
         self._no_heartbeat = captured_table.missing_heartbeat(live) if self._config else None
+
         oids = set(self._tables)
         written = (table for table in live.tables if table.oid in oids and table.may_have_rows)
         self._written = tuple(table.root if live.via_root else table.name for table in written)
+
         took = time.monotonic() - began
         shortest, longest = LISTING_SECONDS
         pause = min(longest, max(shortest, took / LISTING_SHARE))
@@ -467,5 +516,5 @@ def _filters(config: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in config.items() if key.startswith(_FILTERS)}
 
 
-def _routing(config: Mapping[str, str]) -> dict[str, str]:
+def _filters_and_routing(config: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in config.items() if key.startswith((*_FILTERS, *_ROUTING))}

@@ -72,12 +72,14 @@ class ReconciliationSource:
             self._running.add_done_callback(lambda _: self._reconciler.close())
 
     def _start(self, step: Callable[[], ReconciliationStatus]) -> None:
+        """Run `step` in a background thread, unless a step is running already."""
         with self._lock:
             if self._running is None or self._running.done():
                 self.await_result(0.0)  # raises what a step that nobody waited for did not expect
                 self._running = background_thread.start(partial(self._run, step))
 
     def _run(self, step: Callable[[], ReconciliationStatus]) -> None:
+        """Run `step`, and keep its result in `_latest`. An OutboxError is recorded there, not raised."""
         try:
             if self._latest is None:  # what is known to be missing must be reported even if Kafka hangs
                 self._latest = replace(self._reconciler.status(), compared_until=None, waiting_for="Kafka")
@@ -98,6 +100,7 @@ class ReconciliationSource:
             self._latest = replace(self._latest or self._initial, waiting_for=f"a server ({error})")
 
     def _send_heartbeat(self) -> None:
+        """Write a heartbeat for each shard, in a session of its own. A failure is ignored."""
         with (
             suppress(OutboxError, psycopg.Error),
             postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,

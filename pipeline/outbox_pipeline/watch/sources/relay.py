@@ -66,16 +66,18 @@ class RelaySource:
 
         If `trusted` is False, the tables are unsafe to read, so nothing is sent. For example, a table may
         have a row-security policy or may really be a view. Reading it would then run its owner's code with
-        the current role's privileges.
+        the current role's privileges. If `readable` is False, this role may not read the outbox, and the
+        queries for the oldest rows of the outbox and the history are left out.
         """
-        self._contents = {name: conn.cursor() for name in self._wanted(trusted, readable)}
+        self._contents = {name: conn.cursor() for name in self._statements_to_send(trusted, readable)}
         for name, cursor in self._contents.items():
             cursor.execute(*self._statement(name, shape), prepare=True)
 
-    def _wanted(self, trusted: bool, readable: bool) -> list[str]:
+    def _statements_to_send(self, trusted: bool, readable: bool) -> list[str]:
         return [name for name in self._known if trusted and (readable or name not in (_OLDEST, _HISTORY))]
 
     def _statement(self, name: str, shape: OutboxShape) -> tuple[composed.Composed, Mapping[str, int] | None]:
+        """Return the statement `name` for this outbox, and its parameters."""
         names = self._names
         places = {
             "publisher": names.qualified(names.publisher),
@@ -94,18 +96,19 @@ class RelaySource:
         """Build a sample of the relay's state from the results of the queries sent earlier.
 
         Returns (sample, again). `again` is True if the caller should take another sample immediately, because
-        the set of tables to query has changed.
+        the set of tables to query has changed. The sample is None if the catalog query gave no result.
         """
         objects = first(self._objects)
         if objects is None:
             return None, False
+
         answers = {name: first(cursor) or {} for name, cursor in self._contents.items()}
         stored, ages = answers.get("watch_publisher"), answers.get(_OLDEST, {})
         counts, rights = answers.get("watch_dead_letters", {}), objects["readable"]
         sample = RelaySample(
             stored=_stored_publisher(stored) if stored else None,
             set_up=self._names.settings in rights,
-            unreadable=tuple(sorted(name for name, may in rights.items() if not may)),
+            unreadable=tuple(sorted(name for name, may_read in rights.items() if not may_read)),
             workers=objects["workers"],
             held=frozenset(objects["held"]),
             switching=objects["switching"],
@@ -118,13 +121,20 @@ class RelaySource:
             blocking=counts.get("blocking"),
             **answers.get("watch_relay_state", {}),
         )
+
+        # Remember what the next round can ask.
         self._stripes = sample.stripes or 0
-        self._known = self._may_send(rights, indexed=bool(objects["stripe_of"]))
+        self._known = self._possible_statements(rights, indexed=bool(objects["stripe_of"]))
         if objects["history_indexed"]:
             self._known += (_HISTORY,)
-        return sample, self._wanted(trusted, readable) != list(self._contents)
+        return sample, self._statements_to_send(trusted, readable) != list(self._contents)
 
-    def _may_send(self, rights: Mapping[str, bool], *, indexed: bool) -> tuple[str, ...]:
+    def _possible_statements(self, rights: Mapping[str, bool], *, indexed: bool) -> tuple[str, ...]:
+        """Name the statements whose tables exist and may be read.
+
+        `rights` says for each existing table whether this role may read it. The oldest unpublished row is
+        looked for only if the outbox has the relay's index (`indexed`) and the number of stripes is known.
+        """
         names = self._names
         statement_names = ["watch_publisher"] if rights.get(names.publisher) else []
         if rights.get(names.dead_letter):  # `recover` creates this table without a relay

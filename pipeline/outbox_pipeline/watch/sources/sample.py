@@ -412,7 +412,7 @@ class Sample:
     @property
     def unreachable(self) -> tuple[UnreachableSource, ...]:
         return tuple(
-            s
-            for s in (self.postgres, self.connect, self.kafka, self.destination)
-            if isinstance(s, UnreachableSource)
+            server
+            for server in (self.postgres, self.connect, self.kafka, self.destination)
+            if isinstance(server, UnreachableSource)
         )

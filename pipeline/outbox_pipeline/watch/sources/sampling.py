@@ -31,7 +31,7 @@ from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.postgres import shard_layout, slots
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.postgres.trust import TrustPolicy
-from outbox_pipeline.watch.sources.disk import SizedDisk, of_path
+from outbox_pipeline.watch.sources.disk import SizedDisk, measure_path
 from outbox_pipeline.watch.sources.identity import IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.own_topics import mark_foreign_topics
@@ -81,6 +81,10 @@ class ConnectSource:
         return self._rivals
 
     def _look_for_rivals(self) -> tuple[str, ...] | None:
+        """Ask Kafka Connect for the other connectors on this slot that are not stopped.
+
+        Returns None if it refuses to list the connectors, or if this one is not in the list.
+        """
         try:
             configs = self._client.stored_configs()
             if self._name not in configs:
@@ -92,7 +96,10 @@ class ConnectSource:
         return tuple(status.name for status in statuses if status.state != "STOPPED")
 
     def _check_version(self) -> str | None:
-        """Say if the worker is too old for watching. It is asked until it has once been new enough."""
+        """Return a warning if the worker is too old for watching, or else None.
+
+        The worker is asked at each call, until it has once been new enough or has refused to say.
+        """
         if not self._is_supported:
             try:
                 self._client.refuse_below(WATCHING)
@@ -362,7 +369,10 @@ class Sampler:
         return is_new and bool(View(connect.config or {}).routers)
 
     def _ask_all(self, deadline: float, seconds: float) -> float:
-        """Ask every server and wait for PostgreSQL. Returns the deadline, which may have been extended."""
+        """Ask every server and wait for PostgreSQL. Returns the deadline, which may have been extended.
+
+        `deadline` is by time.monotonic(). It is extended until PostgreSQL has been silent for `seconds`.
+        """
         latest = time.monotonic() + LONGEST_SECONDS
         asked_earlier = not self._is_idle("postgres")
         for name in self._sources:
@@ -398,7 +408,7 @@ class Sampler:
     ) -> DiskSample:
         server = database if isinstance(database, PostgresSample) else None
         if isinstance(self._disk, str):
-            return of_path(self._disk, server)
+            return measure_path(self._disk, server)
         if self._disk is None or server is None:
             return DiskSample()
         return self._disk.await_result(server, max(0.0, deadline - time.monotonic()))
@@ -406,6 +416,7 @@ class Sampler:
     def _check_identity(
         self, database: PostgresSample | UnreachableSource | None, deadline: float
     ) -> str | None:
+        """Return the evidence that this is not the pipeline's database, or None. May wait for a check."""
         if not isinstance(database, PostgresSample):
             return None
         if database.other_origin is not None or self.identity is None:
@@ -444,12 +455,18 @@ class Sampler:
         return name not in self._running or self._running[name].done()
 
     def _ask(self, name: str) -> None:
+        """Start to sample the source `name` in a background thread, unless its last request still runs."""
         if self._is_idle(name):
             self._running[name] = background_thread.start(self._sources[name].look)
 
     def _await_answer(
         self, name: str, kind: type[Kind], deadline: float, seconds: float
     ) -> Kind | UnreachableSource | None:
+        """Wait until `deadline` for the sample of the source `name`; None if there is no such source.
+
+        A time-out or an error of the server is returned as `UnreachableSource`, but Refused is raised if
+        PostgreSQL has never given a sample. `seconds` is only for the message about a time-out.
+        """
         if name not in self._sources:
             return None
 
@@ -522,6 +539,7 @@ def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connec
 
 
 def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> SizedDisk | str | None:
+    """Return a path on the WAL's disk, a `SizedDisk` if only its size is given, or None if neither is."""
     disk = definition.watch.disk
     if disk.free_from != "unknown":
         return disk.free_from
@@ -529,7 +547,10 @@ def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> Sized
 
 
 def _with_config_facts(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:
-    """Add what follows from the live connector's `config` and the definition."""
+    """Return the sample with what follows from the connector's `config` and the definition.
+
+    That is whether heartbeats are allowed, whether `apply` created the connector, and its drift.
+    """
     if definition.watch.heartbeat_interval is not None and isinstance(sample.kafka, KafkaSample):
         reason = ownership.why_no_heartbeat(definition, config, sample.kafka.heartbeat_topic)
         sample = replace(sample, heartbeat_allowed=reason is None, why_no_heartbeat=reason)

@@ -211,6 +211,10 @@ def _pyformat(statement: str | bytes) -> str:
 
 @lru_cache(maxsize=256)
 def _numbered(statement: str | bytes, arrays: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    """Return the statement with `$1` placeholders, and the names of their values in order.
+
+    The parameters named in `arrays` are cast to text. `%(name)t` and `%%` are left for the caller.
+    """
     numbers: dict[str, int] = {}
 
     def number(at: re.Match[str]) -> str:

@@ -100,10 +100,10 @@ class _Asynchronous:
 def join(held: Connection | Session | scoped_session[Any]) -> _Blocking:
     """Adapt a Connection, or flush a Session and adapt its connection."""
     if isinstance(held, Connection):
-        return _checked(held)
+        return _adapt(held)
 
     session = held if isinstance(held, Session) else held()
-    joined = _checked(_connection_of(session))
+    joined = _adapt(_connection_of(session))
     if not session._flushing:  # a listener of the flush is calling
         session.flush()
     return joined
@@ -189,6 +189,7 @@ def _note_rollback(session: Session) -> None:
 
 
 def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> None:
+    """Log a warning if the outermost transaction ends with a write neither committed nor rolled back."""
     write = session.info.get(_UNCOMMITTED)
     if transaction.parent is not None or write is None:
         return
@@ -217,6 +218,7 @@ def vendor_of(held: Any) -> str:
 
 
 def _connection_of(session: Session) -> Connection:
+    """Return the connection of the session's transaction. Raises UsageError if none has begun."""
     bind = session.get_bind()
     # A closed session looks like a new one. It would begin a transaction here that nobody commits.
     if not session.in_transaction() and not (isinstance(bind, Connection) and bind.in_transaction()):
@@ -227,7 +229,8 @@ def _connection_of(session: Session) -> Connection:
     return session.connection()
 
 
-def _checked(connection: Connection) -> _Blocking:
+def _adapt(connection: Connection) -> _Blocking:
+    """Adapt a connection. Raises UsageError if it is closed, or its PostgreSQL driver is not supported."""
     dialect = connection.dialect
     if dialect.name == "postgresql" and dialect.driver not in ("psycopg", "psycopg2", "asyncpg"):
         raise UsageError(
