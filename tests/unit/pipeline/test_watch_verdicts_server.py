@@ -13,10 +13,12 @@ from outbox_pipeline.watch.rules import Setup, declared, rules_in
 from outbox_pipeline.watch.sources.sample import Sample
 from support.watch_samples import (
     CONNECT_GONE,
+    GROUP,
     HEALTHY,
     KAFKA,
     KAFKA_GONE,
     MIB,
+    PARTITION,
     POSTGRES_GONE,
     SENDER,
     SLOT,
@@ -227,6 +229,16 @@ def test_a_group_that_never_ran_is_judged_by_the_age_of_what_waits() -> None:
     answer = verdict(*never)
     assert (answer.key, answer.severity) == ("group_stopped", Severity.WARNING)
     assert "never" in answer.cause
+
+
+def test_a_group_that_is_not_deployed_yet_does_not_hide_one_that_has_died() -> None:
+    died = replace(GROUP, state="EMPTY", members=0)
+    not_deployed = replace(GROUP, name="shipping", state="DEAD", members=0, committed={})
+    kafka = replace(KAFKA, ends={PARTITION: 5100}, groups=(not_deployed, died))
+
+    answer = verdict(*(replace(later(HEALTHY, s), kafka=kafka) for s in range(0, 600, 30)))
+    assert (answer.key, answer.severity) == ("group_stopped", Severity.CRITICAL)
+    assert f"group {died.name} has no running consumer" in answer.cause
 
 
 def test_a_group_is_not_behind_on_topics_it_does_not_read() -> None:

@@ -72,16 +72,13 @@ def _replay_command(expired: ExpiredRecords) -> str:
     alerts=("OutboxGroupBehind",),
 )
 def group_stopped(facts: Facts) -> Diagnosis | None:
-    """Report the group with the largest lag among those that have no consumer or commit nothing."""
-    worst: tuple[GroupFacts, str] | None = None
-    for group in facts.groups:
-        problem = _why_stopped(facts, group)
-        if problem and (worst is None or group.lag > worst[0].lag):
-            worst = group, problem
-    if worst is None:
+    """Report a group that has no consumer or commits nothing: the most severe, then the furthest behind."""
+    stopped = [group for group in facts.groups if _why_stopped(facts, group)]
+    if not stopped:
         return None
 
-    group, problem = worst
+    group = max(stopped, key=lambda group: (_is_critical(facts, group), group.lag))
+    problem = _why_stopped(facts, group)
     age = f", the oldest {duration(group.lag_seconds)} old" if group.lag_seconds else ""
     if group.stuck is not None and group.group.members:
         step = _look_at_record(facts, group.stuck)
