@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import closing
 from dataclasses import replace
 
@@ -15,6 +16,7 @@ from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import facts_of
+from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.run.gap_memory import GapMemory
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sampling import Sampler
@@ -76,3 +78,18 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
     repaired = causes()
     assert "publication_missing" not in repaired
     assert f"publication {definition.postgres.publication} was missing" in repaired["events_missing"]
+
+
+def test_a_gap_is_kept_on_this_machine_if_its_table_goes_after_the_sample(relayed: Relayed) -> None:
+    definition = HandPublished(relayed).definition
+    with relayed.connect() as conn:
+        auxiliary.add_gaps(Pipeline(conn, definition))
+    with Sampler.of(definition, only_postgres=True) as sampler:
+        sample = sampler.take(longest_seconds=PATIENCE_SECONDS)
+    sample = replace(sample, reconciliation=ReconciliationStatus(unavailable="the rows are not kept"))
+
+    with relayed.connect() as conn:
+        conn.execute("DROP TABLE outbox_gap")
+    GapMemory(definition).record_gaps(facts_of(history_of([sample]), sample, Thresholds()))
+
+    assert "publication_missing" in [gap.code for gap in GapFiles.of(os.environ, definition).read()]

@@ -237,9 +237,11 @@ class GapMemory:
                 suppress(OutboxError, psycopg.Error),
                 postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,
             ):
-                for gap in self._unstored.values():
-                    in_table[gap.code] = replace(gap, id=gap_table.record(conn, self._definition, gap))
-                self._unstored = {}
+                for gap in list(self._unstored.values()):
+                    gap_id = gap_table.record(conn, self._definition, gap)
+                    if gap_id is not None:  # the table may have been dropped since the sample
+                        in_table[gap.code] = replace(gap, id=gap_id)
+                        del self._unstored[gap.code]
 
         # What could not be stored in the table is kept on this machine.
         refused = {}
