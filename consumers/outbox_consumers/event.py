@@ -387,7 +387,10 @@ class Event(Generic[Data]):
         return header_value(self.record_headers, name, expected_at)
 
     def _text(self, name: str, expected_at: int) -> str | None:
-        """Return `_header` as text; None if it is missing or empty. Raises UnreadablePayload unless UTF-8."""
+        """Return a header's value as text, or None if it is missing or empty.
+
+        Raises UnreadablePayload if the value is not UTF-8.
+        """
         return decoded_text(f"header {name}", self._header(name, expected_at)) or None
 
 

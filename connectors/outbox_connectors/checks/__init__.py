@@ -145,7 +145,10 @@ def _about_a_reference(finding: Finding, view: View) -> bool:
 
 
 def _references(view: View) -> Iterator[Finding]:
-    """Yield a note of how many values are references, unless only secrets are."""
+    """Report how many values were not checked because they are `${provider:...}` references.
+
+    Nothing is reported if all of them are secrets.
+    """
     if view.references:
         count = sum(holds_reference(text) for text in view.config.values())
         words = "values are references and were" if count > 1 else "value is a reference and was"

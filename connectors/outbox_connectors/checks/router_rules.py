@@ -131,9 +131,10 @@ def _named_as_outbox(view: View) -> list[str]:
 
 
 def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
-    """Report a predicate that excludes only some tables, and lets one through that is not an outbox.
+    """Report a predicate that lets a table other than an outbox reach the Event Router.
 
-    The predicate that `adopt` writes is of this kind. `alias` names the router, and `name` its predicate.
+    This applies only to a predicate that names the tables to exclude, as the one that `adopt` writes does.
+    `alias` names the router, and `name` its predicate.
     """
     if router_of(view, "any.table") != alias:
         return
@@ -147,7 +148,7 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
 
 
 def _no_predicate(view: View, alias: str) -> Finding:
-    """Build the finding for a router without a predicate; critical if other tables are captured too."""
+    """Build the finding for a router without a predicate. It is critical if other tables are captured."""
     entries = view.names("table.include.list")
     outboxes = _named_as_outbox(view)
     has_others = len(entries) > max(len(outboxes), 1) or view.get("signal.data.collection")
@@ -162,7 +163,7 @@ def _no_predicate(view: View, alias: str) -> Finding:
 
 
 def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
-    """Report it if the predicate `name` keeps the only captured table from the router `alias`."""
+    """Report the predicate `name` if it makes the only captured table bypass the router `alias`."""
     negated = view.get(f"transforms.{alias}.negate").lower() == "true"
     pattern = view.get(f"predicates.{name}.pattern")
     tables = view.tables

@@ -135,9 +135,10 @@ EXPECTATIONS: Final = (
 
 
 def _expectations(view: View) -> Iterator[Finding]:
-    """Report each property of EXPECTATIONS whose value, or else default, is not one of the good ones.
+    """Report each property in EXPECTATIONS whose value is not one of the acceptable ones.
 
-    A value that Debezium has removed is left to `renamed_rules`.
+    A property that is not set is judged by its default. A value that Debezium has removed is left to
+    `renamed_rules`.
     """
     for wanted in EXPECTATIONS:
         value = view.get(wanted.key) or wanted.default

@@ -186,5 +186,5 @@ def _with_prefix(config: Mapping[str, str], prefix: str) -> dict[str, str]:
 
 
 def _differing_keys(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
-    """List the keys whose values differ. Surrounding whitespace is ignored, and absent equals empty."""
+    """List the keys whose values differ, ignoring surrounding whitespace. A missing key counts as empty."""
     return [key for key in {**before, **after} if before.get(key, "").strip() != after.get(key, "").strip()]

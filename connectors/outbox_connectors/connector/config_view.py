@@ -97,7 +97,7 @@ class View:
             return default
 
     def true(self, key: str, *, default: bool = False) -> bool:
-        """Return whether a property is `true`, in any case. A reference counts as false."""
+        """Return whether a property is `true`, ignoring case. A reference counts as false."""
         return self.get(key, str(default)).lower() == "true"
 
     def names(self, key: str) -> tuple[str, ...]:
@@ -272,7 +272,7 @@ def _is_cheap(pattern: str, length: int) -> bool:
     if repeats > 20 or _UNUSUAL.search(pattern):
         return False
 
-    # The ways to divide the text among the repeats, doubled for each choice.
+    # Estimate the steps: count the ways to divide the text among the repeats, and double that per choice.
     return math.comb(length + repeats, repeats) << choices <= _MAX_STEPS
 
 

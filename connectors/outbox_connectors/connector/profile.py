@@ -166,10 +166,11 @@ def _chosen(
 
 
 def _has_content_type(definition: Definition) -> bool:
-    """Return whether the connector gets the transformation that adds the content type to each record.
+    """Return whether the connector gets the transformation that adds the content type header.
 
-    It does not if connector, table or format is adopted, or if `connect.config` overrides `transforms` or
-    `predicates` with a list that leaves out the transformation or its predicate.
+    It does not if the connector is adopted, or if the table or the record format is a custom one. Nor does it
+    if `connect.config` overrides `transforms` or `predicates` with a list that leaves out the transformation
+    or its predicate.
     """
     overrides = definition.connect.config
     return (

@@ -60,8 +60,9 @@ def headers_of(definition: Definition) -> tuple[Placement, ...]:
 def later_headers(definition: Definition) -> tuple[Placement, ...]:
     """Return the headers that an existing connector may lack until `apply` adds them.
 
-    They are those of `outbox.header_columns`, after the aggregate type if nothing is adopted. Records that
-    were published before then do not have them.
+    These are the headers of `outbox.header_columns`. The aggregate type's header precedes them, unless the
+    connector is adopted or the table or the record format is a custom one. Records that were published before
+    the headers were added do not have them.
     """
     names = definition.outbox.header_columns
     if definition.ownership.all_ours:
@@ -129,8 +130,8 @@ def router_alias(config: Mapping[str, str]) -> str:
 def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
     """Return how a connector's converter encodes the key or the value of its records.
 
-    `part` is "key" or "value". `binary` says that it holds bytes, for which other converters count as plain.
-    An unset or unknown converter gives OTHER.
+    `part` is "key" or "value". Pass `binary=True` if that part holds bytes: the encoding is then PLAIN with
+    one of BINARY_CONVERTERS instead of StringConverter. An unset or unknown converter gives OTHER.
     """
     converter = config.get(f"{part}.converter", "").strip()
     if converter == JSON_CONVERTER:
@@ -141,9 +142,9 @@ def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -
 
 
 def _converter(part: str, encoding: Encoding, plain: str) -> dict[str, str]:
-    """Return the converter's properties for `part`, which is "key" or "value"; empty values stay unset.
+    """Return the converter's properties for `part`, which is "key" or "value".
 
-    `plain` is the class to use for the plain encoding.
+    `plain` is the class to use for the plain encoding. An empty value means that the property is not set.
     """
     converters = {Encoding.PLAIN: plain, Encoding.OTHER: ""}
     return {

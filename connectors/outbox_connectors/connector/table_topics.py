@@ -255,7 +255,8 @@ def _ignores(view: View, alias: str, kind: str, topics: tuple[str, ...]) -> bool
     if view.get(f"{predicate}.type") != _TOPIC_MATCHES:
         return False
     negated = view.true(f"transforms.{alias}.negate")
-    # A topic is left out if it does not match, or if it matches a negated predicate. None is neither.
+    # A plain predicate leaves out the topics that do not match, and a negated one those that do. If the
+    # pattern cannot be evaluated, `matches` returns None, and the topic does not count as left out.
     return all(matches(view.get(f"{predicate}.pattern"), topic) is negated for topic in topics)
 
 

@@ -140,7 +140,7 @@ def _connector(view: View, _: Definition) -> _Mismatches:
 
 
 def _converters(view: View, definition: Definition) -> _Mismatches:
-    """Report converters that encode the key, the value or the headers in another way than is defined."""
+    """Report converters that do not encode the key, the value or the headers as the definition says."""
     record = definition.record
     binary = definition.outbox.payload is Payload.BYTEA
 
@@ -175,9 +175,9 @@ def _extended_headers(view: View, definition: Definition) -> _Mismatches:
 
 
 def _chain(view: View, _: Definition) -> _Mismatches:
-    """Report any transformation beside one Event Router and the one that adds the content type.
+    """Report every transformation other than the Event Router and the one that adds the content type.
 
-    A missing Event Router is reported too.
+    A configuration that does not have exactly one Event Router is reported too.
     """
     if len(view.routers) != 1:
         yield "transforms", f"there are {len(view.routers)} EventRouters instead of one"
@@ -253,7 +253,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
 
 
 def _placement_mismatches(view: View, alias: str, definition: Definition) -> _Mismatches:
-    """Report extra columns that the router `alias` places otherwise than the definition says."""
+    """Report extra columns that the router `alias` does not place as the definition says."""
     key = f"transforms.{alias}.table.fields.additional.placement"
     placed = placed_in(view, alias, "header")
     later = later_headers(definition)
@@ -270,7 +270,7 @@ def _placement_mismatches(view: View, alias: str, definition: Definition) -> _Mi
 
 
 def _topic_mismatches(view: View, alias: str, definition: Definition) -> _Mismatches:
-    """Report it if the router `alias` does not name its topics as `kafka.topic` says."""
+    """Report the router `alias` if it does not name its topics as `kafka.topic` says."""
     template = topic_template(view, alias)
     if template is None:
         yield f"transforms.{alias}.route.topic.regex", "topic names follow a different rule"
@@ -438,7 +438,8 @@ def _is_harmless(key: str) -> bool:
 def _may_affect_records(view: View, key: str) -> bool:
     """Return whether a property could affect the records.
 
-    That of a transformation can only if it is listed, and that of a predicate only if a router uses it.
+    A transformation's property counts only if the transformation is listed in `transforms`, and a predicate's
+    property only if an Event Router uses the predicate.
     """
     if key.startswith("transforms."):
         return key.split(".")[1] in view.names("transforms")

@@ -169,7 +169,10 @@ class _Tree:
         return self._scalar(node, where)
 
     def _members(self, node: yaml.MappingNode, where: str) -> Members:
-        """Convert a mapping. Its own keys win over those merged with `<<`, and earlier merges over later."""
+        """Convert a mapping, including the mappings that it merges with `<<`.
+
+        Its own keys take precedence over merged ones, and an earlier merge over a later one.
+        """
         merged: list[Members] = []
         members: dict[str, Node] = {}
         places: dict[str, str] = {}

@@ -197,7 +197,7 @@ class Section:
 
         if not isinstance(node, Scalar):
             raise self.fault(key, f"must be a single value, not {_kind_of(node)}")
-        if self.keys[key].type.remedy:  # only such a type takes numbers and flags
+        if self.keys[key].type.remedy:  # only a type that has a remedy accepts YAML numbers and booleans
             return node.text.strip()
         if not self._require_text(key, node) and required:
             raise self.fault(key, "is empty")

@@ -161,8 +161,8 @@ def _named_database(conninfo: str) -> str | None:
 def with_passfile_in(folder: Path, postgres: Postgres, file_text: str) -> Postgres:
     """Return `postgres` with a relative `passfile` in `admin` made absolute, starting at `folder`.
 
-    libpq would start at the working directory. A `passfile` that is not written in `file_text` has come from
-    a variable, and is left as it is. So is a connection URI.
+    libpq would otherwise look for it in the working directory. A `passfile` that is not written in
+    `file_text` has come from a variable, and is left as it is. A connection URI is never changed.
     """
 
     def anchored(pair: re.Match[str]) -> str:
@@ -206,7 +206,7 @@ def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
 def _outbox(section: Section, adopted: bool) -> Outbox:
     """Build the settings of the section `outbox`. `adopted` is the value of `connect.adopted`.
 
-    `columns` is None in the result if the file's `outbox.columns` is absent or sets only defaults.
+    `columns` is None in the result if the file's `outbox.columns` is absent or names no column.
     """
     outbox = section.read(Outbox)
     if outbox.columns == OutboxColumns():

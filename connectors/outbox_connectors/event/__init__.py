@@ -158,7 +158,10 @@ def _check_aggregate_type(value: object) -> None:
 
 
 def _check_text(name: str, value: object, limit: int, *, empty: bool = False) -> None:
-    """Raise EventError unless `value` is text of at most `limit` bytes. `empty` allows an empty one."""
+    """Raise EventError unless `value` is a string that PostgreSQL can store, of at most `limit` bytes.
+
+    An empty string is refused unless `empty` is true.
+    """
     if not isinstance(value, str):
         raise InvalidField(f"{name} must be str, not {type(value).__name__}")
     if not value and not empty:

@@ -81,7 +81,7 @@ class DeadLetterLimiter:
             self._note(events, 0)
 
     def check(self) -> None:
-        """Raise TooManyDeadLetters if the dead letters so far, in a row or as a ratio, allow no more."""
+        """Raise TooManyDeadLetters if the limit on consecutive dead letters, or on their ratio, is hit."""
         if self._in_a_row >= self._limit.in_a_row:
             raise TooManyDeadLetters(
                 f"{self._in_a_row} events in a row became dead letters",
@@ -98,7 +98,10 @@ class DeadLetterLimiter:
         self._note(0, 1)
 
     def _note(self, good: int, bad: int) -> None:
-        """Add handled events (`good`) and dead letters (`bad`). Halving makes older ones count less."""
+        """Count handled events (`good`) and dead letters (`bad`) for the ratio.
+
+        Both counts are halved whenever their sum exceeds twice WINDOW, so that older events weigh less.
+        """
         self._good += good
         self._bad += bad
         while self._good + self._bad > 2 * self.WINDOW:
@@ -188,7 +191,8 @@ def row(
     unicode = _stores_unicode(conn)
     event_type = _escaped(raw_type.decode("utf-8", "backslashreplace"), unicode)
 
-    # `event_of` takes a last header of such a name for ours. If the record ends in one, ours must follow it.
+    # `event_of` removes a last header that has one of these two names. So if the record's own last header has
+    # such a name, the extra header is added even though it would not otherwise be needed.
     if event_type.encode() != raw_type or (headers and headers[-1][0] == _EXACT_TYPE):
         headers = [*headers, (_EXACT_TYPE, raw_type)]
     if key != event.message.key() or (headers and headers[-1][0] == _RECORD_KEY):

@@ -102,9 +102,10 @@ class Parked:
         error: BaseException | None = None,
         delay: float = 0.0,
     ) -> None:
-        """Insert an event into the job table, to be due in `delay` seconds. The caller claims and commits.
+        """Insert an event into the job table, to be due in `delay` seconds.
 
-        Without an `error`, the event has not failed itself, but waits behind another of its key.
+        The caller must claim the event and commit. Without an `error`, the event has not failed itself, but
+        waits behind another event of its key.
         """
         text = stored_error(error) if error else "waits behind a failed event of the same key"
         values = row(self._name, event, history, text, transaction) | {
@@ -131,6 +132,7 @@ class Parked:
             return None
         event = event_of(row, self._layout)
         event._attempt = row["attempts"] + 1
+        # Transient failures are not stored, so the delay after them does not grow for a parked event.
         history = FailureHistory(row["attempts"], 0, row["created_at"])
         return ParkedEvent(row["position"], row["taken"] - 1, event, history)
 
@@ -193,7 +195,10 @@ class Parked:
 
 
 def _fence(parked: ParkedEvent) -> dict[str, int]:
-    """Return the values that limit a statement to this attempt. Taking the row again changes its token."""
+    """Return the values that identify the event's row and this attempt in a statement.
+
+    The token no longer matches if the event is taken again while this attempt is unfinished.
+    """
     return {"position": parked.position, "token": parked.crashes + 1}
 
 

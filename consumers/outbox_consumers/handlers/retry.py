@@ -40,7 +40,8 @@ class RetryStrategy:
 
     After its n-th failure, an event waits `wait + linear_wait * n + exponential_wait ** n` seconds, but at
     most `max_wait`. The defaults give 2, 4, 8, ... up to 60 seconds. Set `exponential_wait` to 0 to drop the
-    last term. `jitter` randomises the delay: 0.25 means between 75 % and 125 % of it.
+    last term. `jitter` randomises the delay: 0.25 means between 75 % and 125 % of it, so the delay can exceed
+    `max_wait` by that much.
 
     If `max_attempts` is None, the strategy does not limit the number of attempts.
     """

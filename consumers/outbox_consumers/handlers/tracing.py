@@ -41,7 +41,11 @@ def middleware(consumer: str, group: str | None) -> Middleware | None:
 
 
 def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[None]:
-    """Surround an attempt with a span: a child of the writer's span, or for a batch linked to them all."""
+    """Surround an attempt with a span.
+
+    The span of a single event is a child of the writer's span. The span of a batch has no parent, and links
+    to the writer's span of each event instead.
+    """
     events = attempt.events
     if events[0]._route.batch_of:
         about: Attributes = {**_KAFKA, "messaging.batch.message_count": len(events)}

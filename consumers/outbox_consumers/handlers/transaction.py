@@ -210,7 +210,7 @@ class HandlerTransaction(ABC):
                     return
 
     def _note_activity(self) -> None:
-        """Keep track of the longest pause between statements, by which `explain` tells an idle time-out."""
+        """Track the longest pause between statements, which `explain` uses to detect an idle time-out."""
         now = time.monotonic()
         if self._active_at:
             self._longest_pause = max(self._longest_pause, now - self._active_at)

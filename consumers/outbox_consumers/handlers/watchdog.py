@@ -303,7 +303,7 @@ class Watchdog:
         return attempt.stopwatch.seconds(now) > expected
 
     def _hangs(self, stalled: RunningAttempt, now: float) -> bool:
-        """Return whether only a restart can end a stalled attempt.
+        """Return whether a stalled attempt counts as hung, because the watchdog has no way left to end it.
 
         That is so if its commit is overdue, if no time limit will cancel it, or if it has outlasted its
         cancellation by more than the grace period.

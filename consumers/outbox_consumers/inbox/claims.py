@@ -287,10 +287,11 @@ def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
 
 
 def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
-    """Return whether the inbox may have removed an id: a UUIDv7 below `window`, the oldest surely kept.
+    """Return whether the inbox may have removed an id, because it is a UUIDv7 below `window`.
 
-    Another kind of id can look like an old UUIDv7. So the answer is False if `event` is an Event that
-    occurred at least MARGIN after the window's start.
+    `window` is the id below which the consumer's ids have expired. Another kind of id can look like an old
+    UUIDv7, so the result is False if `event` is an Event that occurred at least MARGIN after the time in
+    `window`.
     """
     if not is_stale(packed_id, window):
         return False

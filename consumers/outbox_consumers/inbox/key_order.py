@@ -123,7 +123,7 @@ class KeyQueues:
         return len(new)
 
     def activate_due(self, conn: psycopg.Connection[Any]) -> None:
-        """Make up to ACTIVATE_AT_ONCE jobs ready whose delay is over."""
+        """Mark the jobs whose delay is over as ready, at most ACTIVATE_AT_ONCE of them."""
         self._run(cursor_of(conn), "durable_make_due_ready", limit=ACTIVATE_AT_ONCE)
 
     def advance_steps(self, queues: Sequence[bytes | None]) -> Steps[None]:

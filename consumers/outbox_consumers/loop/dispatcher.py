@@ -99,7 +99,7 @@ class Outage:
 
     def note_failure(self, error: Exception) -> None:
         """Count a failure and set the time of the next attempt. Attempts that fail together count once."""
-        if isinstance(error, ThreadHasNoConnection):
+        if isinstance(error, ThreadHasNoConnection):  # no outage: the executor pauses only that thread
             log.warning("handlers go on with fewer connections: %s", error)
             return
         if self.waiting():
@@ -359,7 +359,10 @@ class Dispatcher:
         self.counters.duplicates += len(duplicates)
 
     def _park_waiting(self, queue: EventQueue, lookup: Lookup) -> None:
-        """Park the events whose key has a parked event, which they must not overtake."""
+        """Claim and park the events whose key has a parked event, which they must not overtake, and commit.
+
+        One whose id is in the inbox already is a duplicate, and is not parked.
+        """
         if not lookup.waiting:
             return
         waiting = [event for event in queue.events if event._packed_id in lookup.waiting]

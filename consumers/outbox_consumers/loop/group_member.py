@@ -431,7 +431,11 @@ class GroupMember:
         )
 
     def _on_assign(self, client: Consumer, partitions: list[TopicPartition]) -> None:
-        """Set where assigned partitions are read. After a failure, join again or fail the next fetch."""
+        """Decide where to begin reading the assigned partitions.
+
+        If that fails, the member joins the group again after a pause. Only an error from Kafka or a database
+        outage is retried in this way: any other error makes the next `fetch` raise Failed.
+        """
         # A partition that was paused when it was revoked is assigned paused (librdkafka), so it is resumed
         # once the client has finished assigning it.
         names = [(p.topic, p.partition) for p in partitions]
@@ -449,7 +453,11 @@ class GroupMember:
         log.info("assigned %s", names)
 
     def _set_start_offsets(self, client: Consumer, partitions: list[TopicPartition]) -> None:
-        """Take up assigned partitions, and position and commit those without a usable committed offset."""
+        """Begin to track the assigned partitions.
+
+        A partition without a usable committed offset is positioned at the start that `decide_starts` chooses,
+        and that offset is committed.
+        """
         self._forget([(p.topic, p.partition) for p in partitions])
         starts = self._offsets.decide_starts(client, self._listing, partitions)
         assignment = {(p.topic, p.partition): p for p in (*partitions, *starts)}

@@ -118,7 +118,8 @@ class InboxMaintenance:
     def _maintain(self, steps: _Steps) -> None:
         """Create the coming days' partitions and remove expired ids, unless ids must be kept forever.
 
-        Kafka is asked only if there may be something to do. Raises Failed if the window cannot be verified.
+        Partitions are created and dropped only if the role owns the inbox. Kafka is asked only if there may
+        be something to do. Raises Failed if the window cannot be verified.
         """
         conn = steps.conn
         table = steps.table
@@ -145,7 +146,10 @@ class InboxMaintenance:
         self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]))
 
     def _remove_expired(self, steps: _Steps, todo: RetentionPlan) -> None:
-        """Renew the ids that are still needed, drop expired days unless locked, and delete the rest."""
+        """Renew the ids that are still needed, drop expired partitions, and delete the other expired ids.
+
+        If a lock for dropping a partition is not granted, its expired ids are deleted like the others.
+        """
         conn = steps.conn
         table = steps.table
         steps.run(partial(retention.renew_claims, conn, table, self.consumer))

@@ -181,7 +181,7 @@ def _disposition(route: Route, error: Exception) -> Disposition:
 
 
 def _delivered(event: Event | OutboxEvent) -> Event:
-    """Return an event as a consumer would receive it. One from the outbox goes through its Kafka record."""
+    """Return an event as a consumer would receive it. An OutboxEvent is read from its Kafka record."""
     if isinstance(event, Event):
         return event
     record = record_of(event, f"outbox.event.{event.aggregate_type}")

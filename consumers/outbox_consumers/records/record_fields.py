@@ -204,7 +204,10 @@ def _from_base64(value: Any, location: FieldLocation) -> bytes | None:
 
 
 def _as_text(value: object, location: FieldLocation) -> bytes | None:
-    """Return a string, number, UUID or time as UTF-8, and None or bytes as they are. Raises for others."""
+    """Return a string, number, UUID or datetime as UTF-8 text, and None or bytes unchanged.
+
+    Raises UnreadablePayload for any other value, including a boolean.
+    """
     if value is None or isinstance(value, bytes):
         return value
     if isinstance(value, bool) or not isinstance(value, str | int | float | Decimal | UUID | datetime):

@@ -221,7 +221,7 @@ class Invocation:
         return click.confirm(escaped(question), err=True)
 
     def confirm(self, question: str, what: str, *, yes: bool) -> None:
-        """Ask for consent unless `yes` is set. A refusal raises click.Abort, which is reported as Ctrl-C."""
+        """Ask for consent unless `yes` is set. A refusal raises click.Abort, just as Ctrl-C does."""
         if not (yes or self.ask_consent(question, what)):
             raise click.Abort
 

@@ -49,7 +49,7 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
 
 
 def _examine_setup(definition: Definition) -> Report:
-    """Run the checks of the set-up that suit the pipeline: without an outbox, relayed, or by connector."""
+    """Check the set-up. Which checks run depends on whether there is an outbox, and who publishes it."""
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
     with open_for_provisioning(definition) as pipeline:

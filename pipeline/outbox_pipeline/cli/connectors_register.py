@@ -82,8 +82,9 @@ def _validate(
 ) -> CommandResult:
     """Validate one connector, print its findings, and return the result with its closing line.
 
-    If `config` is None, the configuration is the one that the definition asks for. Kafka Connect's own
-    validation is skipped if its address is unknown, or if its REST API is absent or read-only.
+    If `config` is None, the pipeline's own connector is validated as the definition describes it, and any
+    other as Kafka Connect has it. Connect's own validation is skipped if its address is unknown, or if its
+    REST API is absent or read-only.
     """
     if name and config and connect.url is None and not connect.invocation.file.exists():
         plan = connector_review.review_without_connect(name, config)
@@ -228,8 +229,9 @@ def _prepare(
 ) -> _Deployment:
     """Review one connector's configuration, and print what would change. Changes nothing.
 
-    If `config` is None, the definition supplies it. An error of `check` is not raised, but kept in the
-    result, so that the other connectors are reviewed too. Raises Refused on a copy of the database.
+    If `config` is None, it comes from the definition for the pipeline's own connector, and from Kafka Connect
+    for any other. An error of `check` is not raised, but kept in the result, so that the other connectors are
+    reviewed too. Raises Refused on a copy of the database.
     """
     config = config or connector_update.read_wanted_config(target, output.print_warning)
     target.refuse_copy()

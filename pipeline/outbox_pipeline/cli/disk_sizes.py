@@ -33,7 +33,7 @@ def with_disk_sizes(definitions: Sequence[Definition], options: Sequence[str]) -
 
 
 def _parse_option(option: str) -> tuple[str, int]:
-    """Return the server and the bytes of a value of --disk-size. A size alone is for _ANY_SERVER."""
+    """Parse a value of --disk-size into a server and a size in bytes. The default server is _ANY_SERVER."""
     server, _, size = option.rpartition("=")
     try:
         return server, value_types.disk_size(size)

@@ -239,7 +239,7 @@ def _write_off(
 def _write_off_lines(
     invocation: Invocation, done: WriteOff, local_gaps: tuple[Gap, ...], *, dry_run: bool
 ) -> list[str | output.Line]:
-    """Return the lines that list what was or would be written off: `done` in the database, and the gaps."""
+    """List what was or would be written off in the database (`done`) and on this machine (`local_gaps`)."""
     gaps = (*done.gaps, *local_gaps)
     what = f"{done.events:,} events"
     if gaps and done.events:

@@ -46,7 +46,7 @@ class Target:
         return status
 
     def read_positions(self, config: Mapping[str, str]) -> Positions:
-        """Read the slot, the stored offset and the end of the WAL, in a new session on its database."""
+        """Connect to the connector's database, and read its slot, stored offset and the end of the WAL."""
         with self.open_database(config.get("database.dbname", "")) as conn:
             known: frozenset[int] = frozenset()
             if (

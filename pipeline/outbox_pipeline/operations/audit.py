@@ -316,7 +316,10 @@ class _Records:
         )
 
     def count(self, report: AuditReport) -> None:
-        """Add the records without a row to the report. Where a relay deletes rows, they are delivered."""
+        """Add the records without a row to the report.
+
+        They count as pruned or unexpected, or as delivered if a relay deletes the rows that it has published.
+        """
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
         report.pruned = sum(len(set(bucket)) for bucket in self.pruned.buckets())
         report.duplicated += self.rowless.count - distinct + self.pruned.count - report.pruned

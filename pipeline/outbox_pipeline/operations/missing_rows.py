@@ -70,8 +70,9 @@ def find(
 def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
     """Return the rows of a comparison that a recovery publishes, in order.
 
-    These are the missing rows, and the unknown ones that the stored checkpoint calls missing; with
-    `include_unknown`, all unknown ones. May query PostgreSQL and Kafka.
+    These are the missing rows, and the unknown ones that the stored checkpoint calls missing.
+    `include_unknown` adds the other unknown rows. In either case, an unknown row is left out if it could undo
+    a later row of its key in a compacted topic. May query PostgreSQL and Kafka.
     """
     missing = list(chain.from_iterable(comparison.rows(Outcome.MISSING)))
     if not comparison.status.unknown:
@@ -244,7 +245,7 @@ def write_off(
     events are to be written off while a recovery would still publish missing ones.
 
     It holds the pipeline's lock, and may compare all rows with Kafka, waiting up to SETTLE_SECONDS for those
-    in flight. A `dry_run` returns the same result and stores nothing.
+    in flight. A `dry_run` returns what would be written off, and stores nothing.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not reason.strip():
@@ -339,7 +340,7 @@ def _read_numbers_of(
 ) -> PositionSet:
     """Return the numbers that the rows of the checkpoint's unknown `losses` have in a comparison.
 
-    They are their positions, unless the comparison numbers rows by physical location. See `Rows`.
+    A row's number is its position, unless the comparison numbers rows by physical location. See `Rows`.
     """
     positions = PositionSet.union(group.positions for group in losses)
     if comparison.session().state.sequence is not None:

@@ -403,8 +403,9 @@ def recover(
     TransactionStaysOpen, the connectors and their offsets are as they were, except that a shard whose slot
     was already advanced stays stopped.
 
-    It holds the pipeline's lock, publishes up to `rate` events per second, and gives a running publisher
-    `settle_seconds` to confirm its rows. `include_unknown` also publishes rows that may have been delivered.
+    It holds the pipeline's lock, for which it waits up to two minutes. It publishes up to `rate` events per
+    second, and gives a running publisher `settle_seconds` to confirm its rows. `include_unknown` also
+    publishes rows that may have been delivered.
     """
     conn, definition = pipeline.conn, pipeline.definition
     pipeline = replace(pipeline, recovering=True)

@@ -59,7 +59,7 @@ class Selection:
     until: datetime | None = None
 
     def __str__(self) -> str:
-        """Describe the selection for the replay log, or return "" if it selects nothing."""
+        """Describe the selection for the replay log, or return "" if it has no condition."""
         parts = [
             f"{len(self.ids)} ids ({', '.join(map(str, self.ids[:3]))}…)" if self.ids else "",
             f"since {self.since.isoformat()}" if self.since else "",
@@ -220,8 +220,8 @@ def _read_chunks(
 ) -> Iterator[list[Row]]:
     """Yield the selected rows, up to CHUNK at a time: first those of the history, then those of the outbox.
 
-    Each table is read in the order of its positions, or with `by_time` of its times. Sets the session's time
-    zone to UTC and its date style to ISO.
+    The rows of each table are ordered by position, or by `occurred_at` if `by_time` is set. Sets the
+    session's time zone to UTC and its date style to ISO.
     """
     values = _query_parameters(selection) | {"by_time": by_time}
     for table in _find_tables_with_published_events(conn, record_format.definition, names):

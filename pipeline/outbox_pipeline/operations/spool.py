@@ -44,8 +44,8 @@ class Spool:
     def add(self, ids: Iterable[bytes]) -> None:
         """Add 16-byte ids to the collection.
 
-        The last byte chooses the bucket. It is random in a UUID, so the buckets fill evenly. `ids` may also
-        be longer entries that begin with an id: see the `width` of `buckets`.
+        An id's last byte chooses the bucket. It is random in a UUID, so the buckets fill evenly. `ids` may
+        also be longer entries that begin with an id: see the `width` of `buckets`.
         """
         buffers = self._buffers
         count = 0

@@ -251,7 +251,7 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
 
 
 def find_missing_events(pipeline: Pipeline) -> str | None:
-    """Read the checkpoint and the gaps, and describe the missing events in one line; None if none."""
+    """Describe in one line the events that the checkpoint or a gap records as missing, or return None."""
     if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     gaps = gap_table.read_open_gaps(pipeline.conn, pipeline.definition)

@@ -83,7 +83,7 @@ class Report:
         return self.severity.exit_code
 
     def document(self) -> dict[str, Any]:
-        """Return the JSON document of `outboxctl doctor --json`."""
+        """Return the JSON document that `doctor` and `failover-check` print with --json."""
         return {
             "severity": self.severity.value,
             "findings": [finding.document() for finding in self.findings],

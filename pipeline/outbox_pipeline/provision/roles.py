@@ -55,8 +55,8 @@ class LiveRole:
     createdb: bool
     bypassrls: bool
     rds_replication: bool
-    ours: bool
-    expired: bool | None
+    ours: bool  # this session's role holds its ADMIN OPTION, as its creator does from PostgreSQL 16 on
+    expired: bool | None  # None: its password has no expiry
 
 
 @dataclass(frozen=True, slots=True)

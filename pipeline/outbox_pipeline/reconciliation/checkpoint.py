@@ -498,7 +498,7 @@ class Checkpoint:
     # -- results
 
     def positions(self, *outcomes: Outcome, reason: ReasonCode | None = None) -> PositionSet:
-        """Return the rows with these outcomes. It is always empty for DELIVERED and IN_FLIGHT."""
+        """Return the positions with these outcomes. DELIVERED and IN_FLIGHT rows are never included."""
         return PositionSet.union(
             group.positions
             for group in self.groups

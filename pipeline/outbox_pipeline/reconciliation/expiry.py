@@ -63,7 +63,11 @@ class PartitionProgress:
         self.awaits_record = False
 
     def note_oldest_rows(self, rows: Sequence[tuple[int, int]]) -> None:
-        """Take the timestamps and positions of rows whose records are younger than all that have expired."""
+        """Lower `expired_position`, given rows whose records are younger than all that have expired here.
+
+        Each row is its record's timestamp, in epoch milliseconds, and its position. The records may be from
+        any partition of the topic.
+        """
         if rows:
             limit = min(rows)[0] + OVERLAP_MILLISECONDS
             last = max(position for timestamp, position in rows if timestamp <= limit)

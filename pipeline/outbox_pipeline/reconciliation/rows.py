@@ -173,7 +173,8 @@ class Rows:
     def detect_renumbering(self, *, share_positions: bool) -> Rows:
         """Return `self`, or the same rows numbered by physical location if the sequence was set back.
 
-        That is so if rows `share_positions`, or if a query finds a row ahead of the sequence.
+        The sequence counts as set back if the caller has seen two rows with one position (`share_positions`),
+        or if a query finds a row ahead of the sequence.
         """
         readable = self.state.sequence is not None and self.state.last is not None
         if not (share_positions or (readable and self.is_ahead_of_sequence())):
@@ -263,7 +264,10 @@ class Rows:
         return beyond is not None and beyond > self.read_last_position()
 
     def read_dead_letters(self) -> PositionSet:
-        """Read the positions of the dead letters; none without a sequence or a readable table."""
+        """Read the positions of the dead letters.
+
+        The result is empty if their table cannot be read, or if no sequence numbers the rows.
+        """
         if "dead_letter" not in self.state.readable or self.state.sequence is None:
             return PositionSet()
         table = self.names.qualified(self.names.dead_letter)

@@ -70,7 +70,8 @@ class Assessor:
     def step(self, sample: Sample) -> Assessment:
         """Remember the sample, derive the facts, note the gaps and choose the verdict.
 
-        This replaces `self.history`. If a server has missed only this sample, a worse previous verdict stays.
+        This replaces `self.history`. If a server has failed to answer only this once, the previous verdict
+        is kept if it was more severe.
         """
         past = remember(self.history, sample)
         facts = self.note_gaps(facts_of(past, sample, self.thresholds))

@@ -149,7 +149,10 @@ class JoinedSession(Session):
 
 @event.listens_for(JoinedSession, "after_begin")
 def _note_connection(session: JoinedSession, transaction: SessionTransaction, connection: Connection) -> None:
-    """Tell the owner of a connection that the session begins to use. Refuses one in its constructor."""
+    """Tell the session's owner that the session has begun to use a connection.
+
+    Raises UsageError if the session is still being constructed, and so has no owner yet.
+    """
     if not hasattr(session, "outbox_owner"):
         connection.close()
         raise UsageError(

@@ -130,7 +130,11 @@ class SqlalchemyTransaction(OrmTransaction):
             raise self.refusal
 
     def note_session_end(self) -> None:
-        """Note what the end of the session's transaction has left: work to keep, or nothing begun."""
+        """Note that the session has committed, rolled back or closed its own transaction.
+
+        If the connection is still in a transaction, a later rollback of the session must not undo the work so
+        far. If everything was rolled back, the next statement has to begin the transaction again.
+        """
         if self._joined and self._connection is not None and self._running:
             if self._connection.in_transaction():
                 self._holds_work = True

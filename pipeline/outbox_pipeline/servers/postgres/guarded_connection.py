@@ -50,7 +50,7 @@ def tables_in(statement: str) -> NamedTables:
 
     A quoted name is `possible` if it has a schema, or follows a keyword such as FROM. It is also `required`
     if both hold, in a single statement that reads or writes rows. Any semicolon makes the text a script, in
-    which nothing is required.
+    which nothing is required. A single statement that runs no code, such as LOCK or GRANT, yields no names.
     """
     possible: list[str] = []
     required: list[str] = []
@@ -100,8 +100,9 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
     def check_statement(self, query: Any, *, has_parameters: bool) -> Any:
         """Check a statement's tables, and return it as str or bytes, ready to be sent.
 
-        Queries the catalogs, unless all of its tables have passed within RECHECK_SECONDS. Raises Refused if
-        one could run an untrusted role's code, and psycopg's UndefinedTable if a required one does not exist.
+        The check queries the catalogs. A table that passes is not checked again for RECHECK_SECONDS, but only
+        if `policy` says that the operator named it. Raises Refused if a table could run an untrusted role's
+        code, and psycopg's UndefinedTable if a required one does not exist.
         """
         text = query.as_string(self) if isinstance(query, sql.Composable) else query
         tables = tables_in(text.decode(self.info.encoding) if isinstance(text, bytes) else text)

@@ -146,7 +146,7 @@ class OutboxShape:
         The SQL is either the table's name or a subquery that renames the columns. The subquery can
         still use the table's indexes. Pass `table` to read another table with the same columns.
 
-        To fetch extra columns, pass their names in `read_text_ids`. The SQL is then always a subquery. Its
+        To fetch extra columns, pass their names in `texts`. The SQL is then always a subquery. Its
         `headers` column holds the extra values as a JSON array, instead of the event's headers.
         """
         table = table or sql.Identifier(self.table.schema, self.table.name)

@@ -293,9 +293,9 @@ def _lost(name: str, slot: Slot) -> Finding:
 def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
     """Yield a finding if the process that holds the slot is not, or may not be, the connector.
 
-    An unidentified Debezium passes while the connector's task runs, and is otherwise a warning. Any other
-    holder is critical. Ending its session is advised only if it is known to be another client, is not
-    Debezium, and has a known start time.
+    A Debezium process that may be the connector is accepted while the connector's task runs, and is otherwise
+    a warning. Any other holder is critical. Ending its session is advised only if it is known to be another
+    client, is not Debezium, and has a known start time.
     """
     name = state.slot_name
     if holder is None or state.holder is HolderKind.CONNECTOR:

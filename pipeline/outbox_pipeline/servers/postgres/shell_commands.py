@@ -150,7 +150,7 @@ class CommandTarget:
         return file, shell.command("outboxctl -f {} adopt {}", file, self.options)
 
     def _can_run(self, command: str) -> bool:
-        """Return False if the command needs a definition file or an outbox that the user lacks."""
+        """Return whether the command can run: some need a definition file or an outbox."""
         program, name, *_ = command.split()
         if program != "outboxctl" or self.has_file:
             return True

@@ -42,7 +42,7 @@ class StuckPartition:
     number: int
     unread: Unread
     seconds: float  # duration of the stall
-    observed: bool  # False: `seconds` follows from the record's age, because the samples are far apart
+    observed: bool  # samples cover at least half of `seconds`; the rest follows from the record's age
     others_move: bool  # the group commits in other partitions meanwhile
 
 

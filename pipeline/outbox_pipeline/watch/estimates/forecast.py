@@ -190,7 +190,8 @@ def _pattern(rates: Rates, now: float, headroom: float) -> tuple[WalPattern, boo
     profile, recent = _day(rates), rates.recent or 0.0
     day = WalPattern.of(profile, BUCKET_SECONDS, now % DAY_SECONDS)
     if bursts is not None:
-        # The bursts are used if yesterday's load predicts about as much, or less while the end is near.
+        # The bursts are used if yesterday's load predicts about as much WAL. If it predicts less, they are
+        # used only if they would use up the headroom within half an hour.
         seconds = bursts.seconds_until(headroom) + KEPT_SECONDS
         ratio = day.bytes_after(seconds) / bursts.bytes_after(seconds)
         if ratio <= SIMILAR and (ratio >= 1 / SIMILAR or seconds <= 2 * KEPT_SECONDS):

@@ -56,7 +56,11 @@ def tree(facts: Facts) -> list[Stage]:
 
 
 def judged(answer: Assessment) -> list[Stage]:
-    """List the stages in tree order, each with its severity raised to that of the worst finding about it."""
+    """List the stages in tree order, with the severity to display for each.
+
+    A finding raises the severity of every stage of its kind, such as all topics. Consumer groups are the
+    exception: each keeps its own severity.
+    """
     findings = answer.verdict.all_findings
 
     def with_worst_severity(stage: Stage) -> Stage:
@@ -211,7 +215,7 @@ def _destination(facts: Facts) -> Iterator[Stage]:
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
     """Return the stage of an object that was not found.
 
-    It is "missing" if its server gave a `sample`, and "not seen" if that was unreachable or not asked.
+    It is "missing" if its server gave a `sample`, and "not seen" if the server was unreachable or not asked.
     """
     if isinstance(sample, UnreachableSource) or sample is None:
         return Stage(depth, kind, name, "not seen", "", None)

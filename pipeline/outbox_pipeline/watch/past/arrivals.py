@@ -238,7 +238,7 @@ def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics 
 def _counted(
     entry: TableArrivals, before: Arrivals, postgres: PostgresSample, topics: _Topics, at: float
 ) -> TableArrivals:
-    """Return the entry with the rows and records added that are new in the sample taken at the time `at`.
+    """Return the entry with the new rows and records of a sample added. `at` is the time of that sample.
 
     Rows without a record become awaited once late statistics cannot explain them. Any new record ends the
     wait for all earlier rows; from then on only the tally can show a shortfall.
@@ -331,7 +331,7 @@ def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: in
 
 
 def _with_new_tally(entry: TableArrivals, at: float) -> TableArrivals:
-    """Return the entry with its sums started again, noting the time `at` if they end with a shortfall."""
+    """Return the entry with a new tally. If the old one had a shortfall, `short_at` is set to `at`."""
     short_at = at if entry.tally.is_short else entry.tally.short_at
     return replace(entry, tally=Tally(entry.ahead, short_at=short_at))
 

@@ -120,7 +120,8 @@ def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
 def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
     """Return the buckets with the WAL written since the last point spread over them, for the last day.
 
-    Nothing is added across a change of server or timeline, a step back, or a pause of more than a day.
+    Nothing is added if the server or its timeline has changed, if the time or the WAL position has gone
+    backwards, or if the last point is more than a day old.
     """
     last = next((earlier for earlier in reversed(history.points) if earlier.wal is not None), None)
     buckets = {bucket.number: bucket for bucket in history.buckets}

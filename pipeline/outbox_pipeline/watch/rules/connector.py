@@ -368,7 +368,7 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     explains=UNREAD,
 )
 def connector_flapping(facts: Facts) -> Diagnosis | None:
-    """Report a slot that one session after another has acquired in the last minutes."""
+    """Report a reader that has reconnected to the slot `thresholds.flapping` times within ten minutes."""
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
         return None

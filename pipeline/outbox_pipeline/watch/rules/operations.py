@@ -40,7 +40,8 @@ def recovery_running(facts: Facts) -> Diagnosis | None:
     """Report that a recovery is running.
 
     It is a warning if no event is missing, and events flow or the connector could resume. Otherwise it is a
-    repair, which stays critical until events flow again, in case it hangs.
+    repair, which stays critical until events flow again, in case it hangs. While no events flow, the warning
+    also becomes critical if the slot has been unused for too long, or if little time is left.
     """
     pid = facts.postgres.recovering_pid if facts.postgres else None
     if pid is None:

@@ -56,7 +56,8 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
     )
     pinned_bytes = facts.retained - facts.unconfirmed  # confirmed, but still kept
 
-    # With time to spare, the transaction must keep much WAL, and the connector's backlog must not be more.
+    # Unless time is short, report the transaction only if it keeps much WAL, and the connector does not have
+    # a large backlog that keeps even more.
     if not is_end_near and (
         pinned_bytes < _pinned_bytes_limit(facts)
         or facts.unconfirmed > max(pinned_bytes, facts.thresholds.quiet_bytes)
@@ -128,7 +129,7 @@ def _pinned_bytes_limit(facts: Facts) -> int:
     effect=Effect.WAL_GROWS,
 )
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
-    """Report a slot that is not ours, keeps much more WAL and stands still, if the disk is soon full."""
+    """Report another stalled slot that keeps much more WAL than ours, if the disk will soon be full."""
     other, postgres = facts.other, facts.postgres
     disk_forecast = next((forecast for forecast in facts.reserve if forecast.end is End.DISK), None)
     if other is None or postgres is None or disk_forecast is None:
@@ -223,7 +224,7 @@ def without_explained(findings: list[Finding]) -> list[Finding]:
 
 
 def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tuple[str, NextStep]]:
-    """Yield the possible reasons why WAL piles up, each with its step. The caller advises the first."""
+    """Yield the possible reasons why WAL piles up, each with a next step. Only the first step is shown."""
     postgres = facts.postgres
     if postgres is None:
         return

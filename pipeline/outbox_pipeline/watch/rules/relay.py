@@ -96,7 +96,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def two_publishers(facts: Facts) -> Diagnosis | None:
-    """Report a slot that appeared while the relay published, or a relay's connector that is not stopped."""
+    """Report a slot that was created, or a connector that is not stopped, although the relay publishes."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
@@ -250,7 +250,10 @@ def relay_behind(facts: Facts) -> Diagnosis | None:
 
 
 def _why_behind(facts: Facts) -> tuple[str, NextStep]:
-    """Return the likely reason why the relay is behind, and a step. A destination's own text goes first."""
+    """Return the likely reason why the relay is behind, and a next step.
+
+    If the destination supplies its own reason and step, those are returned. The other reasons concern Kafka.
+    """
     if reason_and_step := facts.names.destination.why_behind:
         return reason_and_step
 

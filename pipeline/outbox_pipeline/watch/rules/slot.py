@@ -115,7 +115,10 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
 )
 def slot_foreign(facts: Facts) -> Diagnosis | None:
-    """Report that a slot has the pipeline's name, but is of another kind, plug-in or database."""
+    """Report a slot with the pipeline's name that is physical or temporary, or otherwise does not fit.
+
+    A slot does not fit if its plug-in or its database differs from the connector's.
+    """
     slot, finding = facts.slot, position(facts, PositionCode.SLOT_FOREIGN)
     if slot is None or finding is None:
         return None
@@ -343,7 +346,7 @@ def history_diverged(facts: Facts) -> Diagnosis | None:
 def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     """Report that the slot no longer has the WAL at which the connector would resume.
 
-    The message gives the slot's position in the previous sample, if known; `confirmed_before` says why.
+    The message gives the slot's position from an earlier sample, if there is one (see `confirmed_before`).
     """
     slot, connect = facts.slot, facts.connect
     finding = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
@@ -408,7 +411,10 @@ def others_are_live(facts: Facts) -> bool:
     effect=Effect.UNVERIFIED,
 )
 def shards_differ(facts: Facts) -> Finding | None:
-    """Report what `shard_layout.judge` finds, as critical if the live shards are not the definition's."""
+    """Report an unfinished reshard, or a number of live shards that differs from the definition.
+
+    The finding is always critical if the slots that the definition names are not the live ones.
+    """
     if facts.postgres is None:
         return None
     finding = shard_layout.judge(facts.postgres.layout, facts.names.shard_count)

@@ -37,9 +37,9 @@ SAMPLE_SECONDS = 5.0
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
-    """Return the finding `code` if `positions.judge` makes it about the slot and the stored offset.
+    """Check the slot and the stored offset for the problem `code`, and return its finding or None.
 
-    The result is also None if PostgreSQL did not answer, or is a standby that the connector does not read.
+    The result is always None if PostgreSQL did not answer, or is a standby that the connector does not read.
     """
     if facts.postgres is None or facts.read_elsewhere:
         return None
@@ -158,9 +158,10 @@ def snapshot_session(facts: Facts) -> OpenTransaction | None:
 
 
 def _slot_as_before(facts: Facts, slot: Slot) -> Slot:
-    """Return the slot with the confirmed position of the previous sample, and a restart_lsn no later.
+    """Return the slot with its confirmed position from an earlier sample (see `confirmed_before`).
 
-    Without such a sample, the confirmed position is None. `confirmed_before` gives the reason.
+    Its restart_lsn is lowered to that position if it is higher. If no earlier sample has a position, the
+    confirmed position of the result is None.
     """
     confirmed = confirmed_before(facts)
     restart = slot.restart_lsn

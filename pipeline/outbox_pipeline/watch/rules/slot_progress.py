@@ -49,8 +49,9 @@ _CHECK_KAFKA = NextStep(
 def kafka_not_acking(facts: Facts) -> Diagnosis | None:
     """Report a connector that reads the slot, but confirms nothing although data is waiting.
 
-    A missing topic and brokers that cannot be reached are reported without waiting for `thresholds.stuck`.
-    A frozen connector is left to `connector_frozen`.
+    Normally this must have lasted for `thresholds.stuck` seconds, but not if the brokers cannot be reached.
+    A missing topic can be reported even before any data waits for it. A frozen connector is left to
+    `connector_frozen`.
     """
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
@@ -312,7 +313,8 @@ def _offset_shows_standstill(facts: Facts) -> bool:
     """Return whether the age of the stored offset shows a standstill that the history is too short for.
 
     This applies only to a connector without an outbox in which `doctor` finds no heartbeat. It must have read
-    all WAL, and neither the slot nor the count of changes may differ between two or more samples.
+    all WAL. There must be at least two samples, and all must show the same confirmed position and the same
+    count of changes.
     """
     postgres, connect = facts.postgres, facts.connect
     if postgres is None or postgres.no_heartbeat is None or connect is None or connect.offset_at is None:

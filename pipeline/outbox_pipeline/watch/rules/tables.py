@@ -1,4 +1,7 @@
-"""Rules for a slot without an outbox: a connector of ordinary tables, or a reader that is not known."""
+"""Rules for a slot without an outbox: a connector of ordinary tables, or a reader that is not known.
+
+A rule whose `setups` include an outbox, such as `snapshot_running`, applies to its connector too.
+"""
 
 from __future__ import annotations
 
@@ -100,8 +103,9 @@ def snapshot_running(facts: Facts) -> Diagnosis | None:
 def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     """Report a slot that does not advance, without assuming what kind of program reads it.
 
-    This is registered once for each of three verdicts, which `key` names. It asks their rules for connectors,
-    and rewords the first finding if that is the one of `key`. So at most one of the three is reported.
+    This function is registered once for each of three verdicts, and `key` says for which. It runs the rules
+    that those verdicts have for connectors, and takes the first finding. That finding is reworded and
+    returned only if its code is `key`, so at most one of the three verdicts is reported.
     """
     finding = (
         connector.connector_down(facts)

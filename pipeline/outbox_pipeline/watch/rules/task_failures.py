@@ -159,8 +159,9 @@ def is_too_large(trace_line: str) -> bool:
 def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
     """Return the cause, explanation and suggested fix for a chain of exceptions.
 
-    The texts come from _MEANINGS, and are adjusted to what `context` and the trace show. The explanation may
-    be empty. For a connector that `apply` did not create, a step that would run `apply` runs `plan` instead.
+    The texts come from _MEANINGS or, for most failures of a connector without an outbox, from
+    _WITHOUT_OUTBOX. They are adjusted to what `context` and the trace show. The explanation may be empty.
+    For a connector that `apply` did not create, a step that would run `apply` runs `plan` instead.
     """
     cause = cause_of(exceptions)
     meaning, step = _MEANINGS.get(cause, ("", NextStep("restart the task", (RESTART,))))

@@ -207,7 +207,8 @@ class GapMemory:
         """Add to `_unstored` a gap for each new loss of records that a consumer group had not read.
 
         It replaces an earlier gap of the same group and topic, which is taken out of `known`, and whose file
-        is removed.
+        is removed. Only the gap table remembers that such a loss was written off. After a write-off on this
+        machine, it is reported again until the group has moved past the deleted records.
         """
         shard = self._definition.shard
         if facts.read_elsewhere or (shard and shard.number > 1):  # all shards see the same groups

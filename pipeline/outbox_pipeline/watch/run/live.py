@@ -394,7 +394,10 @@ class RunningWatch:
             wait_awake(self._stopped, due - time.monotonic())
 
     def _maintain(self, maintain: Callable[[], object], turn: Turn) -> None:
-        """Run `maintain` periodically until the watch stops, but skip it while the pipeline is not ours."""
+        """Run `maintain` periodically until the watch stops.
+
+        With the option `only_ours`, a run is skipped if outboxctl does not manage the pipeline.
+        """
 
         def unless_foreign() -> object:
             if self._options.only_ours and (reason := self._check_ownership()):

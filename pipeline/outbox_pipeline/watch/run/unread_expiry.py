@@ -85,7 +85,8 @@ class UnreadExpiry:
     def _until(self, oldest_left: float, now: float) -> int:
         """Return the epoch time before which the lost events occurred; 0 if the rows have no time.
 
-        `oldest_left` is the timestamp of the oldest record that Kafka still has.
+        `oldest_left` is the time of the oldest record that is left in a partition with a loss. If there are
+        several such partitions, it is the latest of their times.
         """
         columns = self._definition.outbox.columns
         if columns is not None and not columns.occurred_at:

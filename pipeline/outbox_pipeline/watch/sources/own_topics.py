@@ -20,7 +20,8 @@ def mark_foreign_topics(sample: Sample, definition: Definition | None) -> Sample
     """Return the sample with other people's topics named in `KafkaSample.foreign_topics`.
 
     They are removed from the sample instead if only the definition's aggregates are published, or if every
-    topic of the cluster fits the template. `definition` is None without an outbox.
+    topic of the cluster fits the template. If they cannot be told from ours, none is removed, and
+    `foreign_topics` is None. `definition` is None without an outbox.
     """
     kafka = sample.kafka
     if not isinstance(kafka, KafkaSample):

@@ -64,6 +64,10 @@ class ConnectSource:
     """Samples a connector through the Kafka Connect REST API. Not thread-safe."""
 
     def __init__(self, connect: Connect, *, of_tables: bool = False) -> None:
+        """Send no request yet. Raises DefinitionError for a bad URL or a missing file for TLS.
+
+        With `of_tables`, samples also name the other connectors that read the same slot.
+        """
         self._client = ConnectClient(
             connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
         )
@@ -208,7 +212,7 @@ class Sampler:
     """Samples a pipeline's servers, keeping the connections open until `close` is called.
 
     Only one sample can be taken at a time. If a server fails, `take` does not raise, but puts an
-    `UnreachableSource` with the reason in the sample. `take` returns within LONGEST_SECONDS.
+    `UnreachableSource` with the reason in the sample.
     """
 
     def __init__(
@@ -371,7 +375,8 @@ class Sampler:
     def _ask_all(self, deadline: float, seconds: float) -> float:
         """Ask every server and wait for PostgreSQL. Returns the deadline, which may have been extended.
 
-        `deadline` is by time.monotonic(). It is extended until PostgreSQL has been silent for `seconds`.
+        `deadline` is a value of time.monotonic(). It is extended until PostgreSQL has been silent for
+        `seconds`, but not beyond LONGEST_SECONDS from the start of this call.
         """
         latest = time.monotonic() + LONGEST_SECONDS
         asked_earlier = not self._is_idle("postgres")
@@ -464,8 +469,9 @@ class Sampler:
     ) -> Kind | UnreachableSource | None:
         """Wait until `deadline` for the sample of the source `name`; None if there is no such source.
 
-        A time-out or an error of the server is returned as `UnreachableSource`, but Refused is raised if
-        PostgreSQL has never given a sample. `seconds` is only for the message about a time-out.
+        A time-out or an error of the server is returned as `UnreachableSource`. The exception is a Refused
+        error from PostgreSQL's source before its first successful sample, which is raised. `seconds` is used
+        only in the message about a time-out.
         """
         if name not in self._sources:
             return None

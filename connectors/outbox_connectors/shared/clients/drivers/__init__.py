@@ -185,9 +185,10 @@ def _known(cls: type) -> _Kind | None:
 
 
 def _kind_of(held: object, caller: str, *, asynchronous: bool) -> _Kind:
-    """Return the kind of a connection or session, which must be `asynchronous` or not, as stated.
+    """Return the kind of a connection or session.
 
-    Raises UsageError, naming `caller`, if it is the opposite, or if no adapter takes it.
+    `asynchronous` says whether the caller needs an asynchronous or a blocking one. Raises UsageError if
+    `held` is of the other sort, or if no adapter takes it.
     """
     cls: type = held.__class__  # not type(): the proxies of tracing libraries show what they wrap here
     kind = _known(cls)

@@ -189,7 +189,10 @@ def _note_rollback(session: Session) -> None:
 
 
 def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> None:
-    """Log a warning if the outermost transaction ends with a write neither committed nor rolled back."""
+    """Log a warning if the outermost transaction ends with a write neither committed nor rolled back.
+
+    Nothing is logged while an exception is being handled.
+    """
     write = session.info.get(_UNCOMMITTED)
     if transaction.parent is not None or write is None:
         return
