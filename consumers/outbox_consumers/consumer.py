@@ -236,6 +236,7 @@ class Consumer:
 
         - "block": the event is retried forever, and its partition waits.
         - "park": the event is moved to a table and retried from there. Only later events with its key wait.
+          It becomes a dead letter if the RetryStrategy's `max_attempts` is set and used up.
         - "dead_letter": the event is retried while its partition waits. It becomes a dead letter after the
           RetryStrategy's `max_attempts` (5 if not set).
         - "stop": like "dead_letter", but the consumer stops after the last attempt.
@@ -393,7 +394,11 @@ class Consumer:
             self._consume(Host(stop.is_set))
 
     def _consume(self, host: Host) -> None:
-        """Connect, join the group, and run the loop on this thread until `host.stopping()` is true."""
+        """Connect, join the group, and run the loop on this thread until `host.stopping()` is true.
+
+        A group's start in topics that are new to it is stored in the database. Beside the loop, one thread
+        deletes expired ids from the inbox, and another enforces the handlers' time limit.
+        """
         database = locate_tables(self._database)
         crashes = ProcessCrashes(
             self.name, database.table, uuid.uuid4(), self._batch_size, disabled=database.pooler
@@ -502,7 +507,7 @@ class Consumer:
 
     def _monitored(self) -> MonitoredConsumer:
         """The object from which the HTTP health server reads this consumer's health and metrics."""
-        limit = 3 * poll_budget(self._settings)
+        limit = 3 * poll_budget(self._settings)  # max.poll.interval.ms, in seconds
         return MonitoredConsumer(self.name, self.counters, self._state, limit)
 
     def _read_id_window(self, requested: timedelta | None = None) -> timedelta | None:
@@ -515,7 +520,10 @@ class Consumer:
         return self._maintenance.read_window(requested)
 
     def _subscription(self) -> Subscription:
-        """Return this consumer's topics, its event types, and its rules for deriving event ids."""
+        """Return this consumer's topics, its event types, and its rules for deriving event ids.
+
+        Unless unknown types are skipped, the set of types is empty, which stands for all but the ignored.
+        """
         types = frozenset(self._routes.by_type if self._routes.fallback is None else ())
         return Subscription(self.topics, types, self._id_rules, self._layout, ignored=self._routes.ignored)
 

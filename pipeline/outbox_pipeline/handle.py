@@ -93,7 +93,8 @@ class Pipeline:
     ) -> Iterator[None]:
         """Hold the advisory lock that serializes changes to the pipeline. It ends with the session too.
 
-        Says who else holds it, and raises `error` after `timeout_seconds`.
+        While another session holds it, this waits, says who that is, and raises `error` after
+        `timeout_seconds`. All shards share the lock. Calls may be nested; the outermost releases it.
         """
         conn, name = self.conn, self.definition.pipeline
         key = {"key": lock_key(name)}
@@ -131,7 +132,10 @@ def open_pipeline(
     only_look: bool = False,
     impatient: bool = False,
 ) -> Iterator[Pipeline]:
-    """Open a pipeline's connections. See `postgres.connect_as_admin` for errors and `only_look`.
+    """Open a pipeline's session in autocommit mode, without taking its lock.
+
+    Raises Refused if the outbox or a table beside it would run code of an untrusted role. With `only_look`,
+    or for somebody else's connector, only a statement that uses such a table is refused.
 
     If `impatient`, Kafka Connect gets the short time limits of `plan`.
     """

@@ -401,8 +401,8 @@ def _transaction_rules(allow_autocommit: bool) -> dict[str, bool]:
     """Return the options of `join_transaction` for a transaction that writes events."""
     return {
         "allow_autocommit": allow_autocommit,
-        "allow_sqlite": memory_outbox.is_started(),
-        "expect_commit": True,
+        "allow_sqlite": memory_outbox.is_started(),  # only while a test collects the events
+        "expect_commit": True,  # a SQLAlchemy session logs a warning if it closes without commit or rollback
     }
 
 

@@ -56,7 +56,11 @@ def check(
     `debezium` does not have. `table` describes the live outbox table. Without it, the table is not checked.
 
     Pass `own_format=True` if the connector uses a custom record format on purpose. The advice is then
-    adapted, so that following it does not change the records.
+    adapted, so that following it does not change the records. That is also done if the outbox lacks the
+    standard columns.
+
+    If neither the transformations nor the include list mention an outbox or an EventRouter, `table` is not
+    checked, and only the findings that hold for any connector are returned.
 
     The result also lists harmless differences from this project's settings. These findings have the kind
     `differs` and the severity `ok`.

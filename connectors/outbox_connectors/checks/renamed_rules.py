@@ -2,7 +2,8 @@
 
 Debezium silently ignores unknown properties, so an outdated name is easy to miss. We verified that Debezium
 3.7.0.Final knows none of the old property names. We did not verify which release removed each one, so the
-release numbers are approximate. An older version gets no finding: it may need the old name.
+release numbers are approximate. A version from before that release gets no finding: it may need the old name.
+An unknown version counts as the newest.
 """
 
 from __future__ import annotations
@@ -102,6 +103,7 @@ def _finding(view: View, key: str, release: str, new: str) -> Finding:
     cause = f"{key} is ignored since Debezium {release}"
     if not new or new in view.config:
         remedy = f"remove it: its replacement {new} is already set" if new else "remove it"
+        # `check` lowers the severity of this kind to OK.
         return mistake("renamed_option", W, cause, remedy, SOURCE, kind=FindingKind.DIFFERS, assumes=(key,))
 
     severity = W

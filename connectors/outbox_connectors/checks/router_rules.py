@@ -1,6 +1,9 @@
 """Check the connector properties that configure Debezium's outbox Event Router.
 
 Kafka Connect's own validation misses most typos in these properties.
+
+The severities here are not final. `check` lowers that of the kind DIFFERS to OK. For a custom record format,
+`finding_kinds.adapt_remedy` may change the severity and advice of a finding that does not set `any_format`.
 """
 
 from __future__ import annotations
@@ -166,7 +169,7 @@ def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:
     """Report the predicate `name` if it makes the only captured table bypass the router `alias`."""
     negated = view.get(f"transforms.{alias}.negate").lower() == "true"
     pattern = view.get(f"predicates.{name}.pattern")
-    tables = view.tables
+    tables = view.tables  # the include list, without the heartbeat table
     if not pattern or len(tables) != 1 or not is_plain_name(tables[0]):
         return
 
@@ -247,7 +250,7 @@ def _routing(view: View) -> Iterator[Finding]:
     for alias in view.routers:
         regex = view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)"
         matches_example = matches(regex, "order")
-        if matches_example is None:
+        if matches_example is None:  # also for syntax that only Java has, and if the match takes too long
             cause = f"route.topic.regex={regex} is not a regular expression, which fails the task"
             yield mistake("route_regex", C, cause, "remove it", any_format=True)
         elif not matches_example:

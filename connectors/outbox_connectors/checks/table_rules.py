@@ -33,6 +33,7 @@ _SPELLINGS: Final = {"timestamptz": "timestamp with time zone", "int": "integer"
 
 
 def _column_types(_: View, table: CapturedTable) -> Iterator[Finding]:
+    """Report standard columns of another type, unless they are missing or no part of the record."""
     for column in COLUMNS:
         live = table.column(column.name)
         if live is None or column.place is Place.NOWHERE:
@@ -175,6 +176,7 @@ def _other_column(key: str, missing: str, table: CapturedTable) -> str:
     return f"set {key}={alike[0]}"
 
 
+# For a custom record format, or a table without the standard columns, these replace RULES.
 FOREIGN_RULES: Final = (
     router_columns,
     _row_trigger,

@@ -1,4 +1,9 @@
-"""Check individual connector properties against their required values and limits."""
+"""Check individual connector properties against their required values and limits.
+
+The severities here are not final. `check` lowers that of the kind DIFFERS to OK, and `finding_kinds` gives
+that kind to several codes. A value that is a `${provider:...}` reference reads as unset here, and `check`
+drops the findings that name its property in `assumes`.
+"""
 
 from __future__ import annotations
 

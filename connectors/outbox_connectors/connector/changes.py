@@ -1,6 +1,7 @@
 """Compare two configurations of a connector: do they read the same source, and write the same records?
 
-A property that is absent equals one that is set to its default. Performs no I/O.
+A property that is absent equals one that is set to its default, if this module knows that default. No server
+is contacted.
 """
 
 from __future__ import annotations
@@ -173,9 +174,10 @@ def _options(view: View, step: AppliedTransform) -> dict[str, str]:
         options = {name: options.get(name, default) for name, default in _ROUTER_DEFAULTS.items()}
     elif step.topic is not None and options.get("type") in TOPIC_ROUTERS:
         pattern, replacement = TOPIC_ROUTERS[options["type"]]
+        # Only the topic that this table's records have after the step is compared.
         options |= {pattern: "", replacement: step.topic}  # a pattern may grow for the sake of another table
 
-    if not step.is_certain:
+    if not step.is_certain:  # its predicate cannot be evaluated here, so its settings are compared
         condition = sorted(_with_prefix(view.config, f"predicates.{predicate}.").items())
         options |= {"predicate": str(condition), "negate": negate}
     return options

@@ -1,8 +1,8 @@
 """Validate events before they reach the database, and format JSON as PostgreSQL's jsonb does.
 
-`validate` rejects exactly the events that could not be delivered. The limits are defined in the module
-`record`. The outbox table enforces the same limits with CHECK constraints, for applications that insert rows
-without this library.
+`validate` rejects the events that could not be delivered, or whose payload its own class would not read back.
+The limits are defined in the module `record`. The outbox table enforces the same limits with CHECK
+constraints, for applications that insert rows without this library.
 """
 
 from __future__ import annotations
@@ -94,7 +94,10 @@ def encode(event: OutboxEvent, payload: Payload | None = None) -> Encoded:
 
 
 def header_texts(header_columns: object) -> dict[str, str]:
-    """Validate the `header_columns` of an event and return each value as text. Raises EventError."""
+    """Validate the `header_columns` of an event and return each value as text. Raises EventError.
+
+    Only the form of a name is checked, not whether the outbox has such a column.
+    """
     if not isinstance(header_columns, Mapping):
         raise InvalidField(f"header_columns must be a mapping, not {type(header_columns).__name__}")
 
@@ -211,6 +214,8 @@ def json_text(name: str, value: object, limit: int) -> str:
     Raises InvalidJson or InvalidText if PostgreSQL would reject the value. Raises TooLarge if the value takes
     more than `limit` bytes as PostgreSQL prints it, which is how it is sent to Kafka. `name` is the field
     name to use in these errors.
+
+    An instance of a payload class is also decoded again, and raises InvalidJson if that fails or changes it.
     """
     try:
         if isinstance(value, JsonText):

@@ -29,7 +29,7 @@ class Cause:
     causation_id: str
 
 
-# Set in the context of an attempt, so it ends with the attempt.
+# Set in the context of an attempt, so it ends with the attempt. It is None for a batch handler.
 handled_event: ContextVar[HandledEvent | None] = ContextVar("handled_event", default=None)
 
 

@@ -129,7 +129,10 @@ def reader_of(cls: type) -> Callable[[str | bytes], Any]:
 
 
 def check_round_trip(value: object, text: str) -> None:
-    """Raise InvalidPayload unless the class of `value` reads `text`, its JSON, as the same value."""
+    """Raise InvalidPayload unless the class of `value` reads `text`, its JSON, as the same value.
+
+    Nothing is checked for a plain value, or for a dataclass with a field that cannot be read from JSON.
+    """
     cls: type = type(value)
     if (read := _own_reader(cls)) and (path := _first_changed_path(value, read(text), "$")):
         raise InvalidPayload(f"{path}: would arrive with another value")

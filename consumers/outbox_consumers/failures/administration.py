@@ -49,6 +49,7 @@ def read_event_states(
     """Return what became of an event that the inbox knows by one of `ids`, for each consumer or for one.
 
     Each entry has `consumer`, `state` (applied, queued, parked or dead letter), `at`, `attempts` and `error`.
+    "applied" means only that the id is claimed and nothing is pending, as also after a discard.
     """
     values = {
         "ids": [UUID(bytes=packed_id) for packed_id in ids],
@@ -88,6 +89,8 @@ def retry(
     Does not commit. Consumers pick up the entries about a second after the caller commits. Entries
     with the same key keep their order.
 
+    A dead letter is moved to the job table as a parked event. The attempts are counted from zero again.
+
     `rate` is the number of entries to release to consumers per second, or 0 for no limit.
     """
     for kind, positions in _positions(entries):
@@ -124,7 +127,7 @@ class DeadJob:
 
 
 def dead_job(row: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
-    """Build a DeadJob from a row."""
+    """Build a DeadJob from a row of `dead_letter.find`, whose `first_failed_at` is when the job was added."""
     return DeadJob(
         row["position"],
         event_of(row, layout),

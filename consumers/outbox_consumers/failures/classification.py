@@ -21,9 +21,9 @@ class FailureKind(Enum):
     """The category of an error raised while handling an event."""
 
     OUTAGE = auto()  # there is no database connection, so no event can succeed
-    TRANSIENT = auto()  # a later attempt may succeed: deadlock, time-out, failed delivery to a topic
+    TRANSIENT = auto()  # a later attempt may succeed: deadlock, database time-out, failed delivery to a topic
     REJECTED = auto()  # a handler raised Reject: the event will never succeed
-    EVENT = auto()  # anything else: this event fails and may succeed at another attempt
+    EVENT = auto()  # anything else, also the handler's time limit: it uses up one of the event's attempts
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ def decide(
     history = FailureHistory(history.attempts + 1, history.transient_failures, since)
     if kind is FailureKind.REJECTED:
         disposition = Disposition.DEAD_LETTER
-    elif policy.on_failure == "park":
+    elif policy.on_failure == "park":  # `max_attempts` applies only once it is parked, see `of_parked_event`
         disposition = Disposition.PARKED
     elif policy.max_attempts is None or history.attempts < policy.max_attempts:
         disposition = Disposition.RETRY

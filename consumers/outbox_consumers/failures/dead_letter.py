@@ -53,6 +53,7 @@ class FailureHistory:
 
     `attempts` counts the failures that use up the event's allowed attempts.
     `transient_failures` counts temporary database errors, which do not.
+    `since` is the time of the first failure of either kind.
     """
 
     attempts: int = 0
@@ -147,6 +148,8 @@ class DeadLetters:
         The brokers have acknowledged the copy when this returns. The caller must call `note_added` after its
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
         accept the copy. `position` is the one that a retried event had as a dead letter before.
+
+        The event is not claimed here. If it is a dead letter already, that row stays, but the copy is sent.
         """
         self._limiter.check()
         values = row(self._consumer, event, history, stored_error(error), cursor.connection) | {
@@ -178,7 +181,7 @@ def row(
 ) -> dict[str, object]:
     """Return the column values for storing an event as a dead letter or a parked event.
 
-    `event_of` can rebuild the original Kafka record from these values.
+    `event_of` can rebuild the original Kafka record from these values, except for its timestamp.
 
     With a custom RecordLayout, the event's key can differ from the Kafka record's key. The record's key is
     then saved as an extra header, so that it is not lost. So is a type that the database of `conn` cannot
@@ -320,7 +323,8 @@ class ListCursor:
 class DeadLetterFilter:
     """Criteria for selecting dead letters.
 
-    Fields set to None are ignored. `error` matches a substring of the error text.
+    Fields set to None are ignored. `error` matches a substring of the error's first line, not of its
+    traceback. `since` applies to the time of the last failure.
     """
 
     consumer: str | None = None
@@ -343,7 +347,11 @@ def find(
     *,
     whole: bool = True,
 ) -> list[dict[str, Any]]:
-    """Return the matching rows of one kind, oldest first; `whole` adds payloads, headers and tracebacks."""
+    """Return the matching rows of one kind, oldest first; `whole` adds payloads, headers and tracebacks.
+
+    Dead jobs are ordered by when they died, the others by position. Without `whole`, long keys and types are
+    truncated.
+    """
     after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - RETRY_SHIFT}
     values = asdict(wanted) | {
         "key": None if wanted.key is None else wanted.key.encode(),
@@ -372,9 +380,9 @@ def retry(
 ) -> int:
     """Queue dead letters for another attempt, and return how many were queued. Does not commit.
 
-    The events are parked before the later events of their aggregates, and the consumer handles them in
-    order. `rate` limits how many events become due per second; 0 means no limit. With `kind` JOB, dead jobs
-    are retried in their original order.
+    The dead letters are deleted, and their events are parked before the later events of their aggregates. The
+    consumer handles them in order, and counts their attempts from zero. `rate` limits how many events become
+    due per second; 0 means no limit. With `kind` JOB, dead jobs are retried in their original order.
 
     The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """

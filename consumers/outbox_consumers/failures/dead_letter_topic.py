@@ -3,6 +3,8 @@
 Its headers record where the event came from and why it failed. Their names and encoding follow Spring Kafka
 (numbers are big-endian), which other tools understand. Another header contains the event's id, so that the
 event keeps its id if the copy is republished.
+
+The copy is sent before the dead letter is committed, so the topic can get an event more than once.
 """
 
 from __future__ import annotations
@@ -100,6 +102,7 @@ def dead_letter_headers(event: Event, history: FailureHistory, error: BaseExcept
     until the record is too large.
     """
     topic, partition, offset = event.position
+    # The job table does not store the record's timestamp, so it is 0 for an event that was parked.
     timestamp_type, timestamp = event.message.timestamp()
     own: dict[str, bytes] = {
         "original-topic": topic.encode(),

@@ -85,8 +85,8 @@ class Parked:
     def find_waiting(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return the events that have to be parked because their key has parked events.
 
-        An event that is too old for the inbox's duplicate check never waits, but becomes a dead letter.
-        If it were parked, it would later reach its handler.
+        An event that is to become a dead letter because it is too old for the inbox's duplicate check never
+        waits. If it were parked, it would later reach its handler.
         """
         if not events or self._run(statements, "parked_any") == [(False,)]:
             return []
@@ -121,6 +121,9 @@ class Parked:
         The attempt is counted in the table. Commit before making it, so that the count survives a crash.
         End it with `remove_steps`, `postpone` or `give_back`. Until then nobody else takes it, unless the
         session of `conn` ends, or the handler's time limit passes without a call of `renew`.
+
+        First, events whose lease has ended are made ready again, and newly parked ones are sorted into their
+        queues. The locks for that are held until the caller commits, even if None is returned.
         """
         cursor_of(conn).execute(self._sql["parked_take_back"], {"consumer": self._name}, prepare=False)
         self._queues.sort_new(conn)
@@ -179,14 +182,20 @@ class Parked:
     def postpone(
         self, transaction: Statements, parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
-        """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting."""
+        """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting.
+
+        This resets its count of crashes. It does nothing if the event has been taken again.
+        """
         text = storable(error, transaction)
         self._run(
             transaction, "parked_postpone", attempts=attempts, error=text, delay=delay, **_fence(parked)
         )
 
     def give_back(self, transaction: Statements, parked: ParkedEvent) -> None:
-        """End an attempt that has no result, so that it does not count as a crash."""
+        """End an attempt that has no result, so that it does not count as a crash.
+
+        The event is due again after GIVEN_BACK_SECONDS.
+        """
         self._run(transaction, "parked_give_back", delay=GIVEN_BACK_SECONDS, **_fence(parked))
 
     def _run(self, transaction: Statements, name: str, **values: object) -> Rows:
@@ -206,7 +215,10 @@ def _fence(parked: ParkedEvent) -> dict[str, int]:
 
 
 def retry(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> None:
-    """End the delay of the parked events in `entries`. They keep their order per key. Does not commit."""
+    """End the delay of the parked events in `entries`. They keep their order per key. Does not commit.
+
+    Events that are being handled or are locked are passed over.
+    """
     values = {"positions": [entry["position"] for entry in entries]}
     cursor_of(conn).execute(sql.of(table)["parked_retry"], values)
 
@@ -217,6 +229,7 @@ def discard(
     """Delete these parked events, and return those that were still parked. Does not commit.
 
     Later events of their keys follow. Their ids stay in the inbox, so the events count as handled.
+    This waits for locks on their rows. An attempt that is running for a deleted event will be rolled back.
     """
     cursor = cursor_of(conn)
     values = {"positions": [entry["position"] for entry in entries]}

@@ -6,10 +6,12 @@
    beforehand, so that the count survives another crash.
 4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
 
-Attempts are counted in the database only after a crash, because this costs a commit per event.
+Attempts are counted in the database only after a crash, because this costs a commit per event. Those of
+parked events are always counted, in their own rows (see `parked`).
 
 A process whose handler hangs is killed on the word of our own liveness probe. That looks like a crash
-afterwards, so the count of a stalled attempt is deleted beforehand (see `Dispatcher.excuse_stalled`).
+afterwards, so the count of a stalled attempt is deleted beforehand (see `Dispatcher.excuse_stalled`), unless
+the event's policy ends in a dead letter.
 """
 
 from __future__ import annotations
@@ -44,8 +46,9 @@ def crashed_too_often(crashes: int) -> CrashedTooOften | None:
 class ProcessCrashes:
     """Detects that a consumer process has crashed, and helps to find the event that caused it.
 
-    After a crash, the next events are handled one at a time, and each attempt is counted in the database.
-    `suspects` is the number of events still to be handled that way.
+    After a crash, the next events are not batched, and each attempt is counted in the database. `suspects` is
+    the number of events still to be handled that way. They may run concurrently, except that an event whose
+    count has survived a crash runs alone.
 
     Set `disabled` when using a transaction pooler, because detection needs a session-level advisory lock.
     """
@@ -118,7 +121,7 @@ class ProcessCrashes:
         return event.id in self._uncleared
 
     def excuse(self, conn: psycopg.Connection[Any], event: Event) -> None:
-        """Delete the count of a running attempt. Any thread may call this."""
+        """Delete the count of a running event, including its earlier crashes. Any thread may call this."""
         self._run(conn, "clear_attempts", ids=[event.id])
 
     def _run(self, conn: psycopg.Connection[Any], name: str, **values: object) -> psycopg.Cursor[Any]:

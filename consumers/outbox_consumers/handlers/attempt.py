@@ -110,7 +110,7 @@ class Attempts:
                 await self._run_transaction(running, arguments, {}, skipped=False)
         except (Exception, asyncio.CancelledError) as error:
             if not call.cancelled:
-                running.require_in_time(error)
+                running.require_in_time(error)  # after a time-out, this raises that instead
             raise
         finally:
             self._running.discard(running)
@@ -141,6 +141,8 @@ class Attempts:
         """Call the handler, mark the event as done, and commit. Any error rolls the transaction back.
 
         Returns whether the event was skipped: by its handler, or already by a middleware.
+        A skipped event is marked as done too, and what its handler wrote is committed unless the transaction
+        has failed. `settings` are PostgreSQL settings that a middleware has asked for, for this transaction.
         """
         call = arguments.call
         transaction = running.transaction = self._new_transaction(call.asynchronous)
@@ -173,7 +175,7 @@ class Attempts:
             await transaction.close()
             running.end_transaction()
             if not call.asynchronous:
-                other_connections.release_django()
+                other_connections.release_django()  # closes those that are lost or pooled
         return skipped
 
 
@@ -192,7 +194,11 @@ async def _enter_middleware(stack: MiddlewareStack, arguments: _Arguments) -> bo
 
 
 async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) -> bool:
-    """Call the handler, and return whether it raised Skip. For several events, Skip is an error."""
+    """Call the handler, and return whether it raised Skip. For several events, Skip is an error.
+
+    A write of the handler on another connection of an ORM causes a warning, or an error if `transaction` and
+    that connection are both Django's.
+    """
     skipped = False
     try:
         with other_connections.watch_handler(arguments.route.event_type, transaction):

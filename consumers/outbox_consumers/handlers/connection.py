@@ -27,7 +27,7 @@ _NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
 class ConnectionOwner(Protocol):
     """What a handler's connection needs of its transaction."""
 
-    refusal: Exception | None
+    refusal: Exception | None  # once set, it fails the attempt even if the handler catches the error
     notice_handlers: list[Callable[[psycopg.errors.Diagnostic], None]]
     coroutines: list[Coroutine[Any, Any, Any]]  # that the handler has to await
 
@@ -36,7 +36,10 @@ class ConnectionOwner(Protocol):
         """Whether a statement has been sent."""
 
     def pooled(self) -> psycopg.Connection[Any]:
-        """Return the connection that carries the statements. A task may not have borrowed it yet."""
+        """Return the connection that carries the statements. A task may not have borrowed it yet.
+
+        For a synchronous handler this borrows it, so even reading `pgconn` may wait for the pool.
+        """
 
     def template(self) -> psycopg.Connection[Any]:
         """Return that connection if it is known, or else any of the pool, without choosing it."""
@@ -60,7 +63,7 @@ class ConnectionOwner(Protocol):
         """Raise if the handler has returned."""
 
     def ended_by_handler(self) -> Exception:
-        """Return the error for a handler that tries to end the transaction."""
+        """Set `refusal` to the error for a handler that tries to end the transaction, and return it."""
 
 
 class SharingConnection(psycopg.BaseConnection[Any]):
@@ -272,6 +275,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
 
     @asynccontextmanager
     async def transaction(self, *arguments: Any, **options: Any) -> AsyncIterator[psycopg.AsyncTransaction]:
+        """Run the block in a savepoint, never in its own transaction: `wait` begins the attempt's first."""
         with self._in_use():
             await self.owner.borrow()
             async with super().transaction(*arguments, **options) as savepoint:

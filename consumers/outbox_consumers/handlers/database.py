@@ -102,7 +102,7 @@ class Database:
     lock_timeout: float = 10.0
     idle_timeout: float = 60.0
     pooler: bool = False
-    label: str = ""  # the application_name of transactions on an ORM's connections
+    label: str = ""  # the application_name of a job worker's handlers, also on an ORM's connections
     schemas: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)  # by table name
 
     def connection_settings(self, purpose: str) -> dict[str, Any]:
@@ -157,7 +157,8 @@ class BookkeepingConnection:
     def connection(self) -> psycopg.Connection[Any]:
         """Return the open connection; connect if there is none or it is broken.
 
-        Raises psycopg.OperationalError while the server cannot be reached.
+        Raises psycopg.OperationalError while the server cannot be reached. Each new connection passes the
+        checks of `connect`, which may raise as in `open`, and is then given to `on_connect`.
         """
         if self._conn is None or self._conn.closed:
             self._conn = self._connect()
@@ -170,7 +171,7 @@ class BookkeepingConnection:
         """Commit the statements of the block, or roll back if it raises."""
         statements = OwnStatements(self.connection())
         try:
-            if statements.cursor.connection.autocommit:
+            if statements.cursor.connection.autocommit:  # on a job worker's, psycopg sends the BEGIN
                 self.database.begin(statements.cursor)
             yield statements
             self.commit()
@@ -341,7 +342,8 @@ def conninfo_of(dsn: Secret) -> dict[str, Any]:
 def _set_up_session(conn: psycopg.Connection[Any], database: Database) -> None:
     """Check that the server is writable and the inbox usable, then apply the session's settings.
 
-    Behind a pooler nothing is set here, because each transaction applies its own settings.
+    Behind a pooler nothing is set here, because each transaction applies its own settings. If the inbox has
+    row security, the check makes a claim and rolls it back.
     """
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     tables = {kind: name.as_string(None) for kind, name in sql.tables(database.table).items()}

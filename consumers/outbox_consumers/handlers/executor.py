@@ -89,9 +89,10 @@ class Executor:
     """Runs calls in the order in which one thread submits them. That thread also collects them.
 
     Tasks run in `loop`, or else in an event loop that is started on a thread when it is first needed. With a
-    `concurrency` of 1, a synchronous call runs inside `submit`. Once `cancelling()` is true, all calls are
-    cancelled. Each thread calls `on_thread_end` before it ends. A thread whose call has failed with
-    ThreadHasNoConnection leaves the next calls to the others for a while.
+    `concurrency` of 1, a synchronous call runs inside `submit` if all earlier ones have been collected. Once
+    `cancelling()` is true, all calls are cancelled, but a synchronous handler that has begun runs on. Each
+    thread calls `on_thread_end` before it ends. A thread whose call has failed with ThreadHasNoConnection
+    leaves the next calls to the others for a while.
     """
 
     def __init__(

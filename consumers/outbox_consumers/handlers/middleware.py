@@ -32,7 +32,7 @@ class Attempt:
     - "done": the handler has returned, and its transaction is committed.
     - "skipped": the same, after `Skip`.
     - "rejected": it raised `Reject`, or the payload is invalid.
-    - "failed": any other exception, also from the commit.
+    - "failed": any other exception, also from the commit or the time limit.
     - "cancelled": it was interrupted, for example at a shutdown.
 
     After a failure of several events, each of them gets an attempt of its own.
@@ -56,7 +56,8 @@ class Attempt:
     def set_local(self, name: str, value: str) -> None:
         """Change a setting of PostgreSQL, such as `search_path` or `role`, in the handler's transaction.
 
-        The transaction then begins before the handler is called. Raises UsageError after `yield`.
+        Nothing is sent until every middleware has reached its `yield`. The transaction then begins before the
+        handler is called. Raises UsageError after `yield`.
         """
         if self.outcome is not None:
             raise UsageError("set_local() was called after the attempt", remedy="call it before `yield`")
@@ -71,7 +72,10 @@ class MiddlewareStack:
         self._entered: list[tuple[Middleware, _Running]] = []
 
     async def enter(self, chain: Sequence[Middleware]) -> None:
-        """Run each middleware up to its `yield`. The error of one fails the attempt, and is raised."""
+        """Run each middleware up to its `yield`, and raise the error of one that fails.
+
+        That fails the attempt, unless it is Skip for a single event, which is then done without its handler.
+        """
         for middleware in chain:
             running: Any = middleware(self._attempt)
             try:

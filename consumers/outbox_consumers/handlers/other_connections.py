@@ -1,6 +1,7 @@
 """Notice a handler that writes outside its transaction: on a Django connection, or in a SQLAlchemy session.
 
 Such a write is repeated with every retry, or lost if nobody commits it. Neither library is imported here.
+A statement counts as a write by its text, so what a function in a SELECT writes is not noticed.
 """
 
 from __future__ import annotations

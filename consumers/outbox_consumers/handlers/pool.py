@@ -72,7 +72,10 @@ class Pool:
         return request.future
 
     def give_back(self, request: Future[Connection]) -> None:
-        """End a request, granted or not. After a broken connection, the idle ones are replaced too."""
+        """End a request, granted or not. After a broken connection, the idle ones are replaced too.
+
+        Call it only once for a request, and end the transaction first: nothing is rolled back here.
+        """
         with self._lock:
             if request.cancel():
                 self._requests = [other for other in self._requests if other.future is not request]

@@ -1,4 +1,7 @@
-"""The transaction of a handler that receives a psycopg connection."""
+"""The transaction of a handler that receives a psycopg connection.
+
+The guard of a transaction is a cursor that makes any commit but ours fail (see `statements`).
+"""
 
 from __future__ import annotations
 
@@ -100,7 +103,10 @@ class PsycopgTransaction(HandlerTransaction):
     # -- For the handler's connection
 
     def pooled(self) -> psycopg.Connection[Any]:
-        """Return the connection that carries the statements. A task cannot wait here, so it only chooses."""
+        """Return the connection that carries the statements. A task cannot wait here, so it only chooses.
+
+        A thread borrows it, and so may wait for the pool.
+        """
         if self._pooled is not None:
             return self._pooled
         if not self.asynchronous:
@@ -118,6 +124,7 @@ class PsycopgTransaction(HandlerTransaction):
         return self._pooled
 
     def template(self) -> psycopg.Connection[Any]:
+        """Return a connection to read settings from: ours if it is known, or else any, which is not lent."""
         try:
             return self._pooled or self._pool.choose()
         except psycopg.OperationalError as error:
@@ -165,6 +172,10 @@ class PsycopgTransaction(HandlerTransaction):
             await self._send(statements)
 
     def inspect(self, statement: str) -> None:
+        """Fail the attempt if the handler's next statement would end the transaction or make it read only.
+
+        Otherwise note whether it is SET or LOCK, which `begin` may let precede the guard.
+        """
         kind = kind_of(statement)
         if kind is StatementKind.REFUSED:
             raise self.ended_by_handler()
@@ -215,7 +226,10 @@ class PsycopgTransaction(HandlerTransaction):
             self._running = self._next_is_setting = False
 
     async def has_failed(self) -> bool:
-        """Return whether the transaction is aborted. Raises HandlerInterrupted if a cancellation did it."""
+        """Return whether the transaction is aborted. Raises HandlerInterrupted if a cancellation did it.
+
+        It is called only after Skip.
+        """
         has_failed = await super().has_failed()
         if has_failed and self._aborted_by_cancellation:  # the handler saw no error, and expects a commit
             raise HandlerInterrupted(
@@ -231,7 +245,7 @@ class PsycopgTransaction(HandlerTransaction):
         return super().explain(error)
 
     def _unexpected_awaitable(self) -> BaseException:
-        return FoundAsynchronous()
+        return FoundAsynchronous()  # no failure: the attempt is made again, as a task
 
     async def _fail_if_unfinished(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
         """Fail the attempt if the handler has left a statement unfinished, and end one that is running.
@@ -246,6 +260,7 @@ class PsycopgTransaction(HandlerTransaction):
             if state == inspect.CORO_CREATED:
                 coroutine.close()
 
+        # `users` counts the statements and savepoint blocks that have not ended.
         in_use = conn.users > 0 or (self._begun and not self._is_at_rest())
         if in_use or any(state != inspect.CORO_CLOSED for state in states):
             self.refusal = UsageError(

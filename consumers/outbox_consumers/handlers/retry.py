@@ -43,7 +43,9 @@ class RetryStrategy:
     last term. `jitter` randomises the delay: 0.25 means between 75 % and 125 % of it, so the delay can exceed
     `max_wait` by that much.
 
-    If `max_attempts` is None, the strategy does not limit the number of attempts.
+    If `max_attempts` is None, the strategy sets no limit, but a handler with on_failure="dead_letter" or
+    "stop" gets 5 attempts, and a job 10. With on_failure="block", `max_attempts` is ignored. A transient
+    database error uses up no attempt, and has delays of its own.
     """
 
     max_attempts: int | None = None

@@ -49,7 +49,7 @@ class Route:
     batch_of: int = 0  # maximum number of events per call; 0: the function takes one event, not a list
     on_failure: OnFailure = "block"
     # Used by both.
-    version: int | None = None  # of the payload that the function takes; None: any
+    version: int | None = None  # of the payload that the function takes; None: any, after all upcasts
     upcasts: Mapping[int, Upcast] = field(default_factory=dict)  # by the version they start from
     payload_class: type | None = None  # of `event.data`; None: parsed JSON
     middleware: tuple[Middleware, ...] = ()  # the outermost first
@@ -78,8 +78,8 @@ class Route:
         """Update the estimated duration of this route's handler after a call that took `seconds`.
 
         After a slower call, the estimate jumps to `seconds`. After a faster call, it falls by at most 10 %.
-        Workers use the estimate to recognise fast handlers, whose jobs they finish together if they
-        have written nothing.
+        A worker uses the estimate to decide how many jobs to take in advance, and whether to mark the handled
+        jobs as done before it calls a slow handler.
         """
         self.seconds = seconds if self.seconds == _NOT_CALLED else max(seconds, 0.9 * self.seconds)
 
@@ -300,6 +300,7 @@ def _rejecting(reason: str) -> Route:
 
 
 def _fail_unknown(conn: Connection[Any], event: Event) -> None:
+    """Stop the consumer at this event, without a retry: UnknownEventType is a kind of Stopped."""
     raise UnknownEventType(
         f"no handler for {event!r}", remedy='add a handler, or set Policies(unknown="skip")'
     )

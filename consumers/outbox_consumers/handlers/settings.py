@@ -18,7 +18,7 @@ class DeadLetterLimit:
     """Dead letter thresholds at which the consumer assumes a systemic failure and stops.
 
     `in_a_row` is the maximum number of consecutive dead letters. `ratio` is the maximum fraction of dead
-    letters among roughly the last thousand events.
+    letters among roughly the last thousand events. It applies only once at least 50 of them are dead letters.
     """
 
     in_a_row: int = 100
@@ -32,7 +32,7 @@ class Policies:
         Consumer(..., policies=Policies(unknown="dead_letter"))
 
     - `unknown` applies to a type that has no handler and is not ignored: "skip" (with one warning for each
-      type), "dead_letter" or "fail".
+      type), "dead_letter" or "fail", which stops a consumer at that event.
     - `untyped` applies to a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
       stops if no record so far has had a type, because the name of the type header is probably wrong. Once a
       record has had a type, or if `unknown` is not "skip", `unknown` applies instead.
@@ -69,7 +69,8 @@ class Timeouts:
       until it returns. None switches the limit off.
     - `lock` limits the wait for another transaction's claim or row. That wait uses up no attempt, also if
       `handler` ends it first.
-    - `idle` limits how long a transaction may stay open without a statement, as in a frozen process.
+    - `idle` limits how long a transaction may stay open without a statement, as in a frozen process. It does
+      not apply to the handlers of jobs.
     - `commit` applies only with group.protocol=consumer. If Kafka accepts no offset commit for that long, the
       consumer pauses fetching. Set it to the group's session time-out on the broker (45 by default).
     """

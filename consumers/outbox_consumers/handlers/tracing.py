@@ -21,7 +21,7 @@ from outbox_consumers.handlers.middleware import Attempt, Middleware
 
 Attributes: TypeAlias = dict[str, Any]
 
-_CONTEXT_HEADERS = {"traceparent": 4, "tracestate": 5}
+_CONTEXT_HEADERS = {"traceparent": 4, "tracestate": 5}  # with the index that is tried first
 _KAFKA = {"messaging.system": "kafka"}
 _OPERATION = {"messaging.operation.name": "process", "messaging.operation.type": "process"}
 _propagator = TraceContextTextMapPropagator()

@@ -38,7 +38,10 @@ NewTransaction: TypeAlias = Callable[[bool], "HandlerTransaction"]  # takes whet
 
 
 class FoundAsynchronous(BaseException):
-    """A handler that looked synchronous has returned a coroutine, which has not begun to run."""
+    """A handler that looked synchronous has returned a coroutine, which has not begun to run.
+
+    That is no failure: the attempt is made again as a task, and so are all later ones of that handler.
+    """
 
 
 class OuterTransactionLost(TransactionEndedByHandler):
@@ -93,10 +96,13 @@ class HandlerTransaction(ABC):
     @property
     @abstractmethod
     def begun(self) -> bool:
-        """Whether there is anything to commit."""
+        """Whether the transaction has begun on the server, even if it has only read."""
 
     async def call(self, route: Route, events: Sequence[Event]) -> None:
-        """Call the handler, and take its connection or session from it when it has ended."""
+        """Call the handler, without committing.
+
+        Afterwards, its psycopg connection or SQLAlchemy session refuses further statements.
+        """
         if self._settings is IN_A_TEST:  # the test's transaction is open already, so it is guarded at once
             await self._execute("SELECT 1", {}, prepare=False)
         self._role_restored = False
@@ -141,14 +147,21 @@ class HandlerTransaction(ABC):
         self._with_commit.append(statement)
 
     async def commit(self) -> None:
-        """Commit durably. Raises unless the server has confirmed it."""
+        """Commit durably. Raises unless the server has confirmed it.
+
+        If there was no statement and none is queued, nothing is sent. An ORM's callbacks run in either case.
+        """
         if self.begun or self._with_commit:
             await self._commit([CLOSE_GUARD, *self._settings.closing, *self._with_commit])
         else:
             await self._commit_nothing()
 
     def explain(self, error: BaseException) -> Exception | None:
-        """Return a better error than the driver's, if there is one. Call it before `close`."""
+        """Return a better error than the driver's, if there is one. Call it before `close`.
+
+        A lost connection becomes NoConnection, which counts as an outage. If the handler had been idle for
+        too long, it becomes IdleInTransactionSessionTimeout instead, which uses up an attempt.
+        """
         if not self.begun or not (is_database_error(error) or isinstance(error, ConnectionError)):
             return None
         if self.refusal is not None:  # the driver's error only follows from it
@@ -176,7 +189,10 @@ class HandlerTransaction(ABC):
         return self.refusal
 
     async def has_failed(self) -> bool:
-        """Return whether a database error has aborted the transaction."""
+        """Return whether a database error has aborted the transaction. It is False after a `refusal`.
+
+        It is asked after Skip. If it is true, the event is marked as done in a new transaction.
+        """
         return self.refusal is None and self.begun and self._status() == Status.INERROR
 
     def awaited_connection(self) -> psycopg.Connection[Any] | None:

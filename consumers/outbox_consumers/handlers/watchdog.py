@@ -7,7 +7,8 @@ Only the time of the handler and its middleware counts. The clock stands while t
 connection. Once the commit has begun nothing interrupts it, because its outcome would then be unknown.
 
 A process is *stalled* when an event has been unfinished for too long, whatever the cause. It *hangs* when
-only a restart can help. An outage, a lock or a failing handler stalls it, but is no hang.
+only a restart can help, and its health check then reports it as not alive. An outage, a lock or a failing
+handler stalls it, but is no hang.
 """
 
 from __future__ import annotations
@@ -80,7 +81,10 @@ class RunningAttempt:
             self.committing = True
 
     def end_transaction(self) -> None:
-        """Leave its connection to others. Middleware that follows a commit has the time limit anew."""
+        """Note that the transaction was closed, so that the time limit leaves its connection alone.
+
+        Middleware that follows a commit has the time limit anew.
+        """
         self.transaction = None
         if self.committing:
             self.stopwatch.began_at = time.monotonic()
@@ -167,7 +171,11 @@ class RunningAttempt:
         return None if transaction is None else transaction.held_connection()
 
     def _execute_on_server(self, database: Database, name: str) -> bool:
-        """Execute a statement about the attempt's session, if it has one. Returns whether that gave true."""
+        """Execute a statement about the attempt's session, if it has one. Returns whether that gave true.
+
+        Behind a pooler the session cannot be identified. Nothing is then cancelled or ended, and any session
+        of the database that waits for a lock may be taken for it.
+        """
         if self._connection() is not None:
             # Any driver may raise here if the transaction has just ended.
             with suppress(Exception), database.connect_briefly() as asking:
@@ -186,7 +194,9 @@ class Backlog:
     waiting: bool  # whether progress is to be expected
     oldest: Event | None = None  # the unfinished event that holds up the others
     failing_seconds: float = 0.0  # since the first failure of that event
-    unstarted: bool = False  # work was handed to a thread or an event loop, which has not taken it up
+    # Work waits for a thread, an event loop or a worker to take it up. If that lasts while no attempt runs,
+    # the stall is a hang.
+    unstarted: bool = False
 
 
 class Watchdog:
@@ -226,7 +236,10 @@ class Watchdog:
         backlog: Callable[[], Backlog],
         own_connections: Callable[[], Iterable[Connection | None]],
     ) -> Iterator[None]:
-        """Run the thread during the block. It calls both functions, which must not block."""
+        """Run the thread during the block. It calls both functions, which must not block.
+
+        The thread also shuts down connections that have gone silent, of `own_connections` and of our pool.
+        """
         ended = threading.Event()
         silent = SilentConnections(database, lambda: [*own_connections(), *self._handler_connections()])
 

@@ -93,7 +93,8 @@ def claim(
     After a rollback, the ids can be claimed again. If another transaction has claimed one of the ids, the
     call waits for it, up to the session's `lock_timeout`.
 
-    `conn` is a connection of psycopg 3, psycopg2 or Django, or a SQLAlchemy Session or Connection.
+    `conn` is a connection of psycopg 3, psycopg2 or Django, or a SQLAlchemy Session or Connection. A Session
+    is flushed first.
 
     `ids` is one id or an iterable of ids. An id is a UUID, a str, or the bytes of that str, as in a Kafka
     header; all three mean the same event. The result holds each new id once, in the form first given.
@@ -165,7 +166,10 @@ async def claim_async(
 def hold_claims(
     conn: psycopg.Connection[Any], consumer: str, ids: Sequence[UUID], table: str
 ) -> Iterator[set[UUID]]:
-    """Claim ids and yield the new ones. If the block raises, the transaction keeps none of these claims."""
+    """Claim ids and yield the new ones. If the block raises, the transaction keeps none of these claims.
+
+    Like `claim`, it waits for another transaction's claim, raises Stopped for a stale id, and never commits.
+    """
     fresh = claim(conn, consumer, ids, table=table)
     try:
         yield set(fresh)
@@ -216,6 +220,7 @@ def claim_steps(
         else:
             message = as_message(item)
             layout = foreign_layout(record)
+            # The tombstone that follows a change event for a delete is neither claimed nor returned.
             if layout is None or not layout.holds_no_event(message.value()):
                 event = read_event(message, IdentityRules(scope=scope or {}), layout)
                 wanted.setdefault(event._packed_id, event)
@@ -339,7 +344,10 @@ class Statements(Protocol):
 
 
 class OwnStatements:
-    """The `Statements` of a psycopg connection."""
+    """The `Statements` of a psycopg connection.
+
+    It begins no transaction. On a connection in autocommit mode that is in none, each statement commits.
+    """
 
     def __init__(self, conn: psycopg.Connection[Any]) -> None:
         self.cursor = cursor_of(conn)
@@ -354,7 +362,7 @@ class OwnStatements:
 
 
 class Inbox:
-    """The ids of the events that one consumer has handled."""
+    """The ids of the events that one consumer has handled, parked, made a dead letter or queued as a job."""
 
     def __init__(self, consumer: str, table: str) -> None:
         self._sql = sql.of(table)
@@ -394,7 +402,10 @@ class Inbox:
         return [event for event in events if _may_be_forgotten(event._packed_id, event, window)]
 
     def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
-        """Claim events, and return those that are not duplicates."""
+        """Claim events, and return those that are not duplicates.
+
+        It waits for any open transaction that has claimed one of them. Stale events count as new.
+        """
         return run(transaction, self.claim_steps(events))
 
     def claim_steps(self, events: Sequence[Event]) -> Steps[Sequence[Event]]:

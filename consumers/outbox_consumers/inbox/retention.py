@@ -40,7 +40,7 @@ class Partition:
     name: str
     day: date | None
     bytes: int
-    rows: int
+    rows: int  # PostgreSQL's estimate
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ def read_partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partitio
 
 
 def read_window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
-    """Return the UUIDv7 below which ids of `consumer` (or of any) have expired; empty if none has."""
+    """Return the UUIDv7 below which ids of `consumer` (or of any) may be gone; empty if there is none."""
     statement = sql.of(table)["read_window"]
     row = psycopg.Cursor(conn, row_factory=tuple_row).execute(statement, {"consumer": consumer}).fetchone()
     return bytes(row[0]) if row and row[0] else b""
@@ -192,7 +192,7 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     The rows of dropped partitions are not counted.
 
     Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Raises
-    TableBusy if the lock is not granted (see `table_locks`). It is then safe to run the maintenance again.
+    TableBusy if a step has tried for a minute to get its locks. It is then safe to run the maintenance again.
     The role must own an inbox that has partitions, and `conn` must be in autocommit mode.
     """
     locked = [sql.table(table)]
@@ -212,7 +212,10 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
 
 
 def renew_claims(conn: psycopg.Connection[Any], table: str, consumer: str) -> None:
-    """Keep the ids of dead letters and unfinished jobs from expiring. Must precede `drop_day` and `prune`."""
+    """Keep the ids of dead letters and unfinished jobs from expiring. Must precede `drop_day` and `prune`.
+
+    This sets their time of receipt to now, unless it is less than 12 hours ago. Parked events count as jobs.
+    """
     conn.execute(sql.of(table)["renew_claims"], {"consumer": consumer})
 
 

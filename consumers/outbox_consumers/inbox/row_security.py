@@ -30,6 +30,8 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
     The steps create row-level security policies, replacing any that were created for these roles
     earlier. If `jobs` is true, the table of workers is restricted too. Returns no steps if
     `consumers` is empty.
+
+    The journal has another rule: a role sees the entries of its own user, and all those about expired ids.
     """
     if not consumers:
         return ()

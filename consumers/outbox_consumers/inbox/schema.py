@@ -1,4 +1,4 @@
-"""The tables that a consumer needs in its own database. Created only on request (`outboxctl inbox init`)."""
+"""The tables that a consumer needs in its own database, created by `outboxctl inbox init` or a migration."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _MAX_BASE_BYTES: Final = 40
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One SQL statement that sets up the inbox, with the kind and name of the object that it creates."""
+    """One or more SQL statements that set up an object of the inbox, with its kind and name."""
 
     kind: str
     name: str
@@ -173,7 +173,7 @@ def build_indexes(
 
 
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
-    """Run the steps in one transaction and commit it.
+    """Run the steps in the open transaction of `conn`, or else in a new one, which is committed.
 
     Raises InboxUnusable if the steps add partitions to an inbox that is a plain table.
     """

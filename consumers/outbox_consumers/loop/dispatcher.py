@@ -166,7 +166,11 @@ class Dispatcher:
         self.parked_count = ParkedCount()
 
     def open(self, stopping: Callable[[], bool]) -> None:
-        """Check for crashed processes and for lost commits. Waits for the database until `stopping()`."""
+        """Check for crashed processes and for lost commits. Waits for the database until `stopping()`.
+
+        The registrations of crashed processes are deleted, and this process then looks for the event at fault
+        (see `_start_after_crash`). Lost commits raise no error, but set `commits.loss`.
+        """
         self._stopping = stopping
         while not stopping():
             try:
@@ -178,7 +182,10 @@ class Dispatcher:
                 time.sleep(self.outage.seconds_until_retry())
 
     def close(self) -> None:
-        """Record that this process has not crashed."""
+        """Record that this process has not crashed.
+
+        Without a connection this does nothing, and the next process that starts takes the exit for a crash.
+        """
         if self._bookkeeping.usable():
             for work in self._work.values():
                 self._clear_crash_count(work)
@@ -206,7 +213,10 @@ class Dispatcher:
         return self.schedule.seconds_until_due(now, min(longest, until_unpark))
 
     def drop(self, partitions: Collection[Partition]) -> None:
-        """Forget the events of partitions that were revoked, and cancel their handlers."""
+        """Forget the events of partitions that were revoked, and cancel their handlers.
+
+        This does not wait. A synchronous handler cannot be cancelled: it runs on, and may still commit.
+        """
         self.schedule.drop(partitions)
         for call in self._calls_of(partitions):
             call.cancel()
@@ -238,7 +248,11 @@ class Dispatcher:
     # -- Starting
 
     def start_calls(self) -> None:
-        """Submit as many calls as there is room for."""
+        """Submit as many calls as there is room for.
+
+        With `concurrency=1`, a synchronous handler runs and commits before this returns. Nothing is submitted
+        once the database is found to have lost commits.
+        """
         if self.outage.waiting() or self._stopping() or self._isolated_call_runs():
             return
 
@@ -285,7 +299,7 @@ class Dispatcher:
             if len(self._executor.calls) >= self.concurrency:  # once taken, it must not wait for its turn
                 return True
 
-            taken = self._unparker.take()
+            taken = self._unparker.take()  # commits a lease, and may make dead letters on the way
             self.outage.end()
             if taken is None:
                 self._next_unpark = now + UNPARK_SECONDS
@@ -303,7 +317,7 @@ class Dispatcher:
                 return
 
             queue.events[0]._attempt = queue.history.attempts + 1
-            if not self._crashes.suspects:
+            if not self._crashes.suspects:  # the number of events that are still to be tried singly
                 self._submit(self._gather_work(queue))
             elif not self._start_after_crash(queue) or self._isolated_call_runs():
                 return
@@ -332,7 +346,10 @@ class Dispatcher:
         return None
 
     def _look_up(self, queue: EventQueue) -> Lookup:
-        """Return what the inbox knows of a queue's events. One query also serves the next ready queues."""
+        """Return what the inbox knows of a queue's events. One query also serves the next ready queues.
+
+        The query also keeps the duplicates' ids from expiring, and applies the policy for stale events.
+        """
         valid_from = max(self._lookups_valid_from, time.monotonic() - LOOKUP_SECONDS)
         if queue.lookup is not None and queue.lookup.at > valid_from:
             return queue.lookup
@@ -412,7 +429,7 @@ class Dispatcher:
         """Count an attempt in the database and begin it, to find the event that crashes the process.
 
         An event that was running at an earlier crash runs alone. Returns False if it has to wait for the
-        running calls to end.
+        running calls to end. After too many crashes it gets no attempt, but is committed as a dead letter.
         """
         event = queue.events[0]
         submitted = False
@@ -477,7 +494,9 @@ class Dispatcher:
     def finish(self, partitions: Collection[Partition] | None, seconds: float) -> None:
         """Give the running handlers of these partitions, or all, `seconds` to end, and then cancel them.
 
-        Failures are left to whoever gets the events next.
+        It then waits up to CANCEL_SECONDS more. A synchronous handler cannot be cancelled, and may outlast
+        that. Failures are left to whoever gets the events next, except that those of parked events are
+        recorded as usual.
         """
         calls = {*self._work, *self._unparking} if partitions is None else self._calls_of(partitions)
         for call in calls:
@@ -528,7 +547,10 @@ class Dispatcher:
             raise error
 
     def _conclude_work(self, work: _Work, error: Exception | None) -> None:
-        """Finish the committed events, deal with the failed attempt if any, and offer the queues again."""
+        """Finish the committed events, deal with the failed attempt if any, and offer the queues again.
+
+        `classify_attempt` raises the error again if it has to stop the consumer: Stopped or InboxUnusable.
+        """
         committed = sum(len(events) for events in work.attempts[: work.committed_attempts])
         if committed:
             self.outage.end()
@@ -589,13 +611,21 @@ class Dispatcher:
         return retry.due
 
     def note_undecoded(self, event: Event, error: Exception, history: FailureHistory) -> Retry:
-        """Count and log the failure of a record that cannot be decoded yet. Its partition is blocked."""
+        """Count and log the failure of a record that cannot be decoded yet. Its partition is blocked.
+
+        It is never parked or given up: its route has the policy "block", whatever the handlers have.
+        """
         retry = self._apply_policy(event, Failure(FailureKind.EVENT, error), history)
         assert retry is not None
         return retry
 
     def _apply_policy(self, event: Event, failure: Failure, history: FailureHistory) -> Retry | None:
-        """Apply the failure policy. Returns None if the event was parked or became a dead letter."""
+        """Apply the failure policy. Returns None if the event was parked or became a dead letter.
+
+        Either of these claims the event and commits, and a dead letter also waits for its copy to reach the
+        dead letter topic, if there is one. If that fails, the event is retried. Raises Stopped if the policy
+        or the limit on dead letters says so.
+        """
         policy = FailurePolicy.of_event(event._route.on_failure, self._retry)
         decision = decide(failure.kind, history, policy, datetime.now(UTC), random.random())
         error = failure.error
@@ -632,7 +662,10 @@ class Dispatcher:
         return Retry(time.monotonic() + delay, history)
 
     def _back_off_or_raise(self, error: Exception) -> None:
-        """Put off the next try after an error that is no event's fault. Raises it if that cannot help."""
+        """Put off the next try after an error that is no event's fault. Raises it if that cannot help.
+
+        Any transient error, even a deadlock or a lock time-out, counts as an outage here.
+        """
         # The connection that has failed may have been replaced since, so its present state says nothing.
         kind = classify(error, connected=False).kind
         if isinstance(error, NotDelivered):

@@ -1,7 +1,9 @@
-"""Run a consumer or job workers inside an asyncio application: on threads, with handlers in its loop.
+"""Run a consumer or job workers in an asyncio application: on threads, with async handlers in its loop.
 
 The application must start and stop whether or not Kafka and PostgreSQL answer. So a thread that finds a
 server away tries again in the background, and only a wrong configuration ends it.
+
+`Host` and `StopRequest` also serve runs without asyncio.
 """
 
 from __future__ import annotations
@@ -83,7 +85,7 @@ def may_pass(error: OutboxError) -> bool:
 class Embedded:
     """One run of the threads of an application. If one of them ends, all stop.
 
-    After a stop, handlers have `grace` seconds before they are cancelled.
+    After a stop, handlers have `grace` seconds before they are cancelled. Synchronous ones cannot be.
     """
 
     def __init__(self, name: str, parts: Sequence[HostedPart], stop: StopRequest, grace: float) -> None:
@@ -98,7 +100,8 @@ class Embedded:
     async def run(self) -> None:
         """Return when all threads have ended, or raise the first of their errors.
 
-        If this is cancelled, so are the handlers, and it still waits for the threads.
+        If this is cancelled, so are the handlers, and it still waits for the threads. A thread that has not
+        ended 30 seconds after the cancellation of the handlers is left behind, without an error.
         """
         with self._stop.run():
             threads = [

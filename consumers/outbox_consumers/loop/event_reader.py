@@ -1,7 +1,7 @@
 """Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
 
 In general, a malformed record raises no error here. There is one exception: if no record so far has had an
-event type, UntypedRecords is raised to stop the consumer.
+event type, and the policy is to stop then, UntypedRecords is raised.
 """
 
 from __future__ import annotations
@@ -96,7 +96,8 @@ class EventReader:
         A record without a handler produces no event, unless the consumer's settings make it fail or
         become a dead letter. An unreadable record produces an event that fails.
 
-        Raises UntypedRecords if this reader has never seen a record with an event type.
+        With a RecordLayout, decoding may wait for a schema registry. Raises UntypedRecords as described in
+        `_require_types`.
         """
         handlers = self._routes.by_type
         new = Event.__new__
@@ -123,7 +124,7 @@ class EventReader:
                     event._index = index
                     event._packed_id = packed = packed_uuid(id_text)
                     event._route = route
-                    if packed > NIL:
+                    if packed > NIL:  # empty if the text is not a UUID
                         events.append(event)
                         continue
                 elif route is None and second == type_header and self._is_unhandled(raw_type):
@@ -147,7 +148,7 @@ class EventReader:
 
     def _note_id(self, event: Event) -> None:
         """Count and warn of a suspicious id: a missing one, or a number lower than an earlier one."""
-        text = getattr(event, "_id_text", b"")
+        text = getattr(event, "_id_text", b"")  # empty unless the id is something other than a UUID
         if text:
             self._note_number(event, text)
         elif not event.has_own_id:

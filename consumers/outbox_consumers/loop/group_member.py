@@ -133,7 +133,8 @@ class GroupMember:
         self._rejoin_at = math.inf
         self._stored: dict[Partition, int] = {}  # the offset, or -1, of each partition that may be read
         self._unstored: dict[Partition, Message] = {}  # the last record returned, until it is stored
-        self._maybe_out_of_range: dict[Partition, int | None] = {}  # with the offset that Kafka refused
+        # With the offset that Kafka refused, or None if the partition is checked only because it was resumed.
+        self._maybe_out_of_range: dict[Partition, int | None] = {}
 
     def check_settings(self) -> None:
         """Raise Failed if the client rejects a property. Needs no broker."""
@@ -144,7 +145,11 @@ class GroupMember:
             raise refused_client(error, self._where) from None
 
     def open(self) -> None:
-        """Join the group. Raises Unreachable when no broker answers, Failed for a missing topic."""
+        """Join the group. Raises Unreachable when no broker answers, Failed for a missing topic.
+
+        This also stores in the database where the group begins in topics that are new to it. Partitions are
+        assigned later, inside `fetch`.
+        """
         self._listing = TopicListing(self._settings, OPEN_SECONDS)
         known = self._listing.read_names(self._topics)
         if missing := [t for t in self._topics if not t.startswith("^") and t not in known]:
@@ -197,11 +202,14 @@ class GroupMember:
         self._join()
 
     def fetch(self, limit: int, timeout: float) -> list[Message]:
-        """Return up to `limit` records, waiting at most `timeout` seconds for the first.
+        """Return up to `limit` records, polling for `timeout` seconds for the first.
 
         After the first record, it adds only those that the client has already received, and does not wait for
         more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
         unread. Call it between transactions.
+
+        The whole call can take much longer than `timeout`. It asks Kafka about topics and offsets, may join
+        the group again, and in a rebalance uses the database and waits for `before_revoking`.
         """
         if self._fatal is not None:
             raise self._fatal
@@ -237,7 +245,11 @@ class GroupMember:
         return [message for message in messages if partition_of(message) in self._stored]
 
     def _check_topics_and_offsets(self, client: Consumer) -> None:
-        """Look for recreated topics and for offsets that Kafka no longer has, and rejoin for those."""
+        """Look for recreated topics and for offsets that Kafka no longer has, and rejoin for those.
+
+        For an offset that is gone, `Offsets.reset` commits the partition's first offset. If records have
+        expired unread, it raises Stopped instead, unless the policy is to continue.
+        """
         self._next_check = time.monotonic() + CHECK_SECONDS
         try:
             self._store_positions(client)
@@ -456,7 +468,7 @@ class GroupMember:
         """Begin to track the assigned partitions.
 
         A partition without a usable committed offset is positioned at the start that `decide_starts` chooses,
-        and that offset is committed.
+        and that offset is committed. `decide_starts` asks Kafka, and records new topics in the database.
         """
         self._forget([(p.topic, p.partition) for p in partitions])
         starts = self._offsets.decide_starts(client, self._listing, partitions)

@@ -31,10 +31,11 @@ class Lookup:
 
 @dataclass(frozen=True, slots=True)
 class InboxTables:
-    """The tables of one consumer. No method leaves a transaction open.
+    """The tables of one consumer. Each method commits what it writes, and leaves no transaction open.
 
     `accepts_stale` is asked whether to handle a *stale* event: one that is not in the inbox, but so old that
-    its id may have been removed from there. To *claim* an event is to add its id to the inbox.
+    its id may have been removed from there. To *claim* an event is to add its id to the inbox, which waits
+    for any open transaction that has claimed the same id.
     """
 
     bookkeeping: BookkeepingConnection
@@ -48,7 +49,8 @@ class InboxTables:
     def look_up(self, events: Sequence[Event]) -> Lookup:
         """Find the duplicates, and the events that have to wait behind a parked one.
 
-        This also renews the duplicates' ids (see `Inbox.renew`), and applies `accepts_stale` to stale events.
+        This also keeps the duplicates' ids from expiring (see `Inbox.renew`). It applies `accepts_stale` to
+        stale events, which may replace an event's handler with one that rejects it.
 
         The inbox is read first. After a rebalance the former owner may still be parking an event; if that is
         seen as a duplicate, its key is then seen as parked.
@@ -101,7 +103,7 @@ class InboxTables:
         """Claim an event and store it as a dead letter. Does nothing for a duplicate.
 
         Raises TooManyDeadLetters if the limit on dead letters is exceeded, and NotDelivered if the event
-        cannot be copied to the dead letter topic.
+        cannot be copied to the dead letter topic. The commit waits for Kafka to acknowledge that copy.
         """
         with self.bookkeeping.transaction() as transaction:
             if not self.inbox.claim(transaction, [event]):
@@ -111,7 +113,10 @@ class InboxTables:
         self.dead_letters.note_added(event, history, error)
 
     def count_handled(self, events: Sequence[Event]) -> None:
-        """Count a committed attempt, on the thread that made it."""
+        """Count a committed attempt, on the thread that made it.
+
+        This also ends a series of dead letters, as far as their limit is concerned.
+        """
         count = len(events)  # not within `+=`: a call there lets threads switch, which loses counts
         self.counters.latencies.note(events, time.time())
         self.dead_letters.note_handled(count)

@@ -173,6 +173,9 @@ def logging_errors(name: str, callback: Callable[..., object]) -> Callable[..., 
 
 
 def poll_budget(settings: Mapping[str, Any]) -> float:
-    """Return the maximum processing time between polls, in seconds: a third of max.poll.interval.ms."""
+    """Return a third of max.poll.interval.ms, in seconds.
+
+    Nothing holds a handler to it. It only limits the wait for running handlers at a stop or a revocation.
+    """
     milliseconds = float(settings.get("max.poll.interval.ms", MAX_POLL_INTERVAL_MS))
     return milliseconds / (3 * 1000)

@@ -42,7 +42,8 @@ REPORT_SECONDS: Final = 60.0  # between two reports of lost commits
 class Loop:
     """One run of a consumer, from joining the group to leaving it.
 
-    `batch_size` limits the records of a fetch, and `poll_budget` the seconds between two polls.
+    `batch_size` limits the records of a fetch. `poll_budget` only limits the seconds that running handlers
+    get at a stop or a revocation.
     """
 
     def __init__(
@@ -72,7 +73,8 @@ class Loop:
     def run(self, stopping: Callable[[], bool]) -> None:
         """Handle records until `stopping` returns true.
 
-        Running handlers are finished first. Events that wait are dropped, and Kafka delivers them again.
+        Running handlers get some time to end (see `_finish`). Events that wait are dropped, and Kafka
+        delivers them again.
         """
         self._member.before_revoking = self._finish
         try:
@@ -82,7 +84,7 @@ class Loop:
             if self._dispatcher.commits.loss is not None:
                 self._wait_for_rewind(stopping)
         finally:
-            self._state.polled_at = 0.0
+            self._state.polled_at = 0.0  # tells the health check that the loop is not running
             try:
                 self._finish()
             finally:
@@ -92,7 +94,11 @@ class Loop:
                 self._member.close()
 
     def backlog(self) -> Backlog:
-        """Describe the unfinished events. Any thread may call this."""
+        """Describe the unfinished events. Any thread may call this.
+
+        The watchdog finds stalls with it. It names the event that has been failing longest, or else the
+        oldest.
+        """
         heads = self._schedule.heads()
         progress = self._schedule.finished + self._dispatcher.counters.unparked
         unstarted = self._dispatcher.has_unstarted_calls
@@ -108,7 +114,7 @@ class Loop:
 
     def _run_once(self) -> None:
         self._poll_if_due()
-        self._dispatcher.start_calls()
+        self._dispatcher.start_calls()  # with concurrency=1, a synchronous handler runs inside this
         self._dispatcher.collect_calls(BUSY_POLL_SECONDS if self._dispatcher.wants_events else CHECK_SECONDS)
         self._state.database = not self._dispatcher.outage.active
         self._state.parked = self._dispatcher.parked_count
@@ -162,6 +168,7 @@ class Loop:
 
         It fetches up to `limit` records, and waits up to `wait` seconds for the first. It also drops the
         events of reassigned partitions, decodes held records again when due, and pauses full partitions.
+        In a rebalance, the fetch calls `_finish`, and so waits for the handlers of the revoked partitions.
         """
         self._store_offsets()
         messages = self._member.fetch(limit, wait)
@@ -239,6 +246,10 @@ class Loop:
             self._member.store(finished)
 
     def _finish(self, partitions: Collection[Partition] | None = None) -> None:
-        """Let the running handlers of these partitions, or all, end, and store the offsets."""
+        """Let the running handlers of these partitions, or all, end, and store the offsets.
+
+        Asynchronous handlers that do not end in time are cancelled, and synchronous ones are left running.
+        The offsets are only given to the Kafka client, which commits them later.
+        """
         self._dispatcher.finish(partitions, min(FINISH_SECONDS, self._poll_budget))
         self._store_offsets()

@@ -76,7 +76,10 @@ class InboxMaintenance:
             )
 
     def read_window(self, requested: timedelta | None = None) -> timedelta | None:
-        """Return how long ids must be kept, or None if forever. See `Consumer._read_id_window`."""
+        """Return how long ids must be kept, or None if forever. See `Consumer._read_id_window`.
+
+        This asks Kafka for the retention of the consumer's topics, if it has any.
+        """
         if not self.topics:
             return self._window_of({}, requested)
         listing = TopicListing(self.kafka, RETENTION_SECONDS)
@@ -149,6 +152,7 @@ class InboxMaintenance:
         """Renew the ids that are still needed, drop expired partitions, and delete the other expired ids.
 
         If a lock for dropping a partition is not granted, its expired ids are deleted like the others.
+        Dropping one briefly locks the whole inbox, so that claims wait.
         """
         conn = steps.conn
         table = steps.table
@@ -222,7 +226,11 @@ class InboxMaintenance:
     def _window_of(
         self, kept: Mapping[str, timedelta | None], requested: timedelta | None
     ) -> timedelta | None:
-        """Combine the topics' retentions in `kept` with `requested` or `id_retention`. None is forever."""
+        """Combine the topics' retentions in `kept` with `requested` or `id_retention`. None is forever.
+
+        The minimum is the longest retention plus MARGIN, a day. A shorter `requested` raises RefusedWindow,
+        whereas a shorter `id_retention` is extended.
+        """
         if requested is not None:
             return retention.window_of(kept, requested)
         needed = retention.window_of(kept, None)
@@ -240,7 +248,7 @@ class _Steps:
     stopped: threading.Event
 
     def run(self, step: Callable[[], T]) -> T:
-        """Wait for the inbox's maintenance lock, run `step` in that transaction, and return its result.
+        """Wait for the maintenance lock, run `step` in that transaction, commit, and return its result.
 
         The step waits at most LOCK_TIMEOUT for any other lock. Raises _StopRequested once `stopped` is set.
         """

@@ -46,7 +46,11 @@ class OffsetRules:
 
 @dataclass(slots=True)
 class Offsets:
-    """The offsets of one group member. `topic_ids` is kept current with the id of each assigned topic."""
+    """The offsets of one group member. `topic_ids` is kept current with the id of each assigned topic.
+
+    That dictionary is shared with IdentityRules, which needs it to give an id to a record that has none. What
+    is stored in the database is committed at once.
+    """
 
     rules: OffsetRules
     database: Database

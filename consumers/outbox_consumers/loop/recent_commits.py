@@ -112,7 +112,8 @@ class RecentCommits:
     def check_for_loss(self) -> bool:
         """Return whether commits were lost. Asks the database after a reconnect, and else every few seconds.
 
-        Raises psycopg.Error if the database does not answer.
+        A loss that another process has stored counts too. A new one is only noted in `loss`, and the caller
+        must call `store_loss`. Raises psycopg.Error if the database does not answer.
         """
         if self.loss is None:
             conn = self._bookkeeping.connection()

@@ -61,7 +61,7 @@ class Schedule:
 
     @property
     def ready(self) -> int:
-        """The number of queues that may be taken."""
+        """The number of queues that may be taken. A retry that is due counts only after the next `take`."""
         return len(self._ready)
 
     def ready_queues(self) -> Iterator[EventQueue]:

@@ -1,4 +1,4 @@
-"""List the topics of a Kafka cluster and diagnose TLS, authentication and ACL failures."""
+"""Read the names, ids and retention of Kafka's topics, and diagnose TLS, authentication and ACL failures."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ class TopicListing:
     def wait_for_broker(self, stopping: Callable[[], bool], on_delay: Callable[[OutboxError], None]) -> None:
         """Return once a broker has answered. `on_delay` is told as soon as a connection has failed.
 
-        Raises the errors of `read_names`, and Unreachable as soon as `stopping()` is true.
+        It waits only for the two tries of `_list_topics`, and then raises its error. Raises Unreachable as
+        soon as `stopping()` is true.
         """
         answer = background_thread.start(self._list_topics)
         told = False

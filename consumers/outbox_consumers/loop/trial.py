@@ -151,7 +151,10 @@ class Trial:
     async def _make_attempt(
         self, attempts: Attempts, call: Call, route: Route, event: Event
     ) -> Exception | None:
-        """Return the error of the attempt, if any. Raises if the test's transaction is lost."""
+        """Return the error of the attempt, if any. Raises if the test's transaction is lost.
+
+        After a success, the handler's writes and the event's claim stay in the test's transaction.
+        """
 
         async def claim(transaction: HandlerTransaction) -> None:
             await run_async(transaction, Inbox(self.consumer, self.table).claim_steps([event]))

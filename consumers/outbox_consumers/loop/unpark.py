@@ -59,7 +59,11 @@ class Unparker:
         self._to_give_back: list[ParkedEvent] = []  # taken, without a result; must not count as crashes
 
     def take(self) -> TakenEvent | None:
-        """Return the next parked event that is due, if any. Pass it to `handle`, and then to `conclude`."""
+        """Return the next parked event that is due, if any. Pass it to `handle`, and then to `conclude`.
+
+        Its lease and the count of its attempt are committed first, so an event that is never concluded counts
+        as a crash. Events that get no attempt are removed on the way (see `_prepare_or_remove`).
+        """
         self._give_back()
         while True:
             with self._bookkeeping.transaction() as transaction:
@@ -93,7 +97,11 @@ class Unparker:
         return None
 
     async def handle(self, taken: TakenEvent, call: Call) -> None:
-        """Make an attempt. The row is deleted after the handler, where a new event is claimed."""
+        """Make an attempt, which on success deletes the parked event's row and commits.
+
+        The row is deleted after the handler, in its transaction. Raises Superseded, after a rollback, if the
+        event was meanwhile discarded, taken by another process, or overtaken by an older one of its key.
+        """
 
         async def remove(transaction: HandlerTransaction) -> None:
             if not await run_async(transaction, self._parked.remove_steps(taken.parked)):
@@ -106,7 +114,11 @@ class Unparker:
         self._tables.count_handled([taken.event])
 
     def conclude(self, taken: TakenEvent, error: BaseException | None) -> None:
-        """Postpone an event whose attempt has failed, or make it a dead letter. Raises any other error."""
+        """Postpone an event whose attempt has failed, or make it a dead letter, and commit.
+
+        After a cancellation, Superseded or an outage, the event is given back instead, and the attempt does
+        not count. Of these, only the outage is raised again. So is an error that has to stop the consumer.
+        """
         self.taken = [other for other in self.taken if other is not taken]
         if error is None:
             return
@@ -120,7 +132,11 @@ class Unparker:
             self._give_back()
 
     def _find_route(self, parked: ParkedEvent) -> TakenEvent:
-        """Find the event's handler. If that fails, it gets one that raises the error in its attempt."""
+        """Find the event's handler. If that fails, it gets one that raises the error in its attempt.
+
+        Reject then makes it a dead letter. A record without a type is decoded again, which may wait for a
+        schema registry.
+        """
         try:
             event = self._parked.ensure_identified(parked.event)
             if event.raw_type is None:
@@ -155,7 +171,11 @@ class Unparker:
         )  # fmt: skip
 
     def _add_dead_letter(self, parked: ParkedEvent, history: FailureHistory, error: Exception) -> None:
-        """Move a taken event to the dead letters, and commit. If it cannot be removed, it is given back."""
+        """Move a taken event to the dead letters, and commit. If it cannot be removed, it is given back.
+
+        The commit waits for the copy to reach the dead letter topic, if there is one. Raises NotDelivered if
+        it does not, and TooManyDeadLetters at the limit.
+        """
         with self._bookkeeping.transaction() as transaction:
             if not run(transaction, self._parked.remove_steps(parked)):
                 self._parked.give_back(transaction, parked)

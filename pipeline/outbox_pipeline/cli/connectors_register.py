@@ -84,7 +84,7 @@ def _validate(
 
     If `config` is None, the pipeline's own connector is validated as the definition describes it, and any
     other as Kafka Connect has it. Connect's own validation is skipped if its address is unknown, or if its
-    REST API is absent or read-only.
+    REST API is absent or read-only. Either way, the review logs in to the connector's database if it can.
     """
     if name and config and connect.url is None and not connect.invocation.file.exists():
         plan = connector_review.review_without_connect(name, config)
@@ -231,7 +231,8 @@ def _prepare(
 
     If `config` is None, it comes from the definition for the pipeline's own connector, and from Kafka Connect
     for any other. An error of `check` is not raised, but kept in the result, so that the other connectors are
-    reviewed too. Raises Refused on a copy of the database.
+    reviewed too. Raises Refused on a copy of the database. The review has Kafka Connect validate the
+    configuration, and logs in to the connector's database if it can.
     """
     config = config or connector_update.read_wanted_config(target, output.print_warning)
     target.refuse_copy()
@@ -253,6 +254,9 @@ def _store_all(
     The first error is recorded instead of raised, and the remaining connectors are left alone. An update
     first saves the previous configuration in a file, and waits for the restart if the connector had failed.
     `options` are the command-line options for the commands that messages suggest.
+
+    Without `backup_dir`, an update goes ahead even if that file cannot be written. A new connector is left
+    stopped if it inherits an offset at which it may skip changes, and a stopped one stays stopped.
     """
     for deployment in deployments:
         target, plan = deployment.target, deployment.plan
@@ -284,7 +288,8 @@ def _watch(deployments: Sequence[_Deployment], seconds: float) -> None:
     """Watch the starting tasks for at most `seconds`, and record each status in its deployment.
 
     A connector counts as starting if its configuration was stored, or if it needed no change but is not
-    working, as on a worker that has only just started.
+    working, as on a worker that has only just started. Each is watched until it fails, is stopped or paused,
+    or has been running for 15 seconds.
     """
     starting = {}
     for deployment in deployments:
@@ -377,6 +382,7 @@ def _plan_lines(plan: Registration) -> Lines:
 
 
 def _problem_lines(plan: Registration, *, everything: bool = False) -> Lines:
+    """Yield the findings and Connect's errors. Harmless differences from our settings need `everything`."""
     yield from _finding_lines(mentioned(plan.findings, everything=everything))
     for error in plan.errors:
         yield f"  {error.field}: {error.message}"

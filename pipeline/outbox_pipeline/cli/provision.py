@@ -44,7 +44,12 @@ _add_partitions = click.option(
 
 @contextmanager
 def open_for_provisioning(definition: Definition, *, only_look: bool = False) -> Iterator[Pipeline]:
-    """Open the pipeline with the time limits of `plan`. A psycopg error becomes Unreachable or Failed."""
+    """Open the pipeline, and turn a psycopg error in the block into Unreachable or Failed.
+
+    Kafka Connect gets the short time limits of `plan`, and no lock is taken. Raises Refused if one of the
+    pipeline's tables would run code of an untrusted role. `only_look` puts that off until a statement uses
+    the table; it does not make the session read-only.
+    """
     database = definition.postgres.database
     try:
         with open_pipeline(
@@ -157,6 +162,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
             provision.check(pipeline, add_partitions=add_partitions)
             return CommandResult(comparison.document(), (), comparison.exit_code)
 
+        # This waits up to two minutes for the pipeline's lock. `done` has the states from before the changes.
         done = provision.apply(pipeline, add_partitions=add_partitions)
         if not definition.connect.has_api and _needs_configuration(definition, done):
             return _hand_over(pipeline, done)
@@ -172,7 +178,10 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
 
 
 def _needs_configuration(definition: Definition, done: Plan) -> bool:
-    """Return whether an external connector does not run, or cannot be capturing the heartbeat table yet."""
+    """Return whether an external connector does not run, or cannot be capturing the heartbeat table yet.
+
+    `done` has the states from before `apply`, so a missing heartbeat table has only just been created.
+    """
     new_heartbeat_table = any(
         planned.kind == auxiliary.HEARTBEAT and planned.state is State.MISSING for planned in done.objects
     )
@@ -204,7 +213,11 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
 
 
 def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
-    """Plan or create the objects of a pipeline that only the relay can publish."""
+    """Plan or create the objects of a pipeline that only the relay can publish.
+
+    These include the destination's, so its broker is asked too. Creating them waits up to two minutes for the
+    pipeline's lock, commits each change, and returns the states from before the changes.
+    """
     from outbox_pipeline.relay import relay_objects  # imports the whole relay
 
     conn, definition = pipeline.conn, pipeline.definition
@@ -293,6 +306,7 @@ def destroy(
         if not dry_run and any(removal.removes for removal in removals):
             if not yes and not invocation.ask_consent("Remove them?", "destroy"):
                 return CommandResult(None, [output.hint("nothing was removed")])
+            # This waits up to two minutes for the pipeline's lock, and then plans anew.
             planned, removals = removals, destruction.destroy(pipeline, data=data, skip=skip)
             lines = list(_destroyed_lines(planned, removals))
 

@@ -98,6 +98,7 @@ def recover_(
 
         if moved and plan.code != Publisher.RELAY:
             output.print_warning(_left_behind(pipeline.definition))
+        # This waits for the pipeline's lock and then plans again, so it may depart from the printed steps.
         result = recover.recover(
             pipeline,
             since=since_time,
@@ -108,7 +109,7 @@ def recover_(
             moved=moved,
         )
 
-    if result.report is None:
+    if result.report is None:  # no audit yet: the owner of an external connector must start it first
         unread = f"nothing reads slot {pipeline.slot}: it keeps all WAL until the connector runs"
         title = f"{result.published:,} events published; {unread}"
         return CommandResult(result.document(), [title, *result.instructions], result.exit_code)
@@ -189,7 +190,8 @@ def _write_off(
     gaps_by_folder = {} if ids or only_unknown else _read_local_gaps(invocation.load_definition(), parts)
     local_gaps = tuple(chain.from_iterable(gaps_by_folder.values()))
 
-    # Divide the scope between this machine and the database. Its tables go with the local gaps, if any.
+    # Divide the scope between this machine and the database. Its tables go with the local gaps; without
+    # any, a scope that names a table is refused as out of date.
     table_parts = [part for part in parts if part.kind is LossKind.TABLE and local_gaps]
     local_parts = {*table_parts, *(gap.scope for gap in local_gaps)}
     database_parts = [part for part in parts if part not in local_parts]
@@ -197,7 +199,10 @@ def _write_off(
         raise missing_rows.out_of_date()
 
     def write_off_in_database(*, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
-        """Write off the losses in the database; do nothing if it is only observed or not in the scope."""
+        """Write off the losses in the database; do nothing if it is only observed or not in the scope.
+
+        Also in a dry run, this waits for the pipeline's lock and may compare all rows with Kafka.
+        """
         if invocation.observes or (parts and not database_parts):
             return WriteOff()
         with invocation.open_pipeline() as pipeline:

@@ -117,7 +117,7 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
     several pipelines are assessed.
     """
     file = None if options.no_history else history.file_of(os.environ, definition.pipeline, definition.source)
-    store = not definition.observed
+    store = not definition.observed  # in the database; an observed pipeline's gaps go to local files
 
     def look_at(shard: Definition, sleep: Callable[[float], None]) -> Assessment:
         with Sampler.of(shard, reconciliation) as sampler:

@@ -50,7 +50,7 @@ class ConnectorStatus:
     state: str
     worker_id: str
     tasks: tuple[TaskStatus, ...]
-    version: str = ""
+    version: str = ""  # of the connector's plug-in; empty before Kafka Connect 4.1
     trace: str = field(default="", repr=False)
 
     @property

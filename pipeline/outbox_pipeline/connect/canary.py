@@ -63,11 +63,12 @@ def send_and_wait(
     """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.heartbeat_topic`.
 
     Only this call's canary counts: it is recognized by its id. `conn` must be in autocommit mode.
+    `diverged` lists the offsets that a restore or failover has made invalid; it only serves the diagnosis.
 
     Raises:
 
     - Refused, without sending, if a canary could block the connector, for example because the topic is
-      missing.
+      missing. If the slot or the connector is broken as well, the error is Failed instead.
     - Failed if the canary cannot be written or does not arrive. The error says where delivery stopped.
     - Unreachable if Kafka cannot be read.
     """
@@ -97,6 +98,7 @@ def send_and_wait(
 
 
 def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
+    """Commit two rows to the heartbeat table, and return the second, which is the canary."""
     try:
         return heartbeats.write(conn, definition)
     except psycopg.ProgrammingError as error:  # the table or a right on it is missing
@@ -108,7 +110,7 @@ def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
 
 
 def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collection[int]) -> None:
-    """Raise an error if it is unsafe to send a canary.
+    """Ask Kafka Connect and Kafka whether it is safe to send a canary, and raise an error if it is not.
 
     The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
     for any other reason, the exception is `Refused`.
@@ -190,6 +192,7 @@ def _external_failure(slot: Slot | None, definition: Definition) -> tuple[str, s
 
 
 def _slot_failure(seen: PathState, definition: Definition) -> tuple[str, str] | None:
+    """Return (problem, remedy) if the connector cannot safely start from its slot and offset, or None."""
     config = seen.config or offsets.config_of(definition)
     positions = Positions(
         definition.postgres.slot, config, seen.offset, seen.slot, seen.log_end, seen.diverged

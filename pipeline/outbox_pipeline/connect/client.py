@@ -1,7 +1,8 @@
 """A client of Kafka Connect's REST API: workers, plug-ins, connectors and their offsets.
 
 Every call has a timeout. The client waits during rebalances (409), while workers start (503), and until every
-worker knows about a new connector (404). Error messages never contain credentials.
+worker knows about a new connector (404). Passwords in URLs are masked in exceptions, but the errors that
+`validate` returns may repeat a secret.
 """
 
 from __future__ import annotations
@@ -37,7 +38,12 @@ _TASK_CANNOT_START = {"producer.override.delivery.timeout.ms": "1"}
 
 
 class ConnectClient:
-    """A REST client for one Kafka Connect cluster. Use it as a context manager or call `close`."""
+    """A REST client for one Kafka Connect cluster. Use it as a context manager or call `close`.
+
+    The constructor contacts no server, but raises DefinitionError for an invalid URL or a missing TLS file.
+    `timeout` limits one request that reads, and `patience` the retries of a request, both in seconds. The
+    methods see only the statuses 2xx, 400 and 404: for any other, `Transport.send` retries or raises.
+    """
 
     def __init__(
         self,

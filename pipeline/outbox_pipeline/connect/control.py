@@ -66,7 +66,8 @@ class Target:
     def refuse_copy(self) -> None:
         """Raise Refused if this is the definition's connector, and its database is not the pipeline's.
 
-        A connector can be controlled while PostgreSQL does not answer, and then nothing is checked.
+        The check may take seconds: it can have Connect log in to the database, and wait for a heartbeat. If
+        PostgreSQL does not answer or rejects the login, nothing is checked, and the command can go on.
         """
         definition = self.pipeline
         if definition is None or not definition.ownership.has_outbox:
@@ -79,7 +80,10 @@ class Target:
             identity.refuse_other_database(conn, definition, self.client)
 
     def protect(self, action: str) -> None:
-        """Raise Refused if ending the connector's task now could lose rows."""
+        """Raise Refused if ending the connector's task now could lose rows.
+
+        Asks Kafka Connect, and PostgreSQL if open transactions matter. Raises Unreachable if that fails.
+        """
         restart_guard.protect(self.client, self.name, action, self.open_database)
 
 
@@ -122,7 +126,8 @@ def restart(
 def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
     """Restart the failed tasks with the checks of `restart`, but do not wait. False if none has failed.
 
-    Raises Refused if the restart would fail or lose rows, or if PostgreSQL is unreachable.
+    It is also False for a stopped or missing connector. Raises Refused if the restart would fail or lose
+    rows, if the database is a copy, or if PostgreSQL is unreachable.
     """
     status = target.client.status(target.name)
     if status is None or not status.failed or status.state == "STOPPED":

@@ -78,7 +78,7 @@ class HeartbeatCheck:
             timeout=time_limits.HEARTBEAT_CHECK_ANSWER,
             patience=time_limits.HEARTBEAT_CHECK_REBALANCE,
         )
-        self._seen = False
+        self._seen = False  # whether `_live` has ever been read; after that, None means no connector
         self._live: Mapping[str, str] | None = None
         self._topic_exists: bool | None = None
         self._topic_seen_at = float("-inf")
@@ -114,7 +114,10 @@ class HeartbeatCheck:
         return None if self._live is None else ownership.why_foreign(self._definition, self._live)
 
     def _ask_servers(self) -> None:
-        """Read the connector's configuration, and whether its topic exists unless that was seen recently."""
+        """Read the connector's configuration, and whether the heartbeat topic exists unless recently seen.
+
+        An external connector cannot be asked, and is taken to have the configuration of the definition.
+        """
         try:
             self._live = registration.read_expected_config(self._definition, self._client)
             self._seen = True
@@ -137,6 +140,9 @@ class HeartbeatCheck:
 def why_not(
     definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False
 ) -> str | None:
-    """Return why a heartbeat must not be written now, or None if it may be."""
+    """Ask Kafka Connect and Kafka, and return why a heartbeat must not be written now, or None if it may be.
+
+    A server that does not answer is such a reason, not an error.
+    """
     with closing(HeartbeatCheck(definition, client)) as check:
         return check.why_not(only_ours=only_ours)

@@ -86,9 +86,10 @@ def _is_relayed(conn: Connection, definition: Definition) -> bool:
 
 
 def refuse_other_database(conn: Connection, definition: Definition, client: ConnectClient | None) -> None:
-    """Raise Refused unless the pipeline was set up on this database, and its connectors read no other.
+    """Raise Refused on evidence that the pipeline was set up on another database, or reads another.
 
-    Changes nothing. Without `client`, Kafka Connect is not contacted. Raises Unreachable.
+    A database in which no origin is recorded is not refused for that. Changes nothing. Without `client`,
+    Kafka Connect is not contacted, but Kafka may be. Raises Unreachable.
     """
     if difference := origin.read(conn, definition).difference:
         raise refusal(conn, definition, difference)
@@ -132,7 +133,7 @@ def why_connector_is_elsewhere(
 ) -> str | None:
     """Return the evidence that a shard's connector reads another database; None if there is none.
 
-    Takes up to one heartbeat interval if only the heartbeat topic can tell.
+    Asking Connect takes a second or more, and the heartbeat topic about one heartbeat interval on top.
     """
     name, live = shard.connect.connector, _read_live_config(client, shard)
     readdressed = live is not None and is_readdressed(shard, live)

@@ -109,7 +109,8 @@ def read(
     they are read in that order. In another order, a healthy slot could appear to be ahead of the offset.
 
     `diverged` lists offsets that a restore or failover is known to have made invalid (see
-    `gap_table.read_diverged_offsets`). Runs up to three queries and takes no locks.
+    `gap_table.read_diverged_offsets`). Runs up to three queries and takes no locks. `stored` fetches the
+    offset, usually from Kafka Connect.
     """
     name = config.get("slot.name", "debezium")
     slot = catalog.read_slot(conn, name)
@@ -166,6 +167,8 @@ def peek(
     offset: SourceOffset | None = None,
 ) -> tuple[HeldTransaction, ...]:
     """List the transactions that an inactive slot can still send, without advancing the slot.
+
+    `position` and the stored `offset` select nothing: they only determine the counts in each transaction.
 
     This function decodes all the WAL that the slot retains. It raises psycopg.Error if:
 

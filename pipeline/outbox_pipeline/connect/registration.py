@@ -100,12 +100,12 @@ class Registration:
 
     name: str
     config: Mapping[str, str] = dataclasses.field(repr=False)
-    live: Mapping[str, str] | None = dataclasses.field(repr=False)  # None if there is no such connector yet
+    live: Mapping[str, str] | None = dataclasses.field(repr=False)  # None: no such connector, or not asked
     errors: tuple[FieldError, ...]  # with any of these, Connect refuses the configuration
     findings: tuple[Finding, ...]  # from our own checks: mistakes that Connect's validation does not find
     objections: tuple[str, ...] = ()  # what an update would do that the user has to accept
     undo_needs_consent: bool = False  # the update back to `live` would meet objections
-    login: Secret | None = None  # is known to lead to the database that the stored offset belongs to
+    login: Secret | None = None  # a libpq conninfo for the database that the stored offset belongs to
 
     @property
     def changes(self) -> tuple[Difference, ...]:
@@ -132,7 +132,10 @@ def require_debezium(client: ConnectClient) -> Version:
 
 
 def validate(client: ConnectClient, name: str, config: Mapping[str, str]) -> tuple[FieldError, ...]:
-    """Have Connect validate a configuration. Masks the secrets that a plug-in repeats in its errors."""
+    """Have Connect validate a configuration. Masks the secrets that a plug-in repeats in its errors.
+
+    For that, Debezium logs in to the configuration's database.
+    """
     try:
         errors = client.validate({**config, "name": name})
     except Failed as error:  # as for a ${file:...} reference to a file that the worker lacks
@@ -204,7 +207,7 @@ def objections(
     mended: set[str] = set()
     for finding in _only_in(live, wanted):
         if finding.code in _FAILS_EVERY_ROW and finding.severity is Severity.CRITICAL:
-            mended.update(finding.assumes)
+            mended.update(finding.assumes)  # the names of the properties on which the finding rests
     format_keys = changes.format_changes(live.config, wanted.config, tables)
     if keys := [key for key in format_keys if key not in mended]:
         reasons.append(f"change the format of its records ({', '.join(keys)})")
@@ -302,7 +305,7 @@ def watch_start(client: ConnectClient, names: Sequence[str], seconds: float) -> 
     """Watch starting connectors together for at most `seconds`, and return the last status of each.
 
     A connector with a wrong configuration often reports RUNNING at first. So each is watched until it fails,
-    or has been running for SETTLED_SECONDS.
+    is stopped or paused, or has been running for SETTLED_SECONDS.
     """
     statuses = {}
     running_since = dict.fromkeys(names, time.monotonic())

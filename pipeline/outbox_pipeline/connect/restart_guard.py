@@ -1,6 +1,8 @@
 """Refuse to restart a connector while a restart could make Debezium lose rows.
 
-The cause is a Debezium bug (dbz#76). When two transactions overlap, the COMMIT of one can have the same WAL
+One cause is `slot.drop.on.stop=true`, with which a task drops its slot whenever it stops.
+
+The other is a Debezium bug (dbz#76). When two transactions overlap, the COMMIT of one can have the same WAL
 position as a row of the other. If Debezium restarts from that position, it can mistake that row for the last
 one it delivered. It then silently skips the row and all earlier rows of the same transaction.
 

@@ -181,7 +181,10 @@ class Transport:
         self._session.close()
 
     def pace_attempts(self, seconds: float, longest_pause: float = LONGEST_DELAY_SECONDS) -> Iterator[None]:
-        """Yield for each attempt within `seconds`. The pauses begin at 0.1 s and double each time."""
+        """Yield for each attempt within `seconds`. The pauses begin at 0.1 s and double each time.
+
+        There is at least one attempt. Running out of time raises nothing: the loop just ends.
+        """
         pauses = (backoff.delay(n, FIRST_DELAY_SECONDS, longest_pause) for n in itertools.count(1))
         return backoff.pace_attempts(seconds, pauses, clock=self._clock, sleep=self._sleep)
 
@@ -199,9 +202,9 @@ class Transport:
         Retries with backoff while the workers are rebalancing (409), starting (503) or unable to reach their
         leader (500). The constructor's `patience` is the time limit for these retries, in seconds.
 
-        Raises Unreachable if there is no response, and NotKafkaConnect if another service responds. Raises
-        LoginFailed or AccessDenied if Connect denies access, NoConnectApi for an external connector, and
-        Failed for any other error.
+        Raises Unreachable if there is no response or the retries run out, and NotKafkaConnect if another
+        service responds. Raises LoginFailed, AccessDenied or ReadOnlyConnect if Connect denies access,
+        NoConnectApi for an external connector, and Failed for most other errors.
         """
         if not self._has_api:
             raise NoConnectApi

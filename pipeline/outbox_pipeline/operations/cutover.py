@@ -49,7 +49,7 @@ def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
     """Wait for the open transactions that a cutover would wait for. Call it before changing anything.
 
     These are the outbox's writers. If the cutover needs a `new_slot`, they are those of the whole server,
-    because creating a slot waits for them all. Raises TransactionStaysOpen.
+    because creating a slot waits for them all. Raises TransactionStaysOpen after two minutes.
     """
     open_writers.wait(
         pipeline.conn, pipeline.definition.outbox.table, pipeline.on_progress, whole_server=new_slot
@@ -84,7 +84,10 @@ def establish(pipeline: Pipeline, *, check: Callable[[], None] | None = None) ->
 
 
 def read_log_end(conn: Connection) -> str:
-    """Return the end of the WAL, and flush it: a slot cannot be advanced further. Needs autocommit mode."""
+    """Return the end of the WAL, and flush it: a slot cannot be advanced beyond what is flushed.
+
+    The flush is the commit of a change that leaves no trace, so `conn` must be in autocommit mode.
+    """
     ((end,),) = conn.execute(statements.get("cutover_read_log_end"))
     conn.execute(statements.get("cutover_flush_log"))
     return str(end)
@@ -103,7 +106,8 @@ def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | N
     """Start the pipeline's connectors, and wait until a canary reaches Kafka.
 
     A connector whose stored offset is `outdated` resumes from the position of its slot instead. Unless every
-    connector was stopped or paused, this also runs `provision.apply`, which registers the missing ones.
+    connector was stopped or paused, this also runs `provision.apply`, which takes the pipeline's lock,
+    creates or updates any of its objects, and so registers the missing connectors.
     """
     resumed = [resume(shard, outdated) for shard in pipeline.shards]
     if not all(resumed):
@@ -247,7 +251,8 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
     """Return the reason why the connector's records cannot be rebuilt from the outbox table, or None.
 
     A recovery skips the slot's unread changes and publishes them from the table instead. That can lose events
-    if the connector is adopted and, for example, also captures other tables. Raises Refused or Unreachable.
+    if the connector is adopted and, for example, also captures other tables. A switch to the relay has the
+    same need. For an adopted connector, this asks all three servers. Raises Refused or Unreachable.
     """
     definition = pipeline.definition
     if definition.ownership.our_connector:
@@ -288,6 +293,7 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
     slot = catalog.read_slot(conn, definition.postgres.slot)
     if slot is None or tables.read(conn, definition.outbox.table) is None:
         return None
+    # If every event is known to have a row, a slot of another plug-in passes: it counts as empty below.
     if slot.plugin != PLUGIN and not delivery.read_rows_kept(definition):
         return f"rows may have been deleted, and the events in a slot of {slot.plugin} cannot be listed"
 

@@ -61,7 +61,7 @@ def find(
         final=wait is None,
         wait=wait or 0.0,
         send_heartbeat=None if wait is None else delivery.heartbeat_sender(pipeline.conn, definition),
-        lock_holder=pipeline.conn.info.backend_pid,
+        lock_holder=pipeline.conn.info.backend_pid,  # under another session's lock, slots prove nothing
     ) as comparison:
         rows = find_publishable(pipeline, comparison, include_unknown=include_unknown)
     return [row for row in rows if until is None or (row.position or 0) <= until]
@@ -102,6 +102,7 @@ def prevent_overtaking(
 
     In a compacted topic, a row that follows a newer record of its key would take the key back. If such a
     topic is among them, the publisher is paused until the block ends, and the rows are compared once more.
+    A relay is paused by ending its workers' sessions and locking them out, which may take three minutes.
     """
     definition = pipeline.definition
     if not (rows and compaction.find_compacted_topics(definition, (row.topic for row in rows))):
@@ -184,7 +185,8 @@ def publish(
     published = replay.replay(pipeline, selection, reason, rate=rate, undeliverable=undeliverable)
 
     if clock_is_ahead:
-        # The records may seem older than their rows, and would then be taken for those of earlier rows.
+        # By the database's clock, the records may seem older than their rows, and would then be taken for
+        # those of earlier rows. So the rows are marked as found in the stored checkpoint.
         sent = (row.position for row in rows if row.position and str(row.id) not in (dead or ()))
         with Reconciler(definition) as reconciler:
             reconciler.note_published(PositionSet.of(sent))
@@ -218,7 +220,7 @@ class WriteOff:
     """What was written off, or would be. Events without a row are counted, but have no id."""
 
     events: int = 0
-    ids: tuple[str, ...] = ()  # at most MAX_LISTED
+    ids: tuple[str, ...] = ()  # at most MAX_LISTED, unless the user has named more
     gaps: tuple[Gap, ...] = ()
     rows: PositionSet = field(default_factory=PositionSet)  # the numbers of the events that have a row
     alarms: tuple[OutcomeGroup, ...] = ()  # what the checkpoint reports of the events
@@ -244,8 +246,9 @@ def write_off(
     longer those of `scope` or `shown`, if one of `ids` is neither missing nor unknown, or if only unknown
     events are to be written off while a recovery would still publish missing ones.
 
-    It holds the pipeline's lock, and may compare all rows with Kafka, waiting up to SETTLE_SECONDS for those
-    in flight. A `dry_run` returns what would be written off, and stores nothing.
+    It waits up to two minutes for the pipeline's lock, and may compare all rows with Kafka, waiting up to
+    SETTLE_SECONDS for those in flight. Rows, checkpoint and gaps are committed separately. A `dry_run`
+    returns what would be written off, and stores nothing.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not reason.strip():
@@ -257,6 +260,7 @@ def write_off(
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
 
     with pipeline.hold_lock(), Reconciler(definition, store=not dry_run) as reconciler, ExitStack() as opened:
+        # A gap that forbids the connector to resume cannot be written off until a recovery has repaired it.
         gaps = [
             gap for gap in gap_table.read_open_gaps(conn, definition, of_groups=True) if not gap.needs_repair
         ]
@@ -311,7 +315,10 @@ def out_of_date() -> Refused:
 def _read_losses_in_scope(
     reconciler: Reconciler, gaps: Sequence[Gap], scope: Sequence[ScopePart]
 ) -> WriteOff:
-    """Return the losses that a scope names. Raises Refused if one of them is no longer as it was shown."""
+    """Return the losses that a scope names. Raises Refused if one of them is no longer as it was shown.
+
+    A part of the kind MISSING stands for events without a row, so it is refused if one of them has a row.
+    """
     named_gaps = tuple(gap for gap in gaps if gap.scope in scope)
     alarms: list[OutcomeGroup] = []
     for part in set(scope).difference(gap.scope for gap in named_gaps):

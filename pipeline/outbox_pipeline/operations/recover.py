@@ -73,8 +73,9 @@ _AUDIT_STEP = "compare the ids in the outbox and the topics to verify that no ev
 class RecoveryPlan:
     """The diagnosis of a pipeline and the steps needed to recover it.
 
-    `broken` is True in two cases: the connector cannot safely resume (for example, its slot is lost), or its
-    task has failed, which it does again at every restart if a row is the cause.
+    `broken` is True if the connector cannot safely resume (for example, its slot is lost), or if its task
+    has failed, which it does again at every restart if a row is the cause. It is also True if the connector
+    drops its slot when it stops, if a recovery is unfinished, or if an external connector is not reading.
     """
 
     code: str
@@ -135,7 +136,10 @@ class RecoveryResult:
 
 
 def check_identity(pipeline: Pipeline, *, moved: bool) -> None:
-    """Raise Refused on a copy of the pipeline's database, unless it has `moved` here. Changes nothing."""
+    """Raise Refused on a copy of the pipeline's database, unless it has `moved` here. Changes nothing.
+
+    With `moved`, it still raises Refused if the definition would point a connector at another database.
+    """
     if moved:
         identity.refuse_other_address(pipeline.conn, pipeline.definition, pipeline.client)
     else:
@@ -223,7 +227,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
         start = f"start connector {name} if necessary and wait for a canary"
         return RecoveryPlan(worst.code, cause, broken=False, steps=(start, _PUBLISH_STEP))
 
-    cutover.refuse_operator(definition)
+    cutover.refuse_operator(definition)  # a Kubernetes operator would restart the connector too early
     steps = _repair_steps(definition, positions, registered=status is not None)
     recovery = RecoveryPlan(worst.code, cause, broken=True, steps=steps, broken_shards=(definition,))
     if positions.slot is None or positions.slot.lost:
@@ -239,7 +243,7 @@ def _connector_fault(
 ) -> Finding | None:
     """Return why a connector must be repaired although its slot and offset are in order, if it must.
 
-    Raises Refused if the repair could lose events.
+    Raises Refused if the repair could lose events. To tell, it may decode the slot and read the topics.
     """
     if status is not None and status.failed:
         fault = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
@@ -258,6 +262,10 @@ def _connector_fault(
 
 
 def _diagnose_external(shard: Pipeline) -> RecoveryPlan:
+    """Plan for an external connector by its slot alone, after waiting up to 15 s for the slot to be read.
+
+    Raises Refused if nothing reads the slot, and skipping what it holds could lose events.
+    """
     definition = shard.definition
     diagnosis = recover_external.diagnose(shard)
     cause = diagnosis.cause
@@ -312,6 +320,7 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
             return moved and broken and debezium_connector.differs_in_database(planned)
         return planned.kind == slots.KIND and broken and slots.is_lost(conn, planned.name)
 
+    # Asks the servers whether `apply` could finish, apart from the objects that the recovery repairs.
     provision.check(pipeline, repaired_before=recovery_repairs, error=Refused)
     if tables.read(conn, outbox) is None:  # without the table nothing else can be checked
         return
@@ -418,6 +427,7 @@ def recover(
             origin.record(conn, definition)
         relayed = switch.is_relayed(pipeline)
         if not relayed:
+            # This writes only if the relay is still stored as the publisher.
             publisher.store_connector(conn, definition, publisher.Why.RECOVERED)
         has_gap_table = gap_table.exists(conn, definition)
         _record_unread_slots(pipeline, recovery)
@@ -432,7 +442,8 @@ def recover(
         if not relayed:
             _start(pipeline, recovery)
         if recovery.broken_shards and not has_gap_table:
-            # Until the repair corrected it, an adopted connector might have captured that table.
+            # The gap table is created only now, so the first `_record_unread_slots` stored nothing. Until the
+            # repair corrected it, an adopted connector might have captured that table.
             auxiliary.add_gaps(pipeline)
             _record_unread_slots(pipeline, recovery)
 
@@ -552,7 +563,7 @@ def _skip_slot(shard: Pipeline, recovery: RecoveryPlan) -> int:
     def check() -> None:
         # An event without a row may have been written since the plan looked at the slot.
         if risk := cutover.why_slot_has_more(shard.conn, shard.definition):
-            cutover.resume(shard, _is_unfinished)
+            cutover.resume(shard, _is_unfinished)  # from the slot's position, since `_stop` took its offset
             raise _refusal_to_skip_slot(shard.definition, recovery.cause, risk)
 
     _create_slot(shard)
@@ -577,7 +588,7 @@ def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
 
     origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.on_progress)
     with suppress(psycopg.errors.InsufficientPrivilege):
-        gap_table.mark_repaired(pipeline.conn, pipeline.definition)
+        gap_table.mark_repaired(pipeline.conn, pipeline.definition)  # gaps that stand for a loss stay open
 
 
 def _start_connectors(pipeline: Pipeline) -> None:
@@ -601,9 +612,10 @@ def _record_unread_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
 
 
 def _record_unseen_fault(pipeline: Pipeline) -> None:
-    """Record a gap for a fault that has skipped rows before the trigger counted, unless one is open.
+    """Record a gap for a fault that has skipped rows while they could still be deleted, unless one is open.
 
-    It may have skipped events without a row too, and `healthy` would follow once the rows are published.
+    The trigger of `outbox.rows: kept` vouches only for the events written after it. So the fault may have
+    skipped events without a row too, and `healthy` would follow once the rows are published.
     """
     definition = pipeline.definition
     if definition.outbox.rows is RowPolicy.DELETED or delivery.read_rows_kept(definition):
@@ -615,7 +627,7 @@ def _record_unseen_fault(pipeline: Pipeline) -> None:
 
 
 def _record_gap(shard: Pipeline, gap: Gap) -> None:
-    """Record a gap, or do nothing if the role lacks the privilege."""
+    """Record a gap, or do nothing if the gap table is missing or untrusted, or the role may not write."""
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.record(shard.conn, shard.definition, gap)
 
@@ -625,6 +637,8 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
 
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
     position. If the connector does not exist, it records a gap instead, and returns None.
+
+    It waits up to three minutes each for the slot to be released and for the task to end.
     """
     client, name = shard.client, shard.connector
     if client.config(name) is None:

@@ -44,7 +44,9 @@ def diagnose(shard: Pipeline) -> Finding:
 
     Waits up to READER_SECONDS for the connector to read the slot, and changes nothing.
 
-    Raises Refused if the repair would skip events that cannot be published from the table.
+    Raises Refused if the repair would skip events that cannot be published from the table. To find out, it
+    decodes the idle slot and, for an adopted connector, compares records on Kafka with their rows. A slot
+    that is missing or lost gets no such check.
     """
     name, slot = shard.slot, catalog.read_slot(shard.conn, shard.slot)
     if slot is None:
@@ -102,6 +104,8 @@ def _skip_slot(shard: Pipeline) -> int:
 
     First it drops a lost slot, and creates what is missing in PostgreSQL. Raises Refused if an existing slot
     may hold an event without a row, and TransactionStaysOpen; neither advances the slot.
+
+    It waits for the open transactions that write to the outbox; for a new slot, for all that have written.
     """
     conn = shard.conn
     if slots.is_lost(conn, shard.slot):

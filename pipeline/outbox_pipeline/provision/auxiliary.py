@@ -1,7 +1,7 @@
 """Plan the tables beside the outbox: heartbeats, dedup keys, checkpoint and gaps.
 
 The heartbeat table holds one row for each shard, and no events. It is therefore added to a publication that
-is already in use without any risk of loss, and `destroy` always drops it.
+is already in use without any risk of loss, and `destroy` drops it even without `--data`.
 
 The outbox itself cannot remember dedup keys: its daily partitions have no common unique index, and the relay
 deletes its rows. Writers get INSERT only, so none can read or remove the keys of another.
@@ -40,7 +40,10 @@ _PRUNED_AT_ONCE: Final = 5000
 
 
 def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | None, bool]:
-    """Read one of the tables, and whether it is somebody else's table that has its name."""
+    """Read one of the tables, and whether it is somebody else's table that has its name.
+
+    That is judged by the names of its columns alone, not by its owner.
+    """
     live = tables.read(conn, auxiliary_tables.name(outbox, suffix))
     if live is None:
         return None, False
@@ -80,6 +83,7 @@ def _plan(
     if not ddl:
         return ObjectPlan(kind, name, State.PRESENT)
 
+    # A publication of all tables, or of the schema, would get a new table, and its subscriber would stop.
     if harm := wide_publications.read(conn, outbox, *suffixes).harm:
         return replace(blocked(kind, name, harm, wide_publications.REMEDY), guarded=True)
 
@@ -114,14 +118,14 @@ def plan_heartbeat(conn: Connection, definition: Definition) -> ObjectPlan:
     """
     outbox, table, obstacle = definition.outbox.table, definition.heartbeat_table, ""
     privileges, named_by = read_heartbeat(conn, definition)
-    wide = wide_publications.read(conn, outbox, HEARTBEAT)
+    wide = wide_publications.read(conn, outbox, HEARTBEAT)  # those that get every table of the schema
     needed = list(_grants(privileges, definition))
     own = {shard.postgres.publication: shard for shard in definition.shards}
 
     for name in own:
         if name in named_by or name in wide.publications:
             continue
-        if wide.is_subscribed(name) and not wide.harm:
+        if wide.is_subscribed(name) and not wide.harm:  # with `harm`, `_plan` blocks it for that reason
             why = f"would be added to publication {name}, which a subscriber reads too and would stop at"
             return blocked(HEARTBEAT, str(table), why, "give the subscriber a publication of its own")
 
@@ -152,7 +156,10 @@ def drop_heartbeat(conn: Connection, definition: Definition) -> None:
 
 
 def _heartbeat_senders(definition: Definition) -> tuple[str, ...]:
-    """List the roles that write to the table, besides its owner."""
+    """List the roles that write to the table, besides its owner.
+
+    Without `watch.heartbeat_interval` the watch sends no heartbeats, and our connector writes them itself.
+    """
     if definition.watch.heartbeat_interval is not None:
         return definition.watch.roles or definition.outbox.writers
     return (definition.postgres.connector.user,) if definition.ownership.our_connector else ()
@@ -163,7 +170,7 @@ def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> 
     connector, heartbeat_senders = definition.postgres.connector.user, _heartbeat_senders(definition)
     for role in dict.fromkeys((connector, *heartbeat_senders)):
         if role not in (connector, *definition.watch.roles, *privileges):
-            continue  # apply does not create it
+            continue  # the role does not exist, and apply does not create it
 
         want, text = (
             (_TO_WRITE, "heartbeat_grant") if role in heartbeat_senders else ({"SELECT"}, "grant_select")
@@ -179,7 +186,8 @@ def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> 
 def _read_dedup(conn: Connection, table: TableName, roles: list[str]) -> tuple[list[str], bool | None]:
     """Read which of `roles` lack INSERT, and whether this role may prune.
 
-    Roles that do not exist are left out. The second value is None if the table does not exist.
+    Superusers and roles that do not exist are left out. If the table does not exist, so is this role, which
+    will own it, and the second value is None.
     """
     values = {"schema": table.schema, "table": table.name, "roles": roles}
     ((lacking, may_prune),) = conn.execute(statements.get("dedup_read"), values)
@@ -247,11 +255,14 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
         with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
             for statement in planned.sql:
                 conn.execute(statement)
-        trust.refuse_untrusted(conn, outbox)
+        trust.refuse_untrusted(conn, outbox)  # raises Refused if an untrusted role has created it meanwhile
 
 
 def find_missing_events(pipeline: Pipeline) -> str | None:
-    """Describe in one line the events that the checkpoint or a gap records as missing, or return None."""
+    """Describe in one line the events that the checkpoint or a gap records as missing, or return None.
+
+    None does not prove delivery: a checkpoint or gap table that cannot be read counts as empty.
+    """
     if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     gaps = gap_table.read_open_gaps(pipeline.conn, pipeline.definition)

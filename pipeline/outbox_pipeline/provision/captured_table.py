@@ -1,5 +1,10 @@
 """Describe the tables that a connector captures, and find what goes wrong if they are ordinary tables.
 
+In `CapturedTables`, `publication` is None if the plug-in uses none and so sends every table, and
+`sends_old_rows` means that updates or deletes are published. A table `holds_rows` unless it is partitioned,
+even if it is empty; `may_have_rows` is False if, by the statistics, no row was ever written to it. A view's
+`references` are the properties with a `${provider:...}` value, which only the worker can resolve.
+
 Each remedy is followed by tests/integration/adopt/test_table_connectors.py.
 """
 
@@ -110,8 +115,8 @@ def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> C
 def list_captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     """List the tables that match a connector's filters and belong to its publication.
 
-    A partitioned table is listed instead of its partitions. If the publication does not exist, only the
-    filters apply.
+    A partitioned table is listed instead of its partitions. If the publication does not exist, or the
+    plug-in uses none, only the filters apply.
     """
     wanted = _list_passing_filters(conn, config)
     publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
@@ -208,6 +213,10 @@ def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
 
 
 def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]) -> SkippedTables:
+    """Return a critical finding, with those of `tables` that may have been written to.
+
+    The watch's verdict is only a warning while no `SkippedTables` names such a table.
+    """
     finding = Finding(code, Severity.CRITICAL, cause, step, _SOURCE, kind=FindingKind.LOSES_EVENTS)
     return SkippedTables(finding, tuple(table.name for table in tables if table.may_have_rows))
 
@@ -330,7 +339,10 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
 
 
 def _unpublished(live: CapturedTables) -> list[SourceTable]:
-    """List some tables that the connector asks for in vain."""
+    """List some tables that the connector asks for in vain.
+
+    A table that a hand-made publication omits counts only if table.include.list has its name, not a pattern.
+    """
     lacking = [table for table in live.tables if table.holds_rows and not table.published]
     incomplete = {
         name for table in lacking if not live.is_left_out(table) for name in (table.name, table.root)
@@ -432,6 +444,7 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
     """
     slot = re.sub(r"[^a-z0-9_]", "_", view.get("slot.name") or "debezium")
     name = f"{ADVISED_HEARTBEAT}_{slot}"[: len("public.") + _LONGEST_NAME]
+    # The settings that keep heartbeats from transformations: empty if none is needed, None if none is known.
     bypass = heartbeat_bypass(live.config, name)
     if bypass is None:
         return NextStep(

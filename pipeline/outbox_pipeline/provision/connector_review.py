@@ -56,6 +56,9 @@ class _Database:
 def review(target: Target, config: Mapping[str, str]) -> Registration:
     """Have Connect validate `config`, compare it with its database, and judge what it changes.
 
+    If Connect rejects it, the result has the errors, and nothing is compared with the database. For an
+    update, the result's `login` is for the database of the live configuration, to which the offset belongs.
+
     Raises Failed if it needs Debezium's connector for PostgreSQL, and the worker lacks that.
     """
     client = target.client
@@ -75,6 +78,7 @@ def review(target: Target, config: Mapping[str, str]) -> Registration:
         return plan
 
     is_readdressed = changes.server_of(live) != changes.server_of(config)
+    # A new address counts as another server unless it is shown to be the same one, which takes a login.
     is_other_server = is_readdressed and not _probe_login(login, config, live, client)
     live_login = login
     if is_other_server or live.get("database.dbname") != config.get("database.dbname"):
@@ -107,7 +111,10 @@ def review_without_connect(
 def _check(
     config: Mapping[str, str], database: _Database, debezium: Version | None, pipeline: Definition | None
 ) -> CheckedConfig:
-    """Check a configuration. One that does not read PostgreSQL is only searched for literal secrets."""
+    """Check a configuration. One that does not read PostgreSQL is only searched for literal secrets.
+
+    `pipeline` is the definition if this is one of its connectors, and otherwise None.
+    """
     view = View(config)
     if not view.reads_postgres:
         return CheckedConfig(config, tuple(value_rules.literal_secrets(view)))
@@ -169,7 +176,11 @@ def _find_login(
 def _probe_login(
     login: Secret | None, config: Mapping[str, str], address: Mapping[str, str], client: ConnectClient | None
 ) -> bool:
-    """Return whether `login` reaches the server that `config` would reach at the host of `address`."""
+    """Return whether `login` reaches the server that `config` would reach at the host of `address`.
+
+    It connects to PostgreSQL. Unless the address settles it, Connect is asked to validate the configuration,
+    with a login that lasts a second. The result is also False if it cannot be told.
+    """
     if login is None:
         return False
 

@@ -1,4 +1,8 @@
-"""Create or update any connector, unless that could break one that works."""
+"""Create or update any connector, unless that could break one that works.
+
+`target.pipeline` is None unless the connector is one of the definition's. `plan.login` is None unless a login
+is known to lead to the database to which the stored offset belongs.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +111,10 @@ def _find_conflicts(
 
 
 def refuse_restart(target: Target, plan: Registration) -> None:
-    """Raise Refused if the update would restart the task at a moment when that could lose rows."""
+    """Raise Refused if the update would restart the task at a moment when that could lose rows.
+
+    Asks Connect for the stored offset and, if that does not settle it, PostgreSQL for open transactions.
+    """
     if plan.action != "update" or not View(plan.live or {}).reads_postgres or target.status().stopped:
         return
 
@@ -130,6 +137,8 @@ def _with_login(target: Target, plan: Registration) -> Target:
 
 def save_previous(target: Target, plan: Registration, folder: Path | None, options: Sequence[str]) -> str:
     """Save the live configuration, and return a line that says how to restore it.
+
+    The copy is a local file, and includes literal secrets.
 
     `options` lead outboxctl to the same cluster. Raises Failed if a `folder` is given and cannot be written.
     """

@@ -1,4 +1,8 @@
-"""Compare the Debezium connector in Kafka Connect with the definition, and register its configuration."""
+"""Compare the Debezium connector in Kafka Connect with the definition, and register its configuration.
+
+`client.config` shows the properties of `connect.preserve` as the definition has them, so that they compare as
+equal. `client.to_store` gives them back the form in which Connect stores them.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +126,10 @@ def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
 
 
 def compare(pipeline: Pipeline) -> ObjectPlan:
-    """Read the connector and compare it with the definition. Raises Unreachable if no worker answers."""
+    """Read the connector and compare it with the definition. Raises Unreachable if no worker answers.
+
+    Without Connect's API, only PostgreSQL is asked: the connector is present while its slot has a reader.
+    """
     client, definition = pipeline.client, pipeline.definition
     if not definition.connect.has_api:
         return external_connector.compare(pipeline)
@@ -235,11 +242,11 @@ def check_start(pipeline: Pipeline) -> None:
     client, definition = pipeline.client, pipeline.definition
     name = definition.connect.connector
     if not definition.connect.has_api:
-        external_connector.check_start(pipeline)
+        external_connector.check_start(pipeline)  # refuses if the slot has existed and is gone
     if is_left_to_operator(definition) or compare(pipeline).state is not State.DIFFERENT:
         return
 
-    restart_guard.protect_slot(client, name, "apply")
+    restart_guard.protect_slot(client, name, "apply")  # refuses if the task drops its slot when it stops
     positions = pipeline.read_positions(client.config(name) or {})
     if not never_started(offsets.state_of(positions)):
         offsets.refuse_unsafe_start("apply", positions, may_force=False)
@@ -274,7 +281,7 @@ def register(pipeline: Pipeline, *, start: bool = True) -> None:
     status = client.status(name)
     if status is not None and status.failed:
         client.restart(name, only_failed=True)
-        await_restart(client, name)
+        await_restart(client, name)  # waits up to 5 s for FAILED to go away; no error if it stays
 
 
 def fetch_wanted_config(pipeline: Pipeline) -> dict[str, str]:

@@ -34,7 +34,8 @@ POLL_SECONDS = 0.5
 class DeliveryCheck:
     """The timings of a successful delivery check."""
 
-    steady_seconds: float | None  # None: an external connector, whose task cannot be seen
+    # How long the wait for stable tasks took. None: an external connector, whose task cannot be seen.
+    steady_seconds: float | None
     canary_seconds: float | None  # None: an adopted connector that captures no canary
 
 
@@ -61,6 +62,9 @@ def check_delivery(
 
     A task is stable once it has held the slot for `steady_seconds` without reconnecting. With several shards,
     all tasks must be stable at the same time, and the highest canary latency is returned.
+
+    Each canary then gets CANARY_AFTER_APPLY seconds of its own. A pipeline without a heartbeat table gets no
+    canary; if its connector is external too, the check succeeds without having checked anything.
 
     Raises Failed immediately if a task is FAILED, or if another client, such as a Kubernetes operator, has
     deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
@@ -112,7 +116,10 @@ def _check_canary_alone(pipeline: Pipeline) -> DeliveryCheck:
 
 
 def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START) -> canary.CanaryArrival:
-    """Send a canary through one connector. Waits and raises as `canary.send_and_wait`."""
+    """Commit a canary for one connector, and wait up to `seconds` for it to arrive in Kafka.
+
+    Raises Failed if it does not arrive, and Refused, without sending it, if it could block the connector.
+    """
     diverged = gap_table.read_diverged_offsets(shard.conn, shard.definition)
     return canary.send_and_wait(
         shard.conn,

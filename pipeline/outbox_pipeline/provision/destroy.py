@@ -123,6 +123,9 @@ def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tu
     The function holds the pipeline's lock, runs all checks before removing anything, and is safe to rerun
     after an interruption. Raises Refused if privileges are missing, and Failed at the first object that
     cannot be removed. One that turns out to be in use elsewhere is no error: it is returned as kept.
+
+    It waits up to two minutes for the lock. In the end it erases the recorded identity of the database,
+    unless a system was skipped or the relay's settings remain.
     """
     with pipeline.hold_lock():
         check(pipeline, plan(pipeline, data=data, skip=skip))
@@ -248,6 +251,7 @@ def _plan_connector(shard: Pipeline) -> Removal:
 
 
 def _remove_connector(shard: Pipeline) -> None:
+    """Delete the connector and, where Connect can, its stored offset. Waits until the connector is gone."""
     if shard.client.is_older_than(CHANGES_OFFSETS):
         shard.on_progress(
             f"warning: this Kafka Connect keeps the offset: do not reuse the name {shard.connector}"
@@ -268,7 +272,7 @@ def _plan_slot(shard: Pipeline) -> Removal:
 def _remove_slot(shard: Pipeline) -> None:
     # This writes only if the database still names the relay as the publisher.
     publisher.store_connector(shard.conn, shard.definition, publisher.Why.DESTROYED)
-    slots.drop(shard.conn, shard.slot)
+    slots.drop(shard.conn, shard.slot)  # waits up to 30 s for a reader to release it, then raises Failed
 
 
 def _plan_publication(shard: Pipeline) -> Removal:

@@ -97,6 +97,7 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
     `not_checked` is what that `status` could not check. On a copy of the database only its verdict remains,
     because the steps of the other findings could do harm there.
     """
+    # Only findings of the set-up's checks have a `kind`. Where `status` repeats one, the report's is kept.
     causes = {finding.cause for finding in report.findings if finding.kind is not None}
     faults = [
         replace(finding, next_step=_after_doctor(finding.next_step), source=finding.source or _STATUS_SOURCE)
@@ -240,6 +241,7 @@ def _inspect_tables(definition: Definition) -> Iterator[Finding]:
 
 
 def _check_topics(definition: Definition) -> Iterator[Finding]:
+    """Ask Kafka about replicas and retention. The callers report the retention that the definition sets."""
     yield from event_topics.replica_findings(event_topics.read_cluster(definition))
     if not checks.retention(definition):  # a topic may have the broker's default
         yield from checks.retention(definition, event_topics.read_retentions(definition))
@@ -262,6 +264,7 @@ def _inspect_slot(definition: Definition) -> Iterator[Finding]:
 
 
 def _report(definition: Definition, findings: list[Finding], unreachable: list[str]) -> Report:
+    """Build the report, without duplicates, and with the pipeline and server named in its commands."""
     target = CommandTarget.of(definition)
     addressed = [replace(finding, next_step=target.address(finding.next_step)) for finding in findings]
     return Report(_worst_first(list(dict.fromkeys(addressed))), tuple(unreachable))
@@ -326,7 +329,11 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
 def _check_heartbeat_sender(
     conn: Connection, client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
-    """Warn if the watch should send heartbeats and none does. `client` is None if Connect is unreachable."""
+    """Warn if the watch should send heartbeats and none does. `client` is None if Connect is unreachable.
+
+    A sender is recognized by its session in PostgreSQL, not by its rows. If there is none, Connect and Kafka
+    are asked whether the watch would send heartbeats.
+    """
     if definition.watch.heartbeat_interval is None or slots.has_heartbeat_sender(conn):
         return
 
@@ -354,6 +361,7 @@ def _with_heartbeat_query(
     shard: Pipeline, config: Mapping[str, str], findings: Sequence[Finding]
 ) -> Iterator[Finding]:
     """Advise a heartbeat query for an adopted connector that could not be given our heartbeat table."""
+    # An `observed` definition was derived from the live servers, and has no file to put properties in.
     needs_query = not shard.definition.observed and not has_heartbeat_table(shard.definition)
     for finding in findings:
         missing = None

@@ -3,7 +3,7 @@
 Kafka does not create a topic whose name differs from an existing one only by '.' against '_'
 (`org.apache.kafka.common.internals.Topic.hasCollision`), and the connector stops at such a row. A CHECK
 constraint cannot look at other rows, so it lists the types that may contain a dot. It refuses every other
-type with a dot, and the listed ones spelled with '_'.
+type with a dot, and the listed ones spelled with '_'. Existing rows are not checked against it.
 """
 
 from __future__ import annotations

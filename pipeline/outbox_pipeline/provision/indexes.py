@@ -1,4 +1,4 @@
-"""Plan and build an index on a table that is being written.
+"""Plan an index on a table that is being written; `pipeline.build_index` executes the statements.
 
 PostgreSQL cannot build the index of a partitioned table CONCURRENTLY. Its documented way is followed instead:
 declare the index on the parent only, build one on each partition, and attach these (PostgreSQL docs,

@@ -42,7 +42,10 @@ class LiveWatcher:
 
 
 def read(conn: Connection, definition: Definition, role: str) -> LiveWatcher:
-    """Read a role and its privileges. One query on catalogs."""
+    """Read a role and its privileges. One query on catalogs.
+
+    For a role that does not exist, the privileges are those of PUBLIC.
+    """
     outbox = definition.outbox.table
     names = [outbox.name, *_tables(definition, (*_READ, *_WRITTEN))]
     values = {"role": role, "schema": outbox.schema, "outbox": outbox.name, "tables": names}

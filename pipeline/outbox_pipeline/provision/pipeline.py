@@ -66,6 +66,7 @@ def _connector_step(shard: Pipeline) -> ProvisioningStep:
     return ProvisioningStep(
         debezium_connector.KIND,
         shard.connector,
+        # A missing connector is blocked if another one may publish this outbox to the same topics already.
         lambda: second_reader.block(shard, debezium_connector.compare(shard)),
         lambda _: debezium_connector.register(shard),
         # It takes time until the task's state is known; `delivery_check` waits for it.
@@ -129,7 +130,7 @@ def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
 
 
 def index_step(pipeline: Pipeline, index: indexes.WantedIndex) -> ProvisioningStep:
-    """Return the step for an index of the reconciliation."""
+    """Return the step for an index on the outbox or on the relay's history."""
     return ProvisioningStep(
         indexes.KIND,
         f"{index.table.schema}.{index.name}",
@@ -267,7 +268,8 @@ def _plan_remote_objects(steps_to_apply: Sequence[ProvisioningStep]) -> tuple[Ob
 def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Create the pipeline's missing objects, and update existing objects where that is safe.
 
-    Holds the pipeline's lock throughout. Returns the plan as it was before the changes.
+    Waits up to two minutes for the pipeline's lock, and holds it throughout. Returns the plan as it was
+    before the changes. A new connector is started, but nothing here waits for its task.
 
     If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
     before anything is changed.
@@ -277,6 +279,8 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
     with pipeline.hold_lock():
+        # If a slot exists, this does not refuse, but stores the connector as the publisher instead of the
+        # relay. That write stays even if a check below fails.
         publisher.refuse_connector_while_relayed(pipeline.conn, definition)
         check(pipeline, add_partitions=add_partitions)
         for shard in pipeline.shards:
@@ -336,6 +340,9 @@ def apply_postgres(pipeline: Pipeline) -> Plan:
     """Create only the objects in PostgreSQL: role, tables, grants, publication, slot.
 
     `conn` must be in autocommit mode and connected to the connector's database.
+
+    Waits up to two minutes for the pipeline's lock, unless this session holds it. Existing objects are
+    updated too. The checks of `apply` are not made, so a slot that has vanished is simply created again.
     """
     with pipeline.hold_lock():
         shard_layout.refuse_other(pipeline.conn, pipeline.definition)
@@ -363,7 +370,8 @@ def check(
 
     - `error` is raised if `apply` cannot create or change some objects. The message lists them all. A paused
       or stopped connector is ignored, and so is any object for which `repaired_before` returns True. Use that
-      for objects that the caller will repair before it calls `apply`.
+      for objects that the caller will repair before it calls `apply`. If the connector is still paused or
+      stopped then, `apply` fails at that step, after it has changed the other objects.
     - Refused is raised if `apply` would overwrite a working connector that was not created from this
       definition, or would restart the connector at a moment when that could lose rows.
     - Failed is raised if Kafka Connect rejects the connector's configuration. Connect needs the table and the
@@ -479,10 +487,10 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
 
 
 def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
-    """Execute an object's planned SQL statements in one transaction.
+    """Execute an object's planned SQL statements in one transaction, and commit it.
 
     The transaction waits only briefly for a lock, because writers queue behind it, and is then tried again.
-    Raises TableBusy if the outbox table stays locked, and psycopg.Error.
+    Raises TableBusy if a lock is still not granted after about a minute, and psycopg.Error.
     """
 
     def execute() -> None:
@@ -494,7 +502,7 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
 
 
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
-    """Execute the statements of `indexes.plan` for an index of the outbox table, one at a time.
+    """Execute the statements of `indexes.plan`, each of which commits alone.
 
     Raises TransactionStaysOpen. A second run continues.
     """
@@ -536,6 +544,7 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
         slots.set_failover(pipeline.definition)
         return
 
+    # This notes in the publication's comment that it is older than the slot, which prevents a false alarm.
     slots.record_publication_first(conn, pipeline.definition)
     writers = catalog.read_writers(conn)
     if writers:

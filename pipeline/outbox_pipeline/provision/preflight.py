@@ -1,7 +1,7 @@
 """Check privileges, topics and free disk space before a command makes its first change.
 
-A command that fails halfway leaves the pipeline partly changed. Every command therefore checks all of its
-prerequisites first, even in a dry run. The checks are read-only.
+A command that fails halfway leaves the pipeline partly changed. Operations such as `recover`, `switch`,
+`replay` and `prune` therefore make these checks first, even in a dry run. The checks are read-only.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def check_before_cutover(
     """Check what a recovery or a switch needs, and raise the first error with the others in its message.
 
     `rights` is as for `check_table_rights`. `new_tables` are the suffixes of tables that the command may
-    create.
+    create; it is refused if one of them would stop a subscriber. The check of the topics scans the outbox.
     """
     conn, definition, outbox = pipeline.conn, pipeline.definition, pipeline.definition.outbox
 
@@ -225,7 +225,7 @@ def _creates_topics(admin: Administrator) -> bool:
 def check_room_for_ids(conn: Connection, definition: Definition, *, free_bytes: int | None = None) -> None:
     """Raise Refused if there is too little disk space to compare the outbox with its Kafka topics.
 
-    The comparison writes the id of every outbox row and every Kafka record to temporary files.
+    An audit writes ids to temporary files. The estimate allows for one id of every row and every record.
     """
     place = find_temporary_folder()
     admin = open_administrator(definition.kafka)

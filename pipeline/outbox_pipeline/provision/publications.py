@@ -59,6 +59,7 @@ def plan(
             changes=[filtered],
         )
 
+    # This is blocked if there are changes and the current role does not own the publication.
     planned = plan_changes(KIND, name, live, rights, list(_safe_changes(live, definition)))
     if planned.state is State.BLOCKED:
         return planned

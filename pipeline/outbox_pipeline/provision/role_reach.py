@@ -111,11 +111,11 @@ class RoleReach:
     """
 
     memberships: list[str]
-    databases: list[str]
-    tables: list[str]
+    databases: list[str]  # other than the outbox's, on which it has CONNECT
+    tables: list[str]  # the heartbeat table and SELECT on the outbox do not count
     creates_in: list[str]
     plugins: str | None
-    hba_readable: bool
+    hba_readable: bool  # by this session's role; otherwise `rules` is empty
     rules: Sequence[HbaRule] = ()
 
 

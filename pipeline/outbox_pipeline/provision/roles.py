@@ -63,7 +63,8 @@ class LiveRole:
 class LiveGrants:
     """A role's privileges on the outbox table, its schema and its database.
 
-    A privilege is None if the object does not exist yet.
+    A privilege is None if the object does not exist yet. The `owns_` fields are about this session's role,
+    which would do the granting. A missing table counts as owned, but a missing schema does not.
     """
 
     connect: bool | None
@@ -237,7 +238,8 @@ def _plan_grants(
 ) -> ObjectPlan:
     """Plan what a role lacks in order to use the outbox with `privilege`, which is SELECT or INSERT.
 
-    Without `live`, all three grants are planned, and the right to grant them is not checked.
+    Without `live`, the role is yet to be created: all three grants are planned, and the right to grant them
+    is not checked.
     """
     table, database = definition.outbox.table, definition.postgres.database
     rights = catalog.read_rights(conn, table.schema)

@@ -29,7 +29,10 @@ _REMEDY: Final = (
 
 
 def block(shard: Pipeline, planned: ObjectPlan) -> ObjectPlan:
-    """Return the plan of a connector, blocked if it is missing and another one does its work."""
+    """Return the plan of a connector, blocked if it is missing and another one does or may do its work.
+
+    For a missing connector it asks PostgreSQL and Kafka Connect. `guarded` makes `apply` raise Refused.
+    """
     why = _find(shard) if planned.state is State.MISSING else None
     if why is None:
         return planned
@@ -57,7 +60,7 @@ def _find(shard: Pipeline) -> str | None:
 
     # Where Kafka Connect cannot tell who reads a slot, its topics are not known.
     known = {config.get("slot.name", "debezium") for config in connectors.values()}
-    own = definition.whole.postgres
+    own = definition.whole.postgres  # `CaptureShard.named` recognises our own names, with or without shards
     values = {
         "slots": [slot for slot in slots if slot not in known and not CaptureShard.named(slot, own.slot)],
         "table": tables.identifier(table).as_string(None),
@@ -73,7 +76,10 @@ def _find(shard: Pipeline) -> str | None:
 
 
 def _read_connectors_of(shard: Pipeline, slots: Collection[str]) -> dict[str, dict[str, str]]:
-    """Return the configurations of the connectors that name this database and one of its slots."""
+    """Return the configurations of the connectors that name one of `slots`, and no other database.
+
+    The result is empty without the REST API of Kafka Connect, or if that refuses to list the connectors.
+    """
     if shard.definition.connect.has_api:
         with suppress(AccessDenied):  # a proxy may offer our own connector only
             return {

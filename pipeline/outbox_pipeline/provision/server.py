@@ -1,4 +1,4 @@
-"""Check the PostgreSQL server settings that logical decoding depends on.
+"""Check the PostgreSQL server settings that logical decoding depends on, and the pipeline's shards.
 
 This module never changes a setting, because most changes require a server restart.
 """
@@ -194,7 +194,7 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
 def find_other_layout(conn: Connection, definition: Definition) -> ObjectPlan | None:
     """Check that the shards in PostgreSQL match the definition, and return None if they do.
 
-    If they differ, return a plan that has the state BLOCKED and explains the difference.
+    If they differ, or a reshard is unfinished, return a plan that has the state BLOCKED and explains why.
     """
     finding = shard_layout.judge(shard_layout.read(conn, definition), definition.postgres.shards)
     if finding is None:
@@ -215,7 +215,7 @@ def plan_shards(conn: Connection, definition: Definition) -> ObjectPlan:
 
     columns, key = outbox_shape.read_columns(conn, table), shard_layout.key_of(definition)
     column = columns.get(key)
-    # A row whose key is NULL would pass no filter.
+    # A row whose key is NULL would pass no filter. Without columns, the table does not exist yet.
     if columns and (column is None or column.nullable or column.base_type not in shard_layout.KEY_TYPES):
         why = f"table {table} has no column {key} that is text or varchar and NOT NULL"
         return blocked(

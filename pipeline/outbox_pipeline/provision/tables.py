@@ -66,7 +66,8 @@ class LiveTable:
     checks: Mapping[str, str]
     row_triggers: Mapping[str, bool]  # BEFORE INSERT FOR EACH ROW: name -> enabled
     partitions: Mapping[str, Mapping[str, Any]]
-    unique_columns: Sequence[str] = ()  # columns that are unique on their own
+    # The NOT NULL columns that are unique on their own, or are in the primary key of a partitioned table.
+    unique_columns: Sequence[str] = ()
     keep_rows: delete_trigger.DeleteTrigger | None = None
 
 
@@ -145,6 +146,8 @@ def plan(
     due, and it is missing until maintenance next runs. If only that partition is missing, the table
     counts as up to date, unless `require_spare` is set. The days in `taken` get no partition; see
     `read_days_in_default`.
+
+    A table with `outbox.columns` is adopted, and its structure is not compared.
     """
     if outbox.columns is not None:
         return _plan_adopted(live, outbox, rights)
@@ -443,7 +446,10 @@ def _missing_column(name: str, sql_type: str) -> FieldChange:
 
 
 def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
-    """Yield the change that gives the outbox an enabled BEFORE INSERT row trigger. Any one will do."""
+    """Yield the change that gives the outbox an enabled BEFORE INSERT row trigger. Any one will do.
+
+    Its mere presence gives the rows of a COPY distinct LSNs, which Debezium needs. Ours never fires.
+    """
     if any(live.row_triggers.values()):
         return
 

@@ -41,8 +41,10 @@ class Mark:
     `position` is visible or never will be, and so is the row of every record before `ends`.
     """
 
-    at: float
-    confirmed: list[int]  # the LSN that each shard's slot has confirmed; empty: slots do not count
+    at: float  # epoch seconds on the database server's clock
+    # The LSN that each shard's slot has confirmed; MAX_BIGINT if it will send nothing more, as when it is
+    # lost or gone. Empty: slots do not count.
+    confirmed: list[int]
     ends: dict[str, list[int]]  # the end offset of each partition of each topic
     position: int  # the last value of the sequence
     writers: list[str]  # the transactions that were writing to the outbox
@@ -115,7 +117,11 @@ class LateTrigger:
 
 @dataclass(slots=True)
 class Checkpoint:
-    """Every row up to `position` was found on Kafka, except those in `in_flight` and in `groups`."""
+    """Every row up to `position` counts as delivered, except those in `in_flight` and in `groups`.
+
+    That includes dead letters, and rows that the relay or the application has rightly deleted, although
+    their records were not read.
+    """
 
     position: int = 0
     delivered: int = 0
@@ -123,7 +129,7 @@ class Checkpoint:
     groups: list[OutcomeGroup] = field(default_factory=list)
     topics: dict[str, TopicProgress] = field(default_factory=dict)
     marks: list[Mark] = field(default_factory=list)  # oldest first
-    compared_until: float | None = None
+    compared_until: float | None = None  # no row that was committed before this time is in flight
     first_look: bool = True  # no pass over all rows has ended yet
     server: str = ""  # changes with every restart, failover and restore
     relayed: bool = False
@@ -326,7 +332,7 @@ class Checkpoint:
 
     @property
     def unresolved(self) -> PositionSet:
-        """The rows whose records are still looked for."""
+        """The rows whose records are still looked for: those in flight, missing or unknown."""
         return self.in_flight | self.positions(*UNRESOLVED)
 
     def note_found(self, numbers: PositionSet) -> PositionSet:

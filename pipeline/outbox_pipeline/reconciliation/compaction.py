@@ -27,7 +27,10 @@ Ranks = Callable[[Sequence[bytes]], Mapping[int, Rank]]  # by the index of each 
 
 
 def find_compacted_topics(definition: Definition, names: Iterable[str]) -> list[str]:
-    """Return those of these topics that exist and are compacted. Raises Unreachable."""
+    """Return those of these topics that exist and are compacted.
+
+    Raises Unreachable, which is AccessDenied if the user may not read a topic's configuration.
+    """
     with kafka_lender(definition)() as kafka:
         described = kafka.describe(set(names))
         existing = (name for name, state in described.items() if state.id)
@@ -41,6 +44,9 @@ def find_possibly_superseded(
 
     A record is older than a row if its own row has a lower rank. Without a row of its own, it is older if
     a record behind it in its partition is. Reads those topics once; raises Unreachable and Failed.
+
+    A row of such a topic is also returned if it has no rank, or if a later row of its key precedes it in
+    `rows`.
     """
     held: list[OutboxRow] = []
     for name in find_compacted_topics(definition, (row.topic for row in rows)):
@@ -79,7 +85,7 @@ def find_followed_by_others(
 
 
 def read_newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[object]) -> list[OutboxRow]:
-    """Return the newest row of each aggregate that has one of these ids. Reads all rows."""
+    """Return the newest row of each aggregate that has one of these events. Reads all rows."""
     return _read_rows(conn, definition).read_newest_of_keys(ids)
 
 
@@ -89,7 +95,7 @@ def is_ordered_by_time(conn: Connection, definition: Definition) -> bool:
 
 
 def _read_rows(conn: Connection, definition: Definition) -> Rows:
-    """Return the outbox's rows, ranked by time if their positions do not tell their order."""
+    """Scan the outbox and its history, and return their rows, ranked by time if positions tell no order."""
     shape = outbox_shape.read(conn, definition.outbox)
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
 

@@ -1,6 +1,7 @@
 """Compare a range of rows with Kafka all at once: the same rounds as a step, on one snapshot.
 
-It looks on Kafka itself. It asks the stored checkpoint only about rows whose records must be gone by now.
+It looks on Kafka itself. The stored checkpoint helps to judge the rows that are not found there, but makes a
+row count as delivered only if its record must be gone by now.
 """
 
 from __future__ import annotations
@@ -52,11 +53,11 @@ class Comparison:
     _rows: Rows
     _all: PositionSet
     checkpoint: Checkpoint  # of these rows alone
-    found: PositionSet  # the rows whose records are on Kafka now
+    found: PositionSet  # the rows whose records are on Kafka now; without Kafka, those in the history
     # The rows that the stored checkpoint has found, and whose records have expired since.
     delivered_earlier: PositionSet
     status: ReconciliationStatus
-    duplicated: int  # records beyond the first of their row
+    duplicated: int  # records beyond the first of their row; counted only with `on_records`
     earliest: float | None  # when the oldest row occurred, in epoch seconds
 
     @property
@@ -95,7 +96,10 @@ class Comparison:
             )
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
-        """Bring the stored checkpoint into line with this result. Returns whether that is possible."""
+        """Bring the stored checkpoint into line with this result. Returns whether that is possible.
+
+        This commits on the session of `reconciler`, which may first take a step and so read Kafka.
+        """
         if self._rows.state.sequence is None:  # the checkpoint knows rows only by their positions
             return False
         return reconciler.apply_comparison(self.checkpoint, self.found)
@@ -292,6 +296,7 @@ class ComparisonRun:
         for name, numbers in self._by_topic.items():
             checkpoint.set_outcome(Outcome.UNKNOWN, name, reason, numbers & maybe_unsent, state.at)
 
+        # Every slot has confirmed LSN 0, so this mark makes the rows up to its position due.
         passed = Mark(at=0.0, confirmed=[], ends={}, position=self._stored.decided, writers=[], lsn=0)
         checkpoint.marks = [passed, mark]
         self._take_round(round_, mark, first=False)
@@ -309,7 +314,7 @@ class ComparisonRun:
             raise Failed(f"during the comparison, {checkpoint.started_over}", remedy="run the command again")
 
         for name, numbers in self._by_topic.items():
-            if first:
+            if first:  # this reads the write-off table, and stores nothing
                 round_.note_written_off(name, numbers & checkpoint.unresolved & self._wanted)
             if checkpoint.has_read(name, mark):
                 self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)

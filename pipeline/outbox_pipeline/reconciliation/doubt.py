@@ -20,7 +20,7 @@ from outbox_pipeline.servers.kafka.offset_reader import Partition
 def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
     """Start over if rows may have taken positions that were compared already."""
     state = rows.state
-    surplus = state.inserted - (state.last or 0)
+    surplus = state.inserted - (state.last or 0)  # PostgreSQL's count of inserts, less the sequence's value
     if sign := _find_sign_of_reused_positions(checkpoint, rows):
         for group in checkpoint.groups:
             if group.survives_start_over and group.positions:
@@ -34,6 +34,7 @@ def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
 
 
 def _read_older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSet:
+    """Return those of these positions whose row occurred, or was relayed, before an epoch time."""
     groups = rows.read_groups(positions.first, positions.last, only=positions, before=before)
     return PositionSet.union(group.numbers for group in groups)
 
@@ -84,7 +85,8 @@ def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) 
 def find_rewritten_partition(checkpoint: Checkpoint, kafka: Topics, form: RecordForm) -> Partition | None:
     """Return a partition that no longer has the last record that was read from it.
 
-    A partition that looks idle is read too: it may have been truncated and grown again to its former end.
+    It fetches these records from Kafka, without a deadline. A partition that looks idle is read too: it may
+    have been truncated and grown again to its former end.
     """
     expected = {}
     for name, topic in checkpoint.topics.items():

@@ -42,15 +42,16 @@ class PartitionProgress:
     offset: int = 0  # the next to read
     last_record: RecordDigest | None = None
     # A row's record may have expired unread if the row is within both of these limits.
-    expired_position: int = 0
-    expired_before: float = 0.0
+    expired_position: int = 0  # 0: no record was lost unread
+    expired_before: float = 0.0  # epoch seconds
     without_ids: bool = False  # it begins with the records of a former poller
     awaits_record: bool = False  # the next records that are read tell these limits better
 
     def skip_expired(self, end: int, position: int, retained_since: float) -> None:
         """Move past the records that Kafka has removed, which were those of rows up to `position`.
 
-        `end` is where the partition ends. Retention has removed nothing from after `retained_since`.
+        `end` is where the partition ended at the round's mark, so `start` may lie beyond it. Retention by
+        time has removed nothing from after `retained_since`.
         """
         self.offset = min(self.start, end)
         self.expired_position = position

@@ -23,7 +23,7 @@ def kept_since(trigger: DeleteTrigger | None, noted: LateTrigger | None) -> floa
     """
     if trigger is None or not trigger.enabled:
         return None
-    if noted is None:
+    if noted is None:  # `unaltered` means that the trigger was not disabled since it was created or restored
         return 0.0 if trigger.created_with_table and trigger.unaltered else None
 
     # A dump carries the trigger and the checkpoint into a new table together.
@@ -39,7 +39,7 @@ def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
         return
 
     if noted is None or (noted.version, noted.table_version) != (trigger.version, trigger.table_version):
-        position = rows.read_last_position()
+        position = rows.read_last_position()  # the sequence's value, whether or not a row has it
         noted = LateTrigger(trigger.version, trigger.table_version, position, rows.read_log_end(), since)
     if noted.passed_at is None and _has_passed(checkpoint, rows, target, noted):
         noted = replace(noted, passed_at=rows.state.at)
@@ -61,5 +61,5 @@ def _has_passed(checkpoint: Checkpoint, rows: Rows, target: Mark, trigger: LateT
     if len(target.confirmed) > 1 and min(target.confirmed) < trigger.lsn:
         return False
 
-    later_rows = rows.read_by_topic(position, checkpoint.decided)
+    later_rows = rows.read_by_topic(position, checkpoint.decided)  # both ends are included
     return any(map(checkpoint.delivered_among, later_rows.values()))

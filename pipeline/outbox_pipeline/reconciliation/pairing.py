@@ -2,6 +2,8 @@
 
 A serial id comes again after a restore or a restart of its sequence, often with the same key. A partitioned
 table, or one without a unique index, can hold any id twice.
+
+`times` holds the timestamps of a batch's records, in epoch milliseconds. All other times are in seconds.
 """
 
 from __future__ import annotations
@@ -42,6 +44,8 @@ def without_older(
     A row's clock may be `skew` seconds ahead. A record from before `restarted_at` gets no such allowance: if
     it is older, it is that of an earlier row, and the pair is in neither result. An infinite `skew` says that
     the times cannot be compared, so such a record leaves its row undecided.
+
+    `restarted_at` is when the outbox's sequence was last seen to have been set back, or 0.
     """
     proving, undecided = [], []
     for pair, (index, occurred) in enumerate(zip(matches.record_indexes, matches.occurred, strict=True)):

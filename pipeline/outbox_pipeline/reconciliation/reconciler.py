@@ -121,6 +121,7 @@ def with_limits(
 ) -> ReconciliationStatus:
     """Add to a status what keeps it from covering every event, and whether that is a fault. Pure."""
     status = replace(status, rows_kept=state.rows_kept)
+    # An `observed` definition is derived from live servers, not from a file, so it promises nothing.
     promised = definition.outbox.rows is RowPolicy.KEPT and not definition.observed
 
     if blocker is not None:
@@ -177,7 +178,7 @@ class Reconciler:
 
     It has one PostgreSQL session, which it opens when needed, and is not thread-safe. With `store=False`, or
     without the table or the privilege, its progress stays in memory. A command that holds the pipeline's lock
-    passes its backend's pid as `lock_holder`: while another session holds the lock, no row becomes missing.
+    passes its backend's pid as `lock_holder`: while another session holds the lock, slots prove nothing.
 
     Methods raise OutboxError, such as Unreachable, and can be called again afterwards.
     """
@@ -212,9 +213,9 @@ class Reconciler:
     ) -> ReconciliationStatus:
         """Compare the rows and records that are new, for about `seconds` at most, and store the checkpoint.
 
-        With `wait`, it goes on until every row committed before the call is decided. It then calls
-        `send_heartbeat` once a second while rows wait for a slot's confirmation, which an idle slot gives
-        only after a heartbeat.
+        With `wait`, it goes on until every row committed before the call is decided, or `seconds` are over.
+        It then calls `send_heartbeat` once a second while rows wait for a slot's confirmation, which an idle
+        slot gives only after a heartbeat.
 
         With a `Blocker` it compares nothing and does not raise: the status has the cause in `unavailable`.
         """
@@ -284,7 +285,10 @@ class Reconciler:
                     return self._stores(rows.state)
 
     def note_pruned(self, verified: PositionSet) -> None:
-        """Store that a comparison had `verified` these positions, whose rows may be gone now."""
+        """Store that a comparison had `verified` these positions, whose rows may be gone now.
+
+        Those that were in flight, missing or unknown then count as delivered.
+        """
         while True:  # again if another process has stored a checkpoint first
             with self._connect_and_load() as rows:
                 self._checkpoint.note_found(verified)
@@ -376,7 +380,7 @@ class Reconciler:
             return None
 
         why = f"rows have positions that sequence {rows.state.sequence} has not reached"
-        if not rows.state.always:
+        if not rows.state.always:  # writers may choose positions, so this can be how the table is used
             return Blocker(why, f"let only the sequence number the rows (setval); until then {_AUDIT}")
 
         setval = sql.SQL("SELECT setval({0}, greatest(nextval({0}), {1}))")
@@ -468,7 +472,8 @@ class Reconciler:
     def _save(self, rows: Rows) -> bool:
         """Store the checkpoint if it has changed. Returns False if another process has stored one first.
 
-        True does not mean that it is stored: that also takes `_stores`, asked afterwards.
+        The write commits at once; a change of its times alone is not written. True does not mean that it is
+        stored: that also takes `_stores`, asked afterwards.
         """
         if not self._stores(rows.state):
             return True

@@ -157,7 +157,7 @@ class KafkaClients(Topics):
         self.servers = self._admin.servers
 
     def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
-        """Return each topic's id and offsets."""
+        """Return each topic's id and offsets. Raises KafkaException if a topic is just coming or going."""
         self._admin.client.poll(0)
         self._admin.reasons.clear()
         self._offsets.forget_reasons()
@@ -208,7 +208,7 @@ class KafkaClients(Topics):
             if required:
                 raise
             return Retention()
-        if not config:
+        if not config:  # the topic does not exist
             return Retention(inf, may_compact=False)
 
         policy, milliseconds = config["cleanup.policy"].value or "", int(config["retention.ms"].value or -1)
@@ -375,6 +375,7 @@ class _Reading:
                 if form.dated:
                     batch.dates.append(_date_header(message, form.names))
             # Held any longer, the headers cost a third of the time in garbage collection.
+            # They cannot be read again afterwards.
             if not self._keep_messages:
                 give_up_headers(message)
 

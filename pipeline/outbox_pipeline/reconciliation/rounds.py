@@ -168,7 +168,7 @@ class Round:
     checkpoint: Checkpoint
     rows: Rows
     kafka: Topics
-    deadline: float
+    deadline: float  # of time.monotonic; inf in a comparison
     on_batch: OnRecords | None = None  # if set, every record is read
     with_messages: bool = False
     wanted: PositionSet | None = None  # if set, reading ends once these rows are found
@@ -179,7 +179,7 @@ class Round:
     def run(self, lock_holder: int | None) -> None:
         """Take a mark, and move the checkpoint to the newest mark that is settled."""
         checkpoint, rows, state = self.checkpoint, self.rows, self.rows.state
-        doubt.follow_sequence(checkpoint, rows)
+        doubt.follow_sequence(checkpoint, rows)  # may make the checkpoint start over
         checkpoint.follow_publisher(relayed=self.is_relayed())
 
         mark = Mark(  # the order of these readings matters
@@ -212,6 +212,8 @@ class Round:
 
         That is so with a relay, and while another session holds the pipeline's lock: a command that changes
         the pipeline moves slots before it publishes. `lock_holder` is the pid of the caller's own session.
+
+        A shard whose slot is lost or gone gets MAX_BIGINT, so its rows are judged without waiting for it.
         """
         state = self.rows.state
         if self.checkpoint.relayed or state.changed_by not in (None, lock_holder):
@@ -222,7 +224,8 @@ class Round:
         """Read where the partitions end, and notice those that have lost records.
 
         This changes the checkpoint: the delivered rows of a deleted topic become missing, and a truncated
-        partition makes it start over.
+        partition makes it start over. To notice that, it also fetches again the last record that was read
+        from each partition.
         """
         checkpoint = self.checkpoint
         for name in self.routing.declared:
@@ -372,7 +375,10 @@ class Round:
                     return
 
     def read_retained_since(self, name: str) -> float:
-        """Return the time from which the topic's retention has removed nothing."""
+        """Ask Kafka for the time from which the topic's retention by time has removed nothing.
+
+        That is the present time if the user may not read the topic's configuration.
+        """
         return max(0.0, self.rows.state.at - self.kafka.read_retention(name).seconds)
 
     def _match(self, batches: Batches) -> None:
@@ -554,7 +560,7 @@ class Round:
         partitions = self.checkpoint.topics[name].partitions
         if not numbers or any(partition.without_ids for partition in partitions):
             return PositionSet()
-        if self.kafka.read_retention(name).by_size:
+        if self.kafka.read_retention(name).by_size:  # also if the configuration may not be read
             return PositionSet()
 
         since = self.read_retained_since(name)
@@ -577,6 +583,7 @@ class Round:
         """
         due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         gone = numbers
+        # `archived_before` leaves out no row; it only decides which groups are `archived`.
         for group in self.rows.read_groups(
             numbers.first, numbers.last, only=numbers, archived_before=target.at
         ):

@@ -45,7 +45,7 @@ class ServerState:
     """The facts that a round starts from. The statement `reconcile_read_state` describes them."""
 
     at: float
-    server: str
+    server: str  # the time at which the server started, which tells one run of it from another
     role: str
     database: str
     standby: bool
@@ -54,14 +54,14 @@ class ServerState:
     present: Sequence[str]  # the suffixes of the tables that exist; "" is the outbox
     readable: Sequence[str]
     writable: Sequence[str]
-    leaves: Sequence[int]
+    leaves: Sequence[int]  # the oids of the tables and partitions that hold rows, the history's included
     ids_indexed: bool
-    inserted: int
+    inserted: int  # by the outbox's statistics, so with rollbacks, less the deleted dead letters
     sequence: str | None  # None unless a sequence numbers the rows in the order of their INSERTs
     cached_sequence: str | None  # one that would do so but for its CACHE
     always: bool  # writers cannot choose the position
-    last: int | None  # the sequence's value; None without the privilege
-    numbering: Sequence[int]
+    last: int | None  # the sequence's value; None without the privilege, and on a standby
+    numbering: Sequence[int]  # the outbox's oid, and the files of the table and of its sequence
     trigger: delete_trigger.DeleteTrigger | None
 
     @property
@@ -96,7 +96,8 @@ def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> 
         "key": f"outbox-pipeline {definition.pipeline}",
     }
 
-    # Before the lock: a command that has moved a slot then still holds the lock, or has published its rows.
+    # No lock is taken here. The slots are read before `changed_by`: a command that has moved a slot then
+    # still holds the pipeline's lock, or has published its rows.
     slots = catalog.read_slots(conn)
     with conn.cursor(row_factory=dict_row) as cursor:
         state_row = cursor.execute(statements.get("reconcile_read_state"), values).fetchone()
@@ -116,7 +117,10 @@ def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, 
 
 
 def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
-    """Return the LSN from `own_slots` for each of `count` shards; MAX_BIGINT if it has no slot. Pure."""
+    """Return the LSN from `own_slots` for each of `count` shards; MAX_BIGINT if it has no slot. Pure.
+
+    MAX_BIGINT makes the publisher count as having passed every row, so that none is waited for.
+    """
     if any(shard.count != count for shard in slots):
         return [min(slots.values())] * count  # any of them may be the one that sends a row
     return [slots.get(CaptureShard(index + 1, count), MAX_BIGINT) for index in range(count)]
@@ -216,7 +220,7 @@ class Rows:
         return int(self._fetch_one("reconcile_read_sequence", {"sequence": self.state.sequence})[0])
 
     def read_writers(self) -> list[str]:
-        """Read the transactions that may have rows which are not visible yet."""
+        """Read the virtual ids of the open transactions that may have written to the outbox."""
         table = {"table": self._outbox.as_string(self.conn)}
         return [row[0] for row in self.conn.execute(statements.get("relay_read_writers"), table)]
 
@@ -253,7 +257,7 @@ class Rows:
         return digest
 
     def read_last_number(self) -> int:
-        """Read the highest number of a row. Reads the rows above the sequence."""
+        """Read the highest number of a row that is ahead of the sequence, or 1 if no row is."""
         ahead = self.read_groups(self.read_last_position() + 1, MAX_BIGINT)
         return max((group.numbers.last for group in ahead), default=1)
 
@@ -323,7 +327,7 @@ class Rows:
                 yield from map(RowKeyAndTime, *columns)
 
     def read_written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
-        """Read which of these rows an operator has given up, by reason."""
+        """Read which of these rows an operator has given up, by the text "reason (role)"."""
         by_reason: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         if numbers and "write_off" in self.state.readable:
             query = self._statement("write_off_read", write_off=self._write_off_table)
@@ -333,7 +337,10 @@ class Rows:
         return by_reason
 
     def write_off(self, numbers: PositionSet, reason: str) -> None:
-        """Store that these rows are given up. One statement."""
+        """Store that these rows are given up, in one INSERT, which commits if the session autocommits.
+
+        A row that was given up before keeps its first reason.
+        """
         query = self._statement("write_off_add", write_off=self._write_off_table)
         self.conn.execute(query, _among(numbers) | {"reason": reason}, prepare=False)
 
@@ -342,7 +349,7 @@ class Rows:
         return self.names.qualified(auxiliary_tables.name(self._definition.outbox.table, "write_off").name)
 
     def read_latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], Decimal]:
-        """Read for each topic and key of `rows` the highest rank of any other row."""
+        """Read for each topic and key of `rows` the highest rank of a row that is not among `rows`."""
         values = {"ids": [str(row.id) for row in rows], "keys": list({row.key for row in rows})}
         answer = self.conn.execute(self._statement("reconcile_read_latest_others"), values)
         return {(self._topic(kind), key): rank for kind, key, rank in answer}
@@ -385,6 +392,7 @@ class Rows:
         if self.state.ids_indexed:
             columns = self._fetch_one("reconcile_match", values, fence=sql.SQL("OFFSET 0"))
         else:
+            # The setting forbids nested loops. In a caller's transaction, it lasts until that one ends.
             with self.conn.transaction():
                 self.conn.execute(statements.get("reconcile_set_hash_join"))
                 columns = self._fetch_one("reconcile_match", values, fence=sql.SQL(""))
@@ -433,7 +441,10 @@ class Rows:
         )
 
     def read_batches(self, numbers: PositionSet) -> Iterator[list[OutboxRow]]:
-        """Yield the rows that still exist, in batches and in the order in which they were written."""
+        """Yield the rows that still exist, in batches and in the order in which they were written.
+
+        If no sequence numbers the rows, this uses a server-side cursor, and so needs a transaction.
+        """
         query = self._statement("reconcile_read_rows")
         if self.state.sequence is not None:
             for part in numbers.parts(BATCH_ROWS):
@@ -488,7 +499,10 @@ def open_session(conn: Connection, definition: Definition, statement_seconds: fl
 
 
 def unreadable(state: ServerState, definition: Definition) -> str:
-    """Return the name of a table with rows that this role may not read, or "". Pure."""
+    """Return the name of a table with rows that this role may not read, or "". Pure.
+
+    A table counts as unreadable also if row-level security applies to this role.
+    """
     outbox = definition.outbox.table
     tables = {"": outbox, "history": auxiliary_tables.name(outbox, "history")}
     for suffix, name in tables.items():
@@ -500,7 +514,7 @@ def unreadable(state: ServerState, definition: Definition) -> str:
 def find_in_outbox(
     conn: Connection, definition: Definition, batches: Iterable[list[OutboxRow]]
 ) -> Iterator[OutboxRow]:
-    """Yield those of the rows that are in the outbox, and not in the relay's history."""
+    """Yield those of the rows whose ids are in the outbox itself; the relay's history is not read."""
     query = outbox_shape.read(conn, definition.outbox).statement("ids_find")
     for rows in batches:
         present = {event_id for (event_id,) in conn.execute(query, {"ids": [row.id for row in rows]})}

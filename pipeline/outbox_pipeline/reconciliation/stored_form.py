@@ -30,7 +30,10 @@ def document(checkpoint: Checkpoint) -> dict[str, Any]:
 
 
 def without_times(stored: dict[str, Any]) -> dict[str, Any]:
-    """Leave out of a `document` what changes with time alone, so that an idle pipeline writes nothing."""
+    """Leave out of a `document` what changes with time alone, so that an idle pipeline writes nothing.
+
+    The result is never stored. It is only compared with that of the last checkpoint that was.
+    """
     positions = sorted({mark["position"] for mark in stored["marks"]})
     return {**stored, "marks": positions, "compared_until": stored["compared_until"] is not None}
 

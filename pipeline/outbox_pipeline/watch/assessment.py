@@ -47,7 +47,7 @@ class Assessment:
 
     @property
     def nothing_seen(self) -> bool:
-        """Whether servers were asked, and none of them has answered."""
+        """Whether servers were asked, and each of them has failed to answer or has refused us."""
         sample = self.facts.sample
         answers = (sample.postgres, sample.connect, sample.kafka, sample.destination)
         asked = [answer for answer in answers if answer is not None]
@@ -58,7 +58,8 @@ class Assessment:
 class Assessor:
     """Assesses the samples of one slot, each in the light of those before it.
 
-    `note_gaps` adds the open gaps to the facts. Apart from what it does, a step uses no clock and no I/O.
+    `note_gaps` adds the open gaps to the facts. `GapMemory.record_gaps`, which is passed for it, also stores
+    new gaps in PostgreSQL or in files, and may ask Kafka. Apart from that, a step uses no clock and no I/O.
     """
 
     thresholds: Thresholds
@@ -105,6 +106,7 @@ def _setup_of(facts: Facts) -> Setup:
         return Setup.OTHER_DATABASE
     if relay.relayed(facts):
         return Setup.RELAY
+    # The others are this pipeline's own slots, for another number of shards than the definition has.
     return Setup.OTHER_SHARDS if slot.others_are_live(facts) else Setup.OUTBOX
 
 
@@ -112,7 +114,7 @@ def findings_of(facts: Facts) -> list[Finding]:
     """Run the rules, and return their findings without the redundant ones, most severe first."""
     results = (rule(facts) for _, rule in rules_in(_setup_of(facts)))
     findings = [finding for finding in results if finding is not None]
-    findings = pins.without_explained(findings)
+    findings = pins.without_explained(findings)  # this can drop only `time_running_out`
 
     hidden: set[str] = set()
     for finding in findings:
@@ -139,6 +141,7 @@ def verdict_of(facts: Facts) -> Verdict:
     else:
         findings.append(_in_order(facts))
 
+    # `address` names the pipeline in each command, and replaces the commands that cannot run for it.
     first, *others = (
         replace(finding, next_step=facts.names.target.address(finding.next_step))
         for finding in _with_suffixes(findings)
@@ -233,7 +236,8 @@ def _notes(facts: Facts) -> Iterator[str]:
 def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
     """Assess all shards concurrently and combine the results.
 
-    The first shard is assessed in the calling thread.
+    Each callable samples the servers and may store gaps. The first runs in the calling thread, which then
+    waits for the others without a time limit.
     """
     others = [background_thread.start(assess) for assess in shards[1:]]
     return combine([shards[0](), *(other.result() for other in others)])
@@ -331,7 +335,7 @@ class WatchCounts:
 
     pipeline: str = ""
     samples: int = 0
-    sample_seconds: float = 0.0
+    sample_seconds: float = 0.0  # how long the last sample and its assessment took
     heartbeats: int = 0
     failed_heartbeats: int = 0
     restarts: int = 0

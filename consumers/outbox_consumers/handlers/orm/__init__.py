@@ -104,9 +104,10 @@ def handler_transactions(
 ) -> Iterator[NewTransaction]:
     """Yield the source of the handlers' transactions: the ORM's, after checking it, or else the pool's.
 
-    An ORM's transactions hold no more connections than the pool would, and have the label that `own.database`
-    has when they begin. Raises UsageError if they cannot hold the claims, and Unreachable if the ORM cannot
-    connect.
+    The check runs a transaction on `own`, and waits for a connection of the ORM. An ORM's transactions hold
+    no more connections than the pool would. Their application_name is the label, if any, that `own.database`
+    has when they are made. Raises UsageError if they cannot hold the claims, and Unreachable if the ORM
+    cannot connect.
     """
     if orm is None:
         yield psycopg_transactions(own.database, pool)
@@ -124,7 +125,7 @@ def handler_transactions(
 
 
 def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
-    """Check the ORM's connection, and return its role.
+    """Check the ORM's connection, and return its setting `role`, which is "none" unless a role was set.
 
     Our connection takes an advisory lock, and the ORM's tries to take it too. Such a lock belongs to one
     database of one server, so the ORM's gets it only if it is connected elsewhere.

@@ -45,7 +45,10 @@ class Orm(Protocol):
         """Return the error for a handler that is asynchronous if the sessions are not, or the reverse."""
 
     def prepare_run(self, executor: Executor) -> AbstractContextManager[None]:
-        """Check the settings, and surround a run whose handlers the executor calls."""
+        """Check the settings, and surround a run whose handlers the executor calls.
+
+        It may close connections of the application: Django's of this thread, or an asynchronous engine's.
+        """
 
     def transaction(self, settings: TransactionSettings, limit: ConnectionLimit) -> HandlerTransaction:
         """Return a transaction for this thread or task. It does not connect yet."""
@@ -118,7 +121,10 @@ class OrmTransaction(HandlerTransaction):
         return not (is_overridden(self._raw, base, "commit") or self._has_commit_hook())
 
     def _begin(self) -> None:
-        """Connect, begin and guard the transaction unless that is done. Raises if it cannot go on."""
+        """Connect, begin and guard the transaction unless that is done. Raises if it cannot go on.
+
+        Connecting may wait for the ORM's pool. The guard makes any commit but ours fail.
+        """
         if self.refusal is not None:
             raise self.refusal
         if not self._guarded:
@@ -141,7 +147,10 @@ class OrmTransaction(HandlerTransaction):
         self._complete(send(raw.pgconn, ";".join([*begin, *statements]), asynchronous=self.asynchronous))
 
     def _inspect(self, statement: str) -> None:
-        """Refuse a handler's statement that would end the transaction. Before any other, begin it."""
+        """Refuse a handler's statement that would end the transaction. Before any other, begin it.
+
+        Making it read only is refused too. A refusal fails the attempt, even if the handler catches it.
+        """
         if kind_of(statement) is StatementKind.REFUSED:
             raise self.ended_by_handler()
         self._begin()

@@ -154,7 +154,10 @@ class DjangoTransaction(OrmTransaction):
             raise OuterTransactionLost
 
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
-        """Call the handler. Set `refusal` if it leaves an atomic() block open or closes the connection."""
+        """Call the handler. Set `refusal` if it leaves an atomic() block open or closes the connection.
+
+        `verify` raises the refusal afterwards, which fails the attempt.
+        """
         self._enter()
         connection = self.django_connection
         self._threads.add(connection)
@@ -188,7 +191,11 @@ class DjangoTransaction(OrmTransaction):
         return _asynchronous_handler("the handler")
 
     def _enter(self) -> None:
-        """Enter the attempt's `atomic()` block unless that is done."""
+        """Enter the attempt's `atomic()` block unless that is done.
+
+        If there is no connection, this raises NoConnection, which counts as an outage. While other threads
+        are connected it raises ThreadHasNoConnection instead, after which only this thread pauses.
+        """
         if self._block is not None:
             return
         if self.django_connection.in_atomic_block and not self._in_test:
@@ -242,7 +249,10 @@ class DjangoTransaction(OrmTransaction):
         return any(is_overridden(connection, BaseDatabaseWrapper, name) for name in ("commit", "_commit"))
 
     def _commit_in_orm(self) -> None:
-        """Commit by leaving `atomic()`. Raises SwallowedDatabaseError if Django has rolled back instead."""
+        """Commit by leaving `atomic()`. Raises SwallowedDatabaseError if Django has rolled back instead.
+
+        `_commit` may have sent COMMIT already, in which case only the callbacks remain.
+        """
         try:
             self._leave(None)  # commits, and runs the callbacks of on_commit, `_note_commit` first
         except (Exception, SystemExit):

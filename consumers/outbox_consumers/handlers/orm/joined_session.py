@@ -37,19 +37,22 @@ class SessionOwner(Protocol):
     """What a session needs of the transaction that it joins."""
 
     coroutines: list[Coroutine[Any, Any, Any]]
-    refusal: Exception | None
+    refusal: Exception | None  # fails the attempt even if the handler catches it
 
     def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
-        """Return the connection for a statement that the session would send to `bind`."""
+        """Return the connection for a statement that the session would send to `bind`.
+
+        The first call may wait for the engine's pool, and begins the transaction of the event.
+        """
 
     def note_connection(self, connection: Connection) -> None:
-        """The session has begun to use a connection, which may be of another engine."""
+        """The session has begun to use a connection. One of another engine is restricted to reading."""
 
     def note_session_end(self) -> None:
         """The session's own transaction has ended, by its `commit`, `rollback` or `close`."""
 
     def note_close(self) -> None:
-        """The handler is about to close the session."""
+        """The handler is about to close the session. If that has uncommitted changes, the attempt fails."""
 
 
 class JoinedSession(Session):
@@ -81,6 +84,7 @@ class JoinedSession(Session):
             self.expire_all()
 
     def rollback(self) -> None:
+        """Undo the session's work since its last `commit`. The handler may go on, and its event succeed."""
         super().rollback()
         self._keep_emptied_queues()
 

@@ -151,7 +151,7 @@ class SqlAlchemy:
             connection = held.connection() if isinstance(held, Session) else held
         except SQLAlchemyError as error:
             raise UsageError(f"test() cannot use the session: {error}") from error
-        join_transaction(held, "test()")
+        join_transaction(held, "test()")  # flushes a session, and refuses autocommit mode
         self._find_flask_app()
 
         try:

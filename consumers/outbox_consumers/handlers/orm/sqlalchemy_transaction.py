@@ -78,7 +78,7 @@ class SqlalchemyTransaction(OrmTransaction):
         self._source = source
         self._limit = limit
         self._request: Future[None] | None = None  # for permission to take a connection
-        self._given = sessions.new_session()
+        self._given = sessions.new_session()  # what the handler receives
         self._session: JoinedSession = self._given.sync_session if self.asynchronous else self._given
         self._session.outbox_owner = self
         self._scope = ExitStack()
@@ -96,7 +96,10 @@ class SqlalchemyTransaction(OrmTransaction):
     # -- For the session
 
     def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
-        """Return our connection, after beginning its transaction if necessary, or a foreign `bind` as is."""
+        """Return our connection, after beginning its transaction if necessary, or a foreign `bind` as is.
+
+        Beginning may wait for a connection of the engine.
+        """
         if not self._running:
             raise used_afterwards("session")
         if self._beginning:
@@ -144,7 +147,10 @@ class SqlalchemyTransaction(OrmTransaction):
         self._joined = self._wrote = False
 
     def note_close(self) -> None:
-        """Refuse what is ambiguous: close() discards changes, and returning commits them."""
+        """Refuse what is ambiguous: close() discards changes, and returning commits them.
+
+        The session is still closed. `refusal` is raised later, and fails the attempt.
+        """
         if self._running and self._has_changes():
             self.refusal = TransactionEndedByHandler(
                 "a handler closed its session, which would discard its changes",
@@ -185,6 +191,7 @@ class SqlalchemyTransaction(OrmTransaction):
         self._joined = True
 
     def _before_statement(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
+        """Refuse a handler's statement that would end the transaction, and note whether it writes."""
         if self._running and not self._beginning:
             self._inspect(statement)
             self._wrote = self._wrote or writes(statement)
@@ -369,7 +376,10 @@ class SqlalchemyTransaction(OrmTransaction):
         return has_listener or is_overridden(connection.dialect, DefaultDialect, "do_commit")
 
     def _commit_in_orm(self) -> None:
-        """Commit, or release the savepoint in a test, and then call the listeners of `after_commit`."""
+        """Commit, or release the savepoint in a test, and then call the listeners of `after_commit`.
+
+        `_commit` may have sent COMMIT already. The error of a listener is only logged.
+        """
         if self.begun:
             if self._in_test:
                 while (savepoint := self._connection.get_nested_transaction()) is not self._outermost:

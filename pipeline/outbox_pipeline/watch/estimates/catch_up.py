@@ -3,6 +3,9 @@
 Positions can stay unchanged while records are arriving: a connector confirms nothing during one large
 transaction, and Connect stores offsets only once a minute by default. In that case, progress is measured by
 comparing the number of inserted rows with the number of records in Kafka.
+
+A point's `expected` is the running total of the changes that should have a record, and its `produced` is the
+sum of the end offsets of the publisher's topics.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ SHARE = 10.0  # a backlog that is gone in a tenth of the time left is not a dang
 def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: float | None) -> float | None:
     """Estimate the seconds until the connector has read up to the end of the WAL.
 
-    `undelivered` is in bytes, `drain_rate` and `wal_rate` in bytes per second. Returns None if a value is
-    unknown or the backlog is not shrinking.
+    `undelivered` is in bytes, `drain_rate` and `wal_rate` in bytes per second. An unknown `wal_rate` counts
+    as 0. Returns None if another value is unknown or the backlog is not shrinking.
     """
     if undelivered is None or drain_rate is None:
         return None

@@ -27,7 +27,7 @@ ROUNDING_BYTES = 32 * 1024 * 1024  # PostgreSQL counts that WAL in whole segment
 
 
 def next_start(server: ServerSample, rate: float | None) -> float:
-    """Return the seconds until the next checkpoint starts, or 0 if one is already running.
+    """Return the seconds until the next checkpoint starts, or 0 if it should have started already.
 
     `rate` is the WAL write rate in bytes per second.
     """

@@ -85,12 +85,12 @@ class Facts:
     decoded_since: int | None  # transactions that the slot's decoder has seen since it last advanced
     heartbeat_sender_seconds: float  # for how long a heartbeat sender has been seen
     session_seconds: float  # how long the present consumer has been seen on the slot
-    offset_still: float | None  # time since Connect last stored an offset, while the slot was stalled
+    offset_still: float | None  # since the stored offset last moved; None unless it did after the slot
     groups: tuple[GroupFacts, ...]
     eta: float | None  # seconds until the consumer has caught up; None: it is not seen to catch up
     will_be_gone: bool  # the backlog will be gone long before the slot is lost or the disk is full
     left: SecondsLeft | None  # while WAL piles up: the nearest forecast
-    pin: OpenTransaction | None  # the transaction that makes WAL pile up
+    pin: OpenTransaction | None  # the server's oldest writer, if it may be old enough to blame; see `pin_of`
     other: Slot | None  # a slot that is not ours, keeps much more WAL than ours and does not advance
     reserve: tuple[SecondsLeft, ...]  # how long slot and disk would last if consumption stopped now
     arrivals: Arrivals  # each table's statistics beside the growth of its topics
@@ -117,7 +117,7 @@ class Facts:
 
     @property
     def past(self) -> tuple[Point, ...]:
-        """The history of the pipeline's measurements, oldest first, without the current one."""
+        """The points since the last discontinuity, oldest first, without the current one."""
         return self.points[:-1]
 
     @property
@@ -408,7 +408,7 @@ def _will_be_gone(
     """Return whether the backlog will be cleared long before the slot is lost or the disk is full.
 
     `eta` is the seconds until the connector has caught up. The result is False if that is not known, or if
-    nobody reads the slot.
+    nobody reads the slot. Otherwise it is True if `left` shows no end, or if no WAL is being written now.
     """
     if slot is None or not slot.active:
         return False
@@ -466,6 +466,8 @@ def _stall(
     The result is None unless the two newest of `points` both show it there. Runs from cron are far apart.
     For a short backlog, the time since the group was last seen at another offset therefore counts too, but
     not the time before the record was written.
+
+    A point keeps the offsets of only WAITING_KEPT partitions of a group, so the others never have a stall.
     """
     key, present = "{}/{}".format(*partition), points[-1]
     at_this_offset = list(
@@ -486,7 +488,10 @@ def _stall(
 
 
 def _lag_seconds(name: str, points: Sequence[Point], present: GroupPoint) -> float | None:
-    """Return the age in seconds of the group's next unread record, or None if the history is too short."""
+    """Return the age in seconds of the group's next unread record, or None if the history is too short.
+
+    This is an estimate from the sums over all partitions, not from the record's timestamp.
+    """
     if present.lag == 0:
         return 0.0
 

@@ -85,6 +85,9 @@ def pin_of(
     Returns None if there is no such transaction, or if it started too recently to be reported. `retained` is
     in bytes. `wal_rate` is in bytes per second. `ends` are the slot's forecasts: if little time is left, a
     younger transaction is reported.
+
+    It is the server's oldest writer, in any database, and need not have kept much WAL yet. If the role cannot
+    see its age, it is returned however young it is, unless little time is left.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:

@@ -2,6 +2,9 @@
 
 The statistics come late: by up to a second, or ten if the session has gone idle (pgstat.c). So a row may be
 counted after it was delivered.
+
+A point's `expected` is the running total of the changes that should have a record, and its `produced` is the
+sum of the end offsets of the publisher's topics.
 """
 
 from __future__ import annotations

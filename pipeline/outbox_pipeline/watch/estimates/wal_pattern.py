@@ -73,7 +73,7 @@ def interpolated(xs: Sequence[float], ys: Sequence[float], x: float) -> float:
 def period_of(steps: tuple[float, ...]) -> int | None:
     """Return after how many steps the series `steps` repeats itself.
 
-    Returns None unless the series contains at least two full cycles.
+    Returns None unless the series contains at least two full cycles. A constant series has no period.
     """
     smooth = [before + after for before, after in pairwise(steps)]  # a burst may be split between two steps
     mean = sum(smooth) / max(1, len(smooth))

@@ -70,7 +70,7 @@ class Arrivals:
     lists: str = ""  # the connector's include and exclude lists
     since: float = 0.0  # the start of the time that is summed up
     next_since: float = 0.0
-    confirmed: int = 0
+    confirmed: int = 0  # the slot's confirmed position in that sample; 0 if there was none
     tables: tuple[TableArrivals, ...] = ()
     counts: Mapping[int, TableStatistics] = field(default_factory=dict)
     ends: Mapping[str, int] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class Arrivals:
 class _Topics:
     """The records that each topic has ever had. A topic without an entry has had none."""
 
-    ends: Mapping[str, int]
+    ends: Mapping[str, int]  # without Kafka, 1 for each topic that Connect says it has used
     recent: Mapping[str, int]  # those whose rows may not have been counted yet
     unknown: Mapping[str, str]  # why the growth of a topic cannot be seen
 
@@ -88,8 +88,8 @@ class _Topics:
 def compared(before: Arrivals, sample: Sample) -> Arrivals:
     """Return the evidence `before` with a sample added to it.
 
-    A sample that lacks the answer of a server adds nothing. The evidence starts afresh on another server or
-    timeline, and is empty for an outbox that is not compared here.
+    A sample adds nothing if it lacks the answer of a server that is needed. The evidence starts afresh on
+    another server or timeline, and is empty for an outbox that is not compared here.
     """
     postgres = sample.postgres
     if not isinstance(postgres, PostgresSample):
@@ -162,9 +162,10 @@ def _why_unknown(table: AskedTable, topics: _Topics) -> str:
 
 
 def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
-    """Return the tables to compare. An outbox is one of them unless its rows are compared by their ids.
+    """Return the tables to compare: the outbox if its table exists, or else those that were listed.
 
-    None means that the outbox is not compared here, or, without an outbox, that no tables were listed.
+    Returns None if none were listed. For an outbox it does so if every event is compared by its id, or if
+    Kafka or the reconciliation was not asked.
     """
     if postgres.outbox is None:
         return postgres.listing
@@ -195,7 +196,10 @@ def _renamed(before: Arrivals, listing: TableListing) -> Iterator[AskedTable]:
 def _topics(
     sample: Sample, postgres: PostgresSample, asked: tuple[AskedTable, ...], before: Arrivals
 ) -> _Topics | None:
-    """Return what Kafka, or else Connect, tells about the topics; None if one of them has not answered."""
+    """Return what Kafka, or else Connect, tells about the topics.
+
+    Returns None if an answer that is needed is lacking, or if an outbox's topics cannot be told from others.
+    """
     kafka, connect = sample.kafka, sample.connect
     wanted = {topic for table in asked for topic in table.topics}
     if kafka is None and isinstance(connect, ConnectSample):
@@ -313,6 +317,7 @@ def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: in
 
     `passed_wal` is a position that the slot had passed before the topics were read. `at` and `wal_position`
     are the time and the end of the WAL in this sample: a new shortfall is judged when the slot gets there.
+    A shortfall counts only if it is at least LOST_ROWS, and a tenth of the rows (see `past.tally`).
     """
     tally = entry.tally
     if entry.unknown or not tally.rows:

@@ -1,4 +1,7 @@
-"""Keep on this machine the gaps that cannot be stored in the database, until somebody writes them off.
+"""Keep on this machine the gaps that cannot be stored in the database.
+
+A gap stays until somebody writes it off, or until `run.gap_memory` finds that the gap table has taken it over
+or that it no longer applies.
 
 Each gap is a file of its own, so a watch, `status` and `write-off` may run at once without a lock. The id
 of such a gap is the time at which its cause last appeared, in epoch milliseconds.
@@ -47,7 +50,7 @@ class GapFiles:
         return tuple(sorted(filter(None, map(_read, paths)), key=lambda gap: gap.seen_at or 0.0))
 
     def check_format(self, gap: Gap) -> None:
-        """Raise UnknownFormat if the gap's file has another format number."""
+        """Raise UnknownFormat if the gap's file has another format number. A damaged file passes."""
         format_number.check_file(self._path(gap), FORMAT)
 
     def record(self, gap: Gap) -> None:
@@ -72,7 +75,9 @@ class GapFiles:
     def write_off(self, gaps: tuple[Gap, ...], reason: str, tables: Sequence[ScopePart] = ()) -> None:
         """Append the gaps and the reason to a log in the folder, and forget them. Raises OSError.
 
-        `tables` name the changes without a record that were shown with the gaps.
+        `tables` name the changes without a record that were shown with the gaps. The watch reads the log
+        back, so as not to report these losses again. A gap's file of another format raises UnknownFormat,
+        after the log has been written.
         """
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         entry = {

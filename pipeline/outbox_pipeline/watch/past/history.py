@@ -58,7 +58,11 @@ class History:
 
 
 def remember(history: History, sample: Sample) -> History:
-    """Return the history with the sample added and expired entries removed."""
+    """Return the history with the sample added and expired entries removed.
+
+    Points that are not older than the sample are dropped. If the sample is of a server with another system
+    identifier, everything but the points starts afresh.
+    """
     point = point_of(sample)
     if isinstance(sample.postgres, PostgresSample):
         if _latest_server(history.points) not in (None, point.system_identifier):
@@ -90,7 +94,10 @@ def since_replacement(points: Sequence[Point]) -> tuple[Point, ...]:
 
 
 def shifted(history: History, seconds: float) -> History:
-    """Return the history as if this machine's clock, which was just set, had always been `seconds` later."""
+    """Return the history as if this machine's clock, which was just set, had always been `seconds` later.
+
+    The buckets and the trend keep their times.
+    """
     points = tuple(replace(point, at=point.at + seconds) for point in history.points)
     return replace(history, points=points, arrivals=arrivals.shifted(history.arrivals, seconds))
 
@@ -151,8 +158,9 @@ def _shares(start: float, end: float) -> list[tuple[int, float]]:
 def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...], tuple[str, ...]]:
     """Select the earlier samples whose measurements can be compared with those of `present`.
 
-    Samples from before a failover, a restore or a recreation of the slot are left out, because they would
-    give negative rates and wrong durations. Samples taken while PostgreSQL was unreachable are kept.
+    Samples from before a failover, a restore, the creation of the slot or a reset of the statistics are left
+    out, because they would give negative rates and wrong durations. Samples taken while PostgreSQL was
+    unreachable, which have no `wal`, are kept.
 
     Returns (points, notes). The points end with `present`. The notes tell the user why samples were left out,
     and whether PostgreSQL has restarted.

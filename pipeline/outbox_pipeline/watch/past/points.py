@@ -18,6 +18,8 @@ class GroupPoint:
     """One sample of a Kafka consumer group's progress.
 
     `committed` (the committed offsets) and `lag` are sums over all partitions that the group reads.
+    A partition counts with the offset of its next record to read, so `committed` also rises if Kafka deletes
+    unread records.
     """
 
     committed: int
@@ -30,7 +32,7 @@ class GroupPoint:
 class Point:
     """The measurements of one sample, kept for comparison with later samples. Missing values are None."""
 
-    at: float
+    at: float  # epoch seconds, by this machine's clock
     cluster: str | None = None  # system identifier and timeline
     started_at: float | None = None
     wal: int | None = None
@@ -39,14 +41,14 @@ class Point:
     confirmed: int | None = None
     restart: int | None = None
     other_restart: int | None = None  # the oldest restart_lsn among the slots that are not ours
-    pid: int | None = None
+    pid: int | None = None  # of the process that holds the slot
     spill_bytes: int | None = None
     total_txns: int | None = None
     counted_since: float | None = None  # the last reset of the statistics that `total_txns` is part of
     reply_at: float | None = None  # by the clock of the slot's reader, see `estimates.replies`
-    inserted: int | None = None
+    inserted: int | None = None  # rollbacks included; without an outbox, updates and deletes too
     expected: int | None = None  # the running total of `past.expected_changes`
-    offset: int | None = None
+    offset: int | None = None  # the LSN in Connect's stored offset
     offset_at: float | None = None  # the time in the offset, which tells equal positions apart
     heartbeat_senders: int | None = None  # sessions of the heartbeat sender
     produced: int | None = None  # sum of the end offsets of the publisher's own topics
@@ -153,8 +155,8 @@ def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
     """Detect whether the connector keeps reconnecting to the slot. Return None if it does not.
 
     Each change of the process id that holds the slot counts as one reconnection. It takes `at_least`
-    reconnections within the last LATELY_SECONDS to make a restart loop. The loop is over once a connection
-    lasts much longer than the earlier ones.
+    reconnections within the last LATELY_SECONDS to make a restart loop. The loop is over once there has been
+    no reconnection for a minute, and for CALM times their mean interval, even if nobody holds the slot.
     """
     now = points[-1].at
     began: list[float] = []

@@ -45,8 +45,8 @@ class Effect(Flag):
     """What a finding accounts for, so that it is not reported as another fault."""
 
     NONE = 0
-    UNVERIFIED = auto()  # events are not delivered, or not compared
-    WAL_GROWS = auto()
+    UNVERIFIED = auto()  # events are not delivered, or not compared; drops `reconciliation_stale`
+    WAL_GROWS = auto()  # drops `time_running_out`, unless that is more severe
     STANDSTILL = UNVERIFIED | WAL_GROWS
 
 
@@ -89,8 +89,10 @@ class VerdictKind:
     alerts: tuple[str, ...] = (DEFAULT_ALERT,)  # those of `alerts.yml` that it fires
     effect: Effect = Effect.NONE
     explains: frozenset[str] = frozenset()  # findings that go when it is repaired; shown as "same cause"
-    hides: frozenset[str] = frozenset()  # findings whose steps would do harm while it lasts
-    gap: str = ""  # if rows are skipped while it is critical: the gap's cause, a format of `WatchedNames`
+    hides: frozenset[str] = frozenset()  # findings that are dropped, as their steps would do harm
+    # If rows are skipped while it is critical: the cause, a format of `WatchedNames`, of the gap that is then
+    # stored unless the rows can be compared.
+    gap: str = ""
 
     def __post_init__(self) -> None:
         if _KINDS.setdefault(self.key, self) is not self:
@@ -159,6 +161,7 @@ def urgency(facts: Facts, base: Severity, stalled: float = 0.0) -> Severity:
 
     A warning becomes critical once `stalled`, the seconds for which delivery has stood still, reaches
     `thresholds.stalled_critical`. Any severity is raised if the slot will soon be lost or the disk full.
+    That is judged only while WAL piles up, since `facts.left` is None otherwise.
     """
     if base is Severity.WARNING and stalled >= facts.thresholds.stalled_critical:
         return Severity.CRITICAL

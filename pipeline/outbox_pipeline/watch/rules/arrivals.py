@@ -56,7 +56,10 @@ def gap_of_skipped_rows(facts: Facts, stored: Gap | None) -> Gap | None:
 
 
 def awaited(facts: Facts) -> set[str]:
-    """Return the names of the tables whose latest rows have no record yet."""
+    """Return the names of the tables whose latest rows have no record yet.
+
+    Rows that late statistics can explain do not count. Those that the slot has passed do.
+    """
     return {entry.table.name for entry in facts.arrivals.tables if entry.awaited_at}
 
 
@@ -72,7 +75,10 @@ def unknown_topics(facts: Facts) -> str | None:
 
 @rule_of("events_unknown", Setup.TABLES)
 def _changes_without_records(facts: Facts) -> Diagnosis | None:
-    """Report the overdue tables. The one with the most rows decides the cause and the next step."""
+    """Report the overdue tables. The one with the most rows decides the cause and the next step.
+
+    The verdict is declared in `delivery`, as a warning.
+    """
     late = overdue(facts)
     if not late:
         return None
@@ -87,6 +93,7 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
 
     topics = some_of(list(table.topics))
     is_absent = facts.kafka is not None and facts.kafka.totals().keys().isdisjoint(table.topics)
+    # `arrivals.ends` keeps a topic that was seen once, also after it has gone.
     if is_absent and all(topic in facts.arrivals.ends for topic in table.topics):
         topic_state = f"topic {topics} has been deleted"
         step = NextStep(f"create the topic again: Connect's producer waits for it. {_AFTERWARDS}")
@@ -167,7 +174,10 @@ class _Groups:
 
 
 def _grouped(arrivals: Arrivals) -> _Groups:
-    """Sort the tables by what was seen of their changes since `arrivals.since`."""
+    """Sort the tables by what was seen of their changes since `arrivals.since`.
+
+    That time moves on, so that a running watch sums up about the last 30 to 60 minutes.
+    """
     groups, shared = _Groups(), shared_topics(arrivals)
     for entry in arrivals.tables:
         table, has_grown = entry.table, entry.arrived_at > arrivals.since

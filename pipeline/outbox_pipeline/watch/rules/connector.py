@@ -1,4 +1,9 @@
-"""Rules that detect a failed, stopped or hung connector, or another process on its slot."""
+"""Rules that detect a failed, stopped or hung connector, or another process on its slot.
+
+A warning whose `Diagnosis` gives `stalled` becomes critical after `thresholds.stalled_critical` seconds, or
+when the slot will soon be lost or the disk full. `facts.connect` is None if Connect was not asked, or did not
+answer.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +77,11 @@ def down_seconds(facts: Facts) -> float:
     explains=NO_TASK,
 )
 def slot_taken(facts: Facts) -> Diagnosis | None:
-    """Report another connector with the same slot, or a reader that is not known to be our connector."""
+    """Report another connector with the same slot, or a reader that is not known to be our connector.
+
+    A Debezium reader that cannot be identified is only a warning. While a task of our connector runs, it is
+    no finding at all, but the note of `unknown_holder`.
+    """
     sender, slot, names = facts.sender, facts.slot, facts.names
     if facts.connect is not None and facts.connect.rivals and facts.connect.state != "STOPPED":
         return _shared_slot(facts, facts.connect.rivals)
@@ -113,7 +122,7 @@ def _shared_slot(facts: Facts, rivals: tuple[str, ...]) -> Diagnosis:
 
 
 def tolerated_errors(facts: Facts) -> str | None:
-    """Return a note for the user if the connector skips records that fail, and no row is compared."""
+    """Return a note for the user if the connector skips records that fail, and has no outbox."""
     config = (facts.connect.config if facts.connect else None) or {}
     if facts.names.capture is Capture.OUTBOX or config.get("errors.tolerance", "").strip().lower() != "all":
         return None
@@ -124,7 +133,10 @@ def tolerated_errors(facts: Facts) -> str | None:
 
 
 def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if the connector's role lacks a privilege, or no WAL sender is free."""
+    """Return a reason and a step if the connector's role lacks a privilege, or no WAL sender is free.
+
+    Privileges are known only without an outbox, and only while nobody reads the slot.
+    """
     if facts.postgres is None or facts.postgres.server.free_wal_senders != 0:
         return missing_privilege(facts) if task_runs(facts.connect) else None
     reason = "all replication connections that max_wal_senders allows are in use"
@@ -273,7 +285,11 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
 
 
 def _release_frozen(facts: Facts, sender: Sender) -> NextStep:
-    """Return the step for a silent reader. If Connect still answers, another worker can take the slot."""
+    """Return the step for a silent reader.
+
+    Only if there is no outbox and Connect still answers, it ends the session, so that another worker can take
+    the slot.
+    """
     if facts.connect is None or facts.names.capture is Capture.OUTBOX or sender.reply_at is None:
         return look_at_connector(
             "if Connect does not answer either, restart the worker; otherwise check the network"
@@ -401,6 +417,7 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     explains=UNREAD,
 )
 def connect_unreachable(facts: Facts) -> Diagnosis | None:
+    """Report that Connect has refused us or does not answer. A running watch overlooks one missed sample."""
     unreachable = facts.unreachable("connect")
     if unreachable is None:
         return None
@@ -430,7 +447,8 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
 def connector_down(facts: Facts) -> Diagnosis | None:
     """Report a slot that nobody reads, or a RUNNING connector without a task whose slot is held.
 
-    It is no fault that nobody reads a standby's copy of the slot, or the slot during a snapshot.
+    It is no fault that nobody reads a standby's copy of the slot, or the slot during a snapshot. A lost
+    slot does not count as `unread`; it has a verdict of its own.
     """
     slot, connect = facts.slot, facts.connect
     if slot is None or facts.is_copy or snapshot_session(facts):

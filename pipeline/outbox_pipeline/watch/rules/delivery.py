@@ -53,7 +53,10 @@ PUBLISH_UNKNOWN = NextStep(
     alerts=("OutboxEventsAtRisk",),
 )
 def events_missing(facts: Facts) -> Diagnosis | None:
-    """Report events whose records the reconciliation has found missing, and the open gaps."""
+    """Report events whose records the reconciliation has found missing, and the open gaps.
+
+    Gaps for records that expired before a group read them are left to `groups.records_expired`.
+    """
     status = facts.sample.reconciliation or ReconciliationStatus()
     gaps = remembered(facts)
 
@@ -235,7 +238,8 @@ def oldest_in_flight(facts: Facts) -> float | None:
 def reconciliation_stale(facts: Facts) -> Diagnosis | None:
     """Report a comparison of rows with Kafka that is broken or has fallen too far behind.
 
-    Where not every event is compared, also report rows that were written while no topic grew.
+    Where not every event is compared, also report rows that were written while no topic grew. The assessment
+    drops this finding if another one already says that events are not delivered or not compared.
     """
     status, age = facts.sample.reconciliation, comparison_age(facts)
     if status is None or facts.postgres is None:
@@ -327,6 +331,7 @@ def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
     elif status.kept_since != 0.0:  # older events may have lost their rows
         event = f"event written under trigger {delete_trigger.NAME}"
 
+    # `by_batch_numbers` means that the relay deletes the rows which the broker has confirmed.
     if status.by_batch_numbers and not status.rows_kept:
         return f"the broker has confirmed every row that the relay has read {until}{rest}"
     if status.by_batch_numbers:

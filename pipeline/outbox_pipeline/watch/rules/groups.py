@@ -1,4 +1,8 @@
-"""Rules about consumer groups. Like Burrow, they evaluate committed offsets over time, not just the lag."""
+"""Rules about consumer groups. Like Burrow, they evaluate committed offsets over time, not just the lag.
+
+A group's `stuck` is the partition that has stood at one unread record for longest, even if only for two
+samples. Its `still_seconds` is the time for which it has had a lag and has moved in no partition.
+"""
 
 from __future__ import annotations
 
@@ -141,7 +145,7 @@ def _stuck_on_record(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None
     group, stuck = max(blocked, key=lambda group_and_partition: group_and_partition[1].seconds)
     others = ", while it reads its other partitions" if stuck.others_move else ""
     unread = f"{count(stuck.unread.records, 'record')} unread"
-    if stuck.observed:
+    if stuck.observed:  # samples cover at least half of `stuck.seconds`; the rest is from the record's age
         cause = (
             f"consumer group {group.group.name} has been stuck at {_place(stuck)} for "
             f"{duration(stuck.seconds)}{others}: it is not getting past that record, with {unread}; "

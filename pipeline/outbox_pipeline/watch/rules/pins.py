@@ -78,7 +78,7 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
             "gid": transaction.gid,
             "database": transaction.database,
         },
-        stalled=0.0,
+        stalled=0.0,  # makes the finding critical if little time is left
         suffixes=(time_left(facts),),
     )
 
@@ -131,6 +131,7 @@ def _pinned_bytes_limit(facts: Facts) -> int:
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     """Report another stalled slot that keeps much more WAL than ours, if the disk will soon be full."""
     other, postgres = facts.other, facts.postgres
+    # These forecasts assume that our slot stops now, so they exist even while it advances.
     disk_forecast = next((forecast for forecast in facts.reserve if forecast.end is End.DISK), None)
     if other is None or postgres is None or disk_forecast is None:
         return None
@@ -162,7 +163,11 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxEndIsNear",),
 )
 def time_running_out(facts: Facts) -> Diagnosis | None:
-    """Report that the slot will soon be invalidated or the disk full, with the likely causes."""
+    """Report that the slot will soon be invalidated or the disk full, with the likely causes.
+
+    This is reported only while WAL piles up (otherwise `facts.left` is None), and not if the connector is
+    expected to clear its backlog in time (`facts.will_be_gone`).
+    """
     slot, left = facts.slot, facts.left
     if slot is None or left is None or facts.will_be_gone or _awaits_next_flush(facts, slot, left):
         return None

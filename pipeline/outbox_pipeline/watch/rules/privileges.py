@@ -26,7 +26,8 @@ _ROLE = shell.ShellVariable("CONNECTOR_ROLE", "set it to the role that is to hav
 def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
     """Return a reason and a step if the connector's role may not replicate, or read what its snapshot needs.
 
-    Returns None if it lacks nothing, or if the sample does not have its privileges.
+    Returns None if it lacks nothing, or if the sample does not have its privileges. They are sampled only
+    while nobody reads the slot.
     """
     privileges = facts.postgres.privileges if facts.postgres else None
     if privileges is None:

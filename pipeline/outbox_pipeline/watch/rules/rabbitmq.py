@@ -31,7 +31,10 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
     explains=RELAY_WAITS,
 )
 def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that the broker does not answer or rejects the login."""
+    """Report that the broker does not answer or rejects the login.
+
+    A single failed sample is not always enough; see `Facts.unreachable`.
+    """
     unreachable = facts.unreachable("rabbitmq")
     if unreachable is None:
         return None

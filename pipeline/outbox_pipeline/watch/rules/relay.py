@@ -18,7 +18,9 @@ _STEPS_OF_A_SWITCH = frozenset({"slot_missing", "connector_stopped", "connector_
 def relayed(facts: Facts) -> bool:
     """Return whether the relay publishes the outbox.
 
-    If PostgreSQL is unreachable, the answer comes from the last successful sample.
+    Normally the stored publisher decides, so no worker need be running. Where a connector is possible, the
+    answer is False while its slot exists. If PostgreSQL is unreachable, the answer comes from the last
+    successful sample.
     """
     if facts.names.destination.only_relay:
         return True
@@ -30,7 +32,8 @@ def relayed(facts: Facts) -> bool:
 def oldest_event_seconds(facts: Facts) -> float | None:
     """Return the age in seconds of the oldest unpublished event: 0 without one, None if unknown.
 
-    If a connector publishes the outbox, the age is an upper bound.
+    If a connector publishes the outbox, the age is an upper bound. If the relay does, the result is also 0
+    when its settings were read but the outbox's rows could not be.
     """
     if not relayed(facts):
         return delivery.oldest_in_flight(facts)
@@ -69,6 +72,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     if relay.switching:
         return Diagnosis("another process is switching the outbox to the connector", severity=Severity.OK)
 
+    # `switch_begun` is set only by a switch to the connector.
     if relay.switch_begun and facts.slot is not None:
         to = "cdc"
     elif facts.slot is None and relay.slot_dropped_by_switch:

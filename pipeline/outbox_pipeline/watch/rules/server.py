@@ -81,7 +81,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
         return None
 
     seconds = facts.unreachable_seconds("kafka")
-    if unreachable.refused:
+    if unreachable.refused:  # Kafka has answered, but rejects this client
         effect = "it is not known whether events arrive and are read"
     elif still_delivers(facts):
         effect = "but the connector still delivers, so only this command cannot reach Kafka"
@@ -94,7 +94,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
         f"{unreachable.reason}{since(seconds)}; {effect}",
         NextStep(unreachable.remedy or "start the brokers; the connector resumes by itself"),
         evidence={"seconds": seconds},
-        stalled=seconds,
+        stalled=seconds,  # makes the finding critical if this lasts, or if little time is left
         suffixes=backlog_and_forecast(facts),
     )
 
@@ -102,7 +102,8 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 def still_delivers(facts: Facts) -> bool:
     """Return whether the connector is still delivering, although this process cannot reach Kafka.
 
-    The evidence is that the slot has advanced more than ACKNOWLEDGED_SECONDS after the outage began.
+    The evidence is that the slot has advanced more than ACKNOWLEDGED_SECONDS after the outage began. A slot
+    that is missing from this sample counts as having just advanced.
     """
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unreachable_seconds("kafka")
 
@@ -389,7 +390,7 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
             f"slots, including {slot.name}, send nothing until that standby connects",
             NextStep("start the standby, or take it out of synchronized_standby_slots and reload"),
             evidence={"waits_for": absent},
-            stalled=facts.confirmed_still,
+            stalled=facts.confirmed_still,  # makes the finding critical if this lasts, or time is short
             suffixes=(time_left(facts),),
         )
 

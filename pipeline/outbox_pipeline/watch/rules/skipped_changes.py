@@ -35,7 +35,10 @@ def _gaps(facts: Facts) -> Diagnosis | None:
 
 @rule_of("events_unknown", Setup.TABLES)
 def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
-    """Report an earlier loss of which only the statistics know: as a warning, since they are no proof."""
+    """Report an earlier loss of which only the statistics know: as a warning, since they are no proof.
+
+    While a table's changes are still overdue, a rule in `arrivals` reports the loss instead.
+    """
     gaps = remembered(facts)
     if [gap.code for gap in gaps] != [NO_RECORDS] or overdue(facts):
         return None

@@ -1,4 +1,8 @@
-"""Rules that detect problems with the slot, shards, publication, outbox table and offset."""
+"""Rules that detect problems with the slot, shards, publication, outbox table and offset.
+
+A rule without `setups` is registered only for an outbox that a connector publishes. `position` returns None
+if PostgreSQL did not answer, or is a standby that the connector does not read.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +89,7 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
 
     relay = postgres.relay
     awaits_relay = relay is not None and relay.set_up and relay.stored is None and not relay.unreadable
-    if awaits_relay and finding.next_step == SET_UP:
+    if awaits_relay and finding.next_step == SET_UP:  # nothing shows that the slot ever existed
         return Diagnosis(
             "nothing publishes the outbox: a relay is set up but has never run, and there is no slot",
             NextStep("start the relay; for a connector instead, run outboxctl apply", ("outboxctl relay",)),
@@ -291,7 +295,7 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     elif "insert" not in publication.operations:
         problem = f"publication {names.publication} does not publish inserts"
         repair = f"ALTER PUBLICATION {name} SET (publish = 'insert')"
-    elif publication.row_filter:
+    elif publication.row_filter:  # for a shard, this means that its filter is wrong or missing
         problem = f"publication {names.publication} lets only some rows through (it has a WHERE clause)"
         if names.shard:
             problem = f"publication {names.publication} does not have the row filter of its shard"
@@ -352,7 +356,8 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     finding = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
     if slot is None or connect is None or connect.offset_lsn is None or finding is None:
         return None
-    if connect.offset_lsn == UNFINISHED_OFFSET:  # it is no position, so there is no distance to tell
+    # An unfinished recovery has stored this mark. It is no position, so there is no distance to tell.
+    if connect.offset_lsn == UNFINISHED_OFFSET:
         return finding
 
     confirmed = confirmed_before(facts)
@@ -395,7 +400,8 @@ def others_are_live(facts: Facts) -> bool:
     """Return whether the pipeline runs with a different shard count than its definition specifies.
 
     For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then names
-    slots that are not in use, so findings about those slots would be misleading.
+    slots that are not in use, so findings about those slots would be misleading, and `shards_differ` is the
+    only rule that runs for the connectors.
     """
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 

@@ -72,7 +72,10 @@ def offset_unknown(facts: Facts) -> bool:
 
 
 def _may_have_offset(facts: Facts, postgres: PostgresSample) -> bool:
-    """Return whether the connector may have stored an offset that cannot be read from here."""
+    """Return whether the connector may have stored an offset that cannot be read from here.
+
+    If so, a missing slot counts as one that has existed, and `recover` is advised in place of `apply`.
+    """
     if facts.names.external and postgres.publication is None:
         return False  # apply has not run yet
     return offset_unknown(facts)
@@ -97,7 +100,8 @@ def confirmed_before(facts: Facts) -> int | None:
     """Return the slot's confirmed position in the latest earlier sample that has one, or else None.
 
     Use this value when comparing the slot with Kafka Connect's stored offset. Within one sample, the slot may
-    be read later than the offset, and would then wrongly appear to be ahead.
+    be read later than the offset, and would then wrongly appear to be ahead. Samples from before a failover,
+    a restore or a recreation of the slot are not used.
     """
     positions = [point.confirmed for point in facts.past if point.confirmed is not None]
     return positions[-1] if positions else None
@@ -135,6 +139,7 @@ def is_snapshot_due(facts: Facts) -> bool:
     if facts.connect is None:
         return False
     mode = (facts.connect.config or {}).get("snapshot.mode", "initial")
+    # `offset_type` is also empty if no offset is stored, or if the worker cannot show it.
     return mode == "always" or (mode not in MODES_WITHOUT_SNAPSHOT and not facts.connect.offset_type)
 
 
@@ -256,7 +261,10 @@ def open_gaps(facts: Facts) -> tuple[Gap, ...]:
 
 
 def remembered(facts: Facts) -> tuple[Gap, ...]:
-    """Return the open gaps for which events may be missing from the topics."""
+    """Return the open gaps for which events may be missing from the topics.
+
+    This leaves out the gaps about records that expired before a consumer group had read them.
+    """
     return tuple(gap for gap in open_gaps(facts) if not ExpiredRecords.of(gap))
 
 

@@ -63,7 +63,7 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
 
     outage = facts.unreachable("kafka")
     stalled = unacknowledged_seconds(facts)
-    if outage is not None and not outage.refused:
+    if outage is not None and not outage.refused:  # brokers that reject this client are running
         if still_delivers(facts) or not facts.unconfirmed:
             return None  # unreachable only from here, or nothing to deliver
         reason = outage.reason
@@ -85,18 +85,18 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
             "flush_lag": sender.flush_lag if sender else None,
             "inserted_since": facts.waiting.count,
         },
-        stalled=stalled,
+        stalled=stalled,  # makes the finding critical if this lasts, or if little time is left
         suffixes=backlog_and_forecast(facts),
     )
 
 
 def _rows_waiting(facts: Facts) -> int | None:
-    """Estimate how many outbox rows are waiting for delivery through the replication slot.
+    """Estimate how many outbox rows, or changes of captured tables, are waiting for delivery.
 
-    The estimate is the number of rows inserted since the slot last advanced. In a sharded pipeline, that
-    number is too high, because it includes the rows of other shards. To avoid a false alarm, 0 is returned
-    while the reconciliation finds the rows of all shards on Kafka. The same holds if the stored offset is not
-    known: the slot confirms delivered rows only with the next record.
+    The statistics count them since the slot or the stored offset last moved, and records that have arrived
+    since are normally subtracted. In a sharded pipeline, that number is too high, because it includes the
+    rows of other shards. To avoid a false alarm, 0 is returned while the reconciliation is up to date. The
+    same holds if the stored offset is not known: the slot confirms delivered rows only with the next record.
 
     The result is None if the number is not known yet.
     """
@@ -245,6 +245,8 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     """Report that WAL is piling up because the outbox is idle and no heartbeat advances the slot.
 
     A lost heartbeat table is reported at once, because no heartbeat can arrive until it is restored.
+    Without an outbox, the rule applies to idle captured tables. With `stalled=0.0`, the finding becomes
+    critical only if little time is left.
     """
     slot = facts.slot
     if table := facts.sample.lost_heartbeat_table:
@@ -417,4 +419,5 @@ def _keeps_up(facts: Facts) -> bool:
         return delivery.is_current(facts)
 
     tables = facts.arrivals.tables
+    # By the statistics, no table has committed rows whose records are still expected.
     return bool(tables) and not any(entry.awaited_at or entry.tally.due for entry in tables)

@@ -152,7 +152,10 @@ def cause_of(exceptions: Sequence[str]) -> FailureCause:
 
 
 def is_too_large(trace_line: str) -> bool:
-    """Return whether the innermost cause of a failure is a record that exceeds a size or memory limit."""
+    """Return whether the innermost cause of a failure is a record that exceeds a size or memory limit.
+
+    The watch does not restart a task after such a failure.
+    """
     return "RecordTooLargeException" in trace_line or "OutOfMemoryError" in trace_line
 
 

@@ -97,7 +97,7 @@ class GapMemory:
     """Stores the gaps of one slot. Those that it can store nowhere, it keeps until the process ends."""
 
     def __init__(self, definition: Definition, *, store: bool = True) -> None:
-        """With `store=False` nothing is written to the database."""
+        """With `store=False` nothing is written to the database; gaps are still written to files."""
         self._definition, self._store = definition, store
         self._files = GapFiles.of(os.environ, definition)
         self._unstored: dict[str, Gap] = {}
@@ -107,7 +107,11 @@ class GapMemory:
         self._compared = definition.ownership.has_outbox and definition.outbox.rows is RowPolicy.KEPT
 
     def record_gaps(self, facts: Facts) -> Facts:
-        """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample."""
+        """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample.
+
+        This may commit to the gap table, write and remove files on this machine, and ask Kafka. The arrivals
+        in the result are without the rows that have been written off on this machine.
+        """
         database, status = facts.postgres, facts.sample.reconciliation
         # The rows of a renamed table are compared later.
         if database is not None and database.outbox is not None:
@@ -186,8 +190,10 @@ class GapMemory:
         """Add the gaps of the present faults to `_unstored`.
 
         A fault that has lasted since the last sample is not added again while its gap is open. One that has
-        come back is, because it is a loss that was not shown yet. `known` has the stored gaps by code, and
-        `accepted` what has been written off on this machine.
+        come back is, because it is a loss that was not shown yet, and so is any fault in this process's first
+        sample. Its gap gets a new id, which a write-off that was printed earlier does not cover.
+
+        `known` has the stored gaps by code, and `accepted` what has been written off on this machine.
         """
         gaps = present_gaps(facts, compared=self._compared)
         # The slot of an outbox is made anew by outboxctl recover, which records a gap itself.
@@ -230,6 +236,9 @@ class GapMemory:
 
         Returns those that went into the table, by code, with the ids that they have there. A gap whose file
         has an unknown format stays in `_unstored`. Raises OSError if a file cannot be written.
+
+        For the table it opens a session of its own, commits each gap, and may wait 10 s for a lock. A gap of
+        expired records also closes the earlier ones of its group and topic there.
         """
         in_table = {}
         table = facts.postgres.gap_table if facts.postgres else None
@@ -274,6 +283,7 @@ def _have_one_subject(gap: Gap, other: Gap) -> bool:
 def _is_decided(facts: Facts, gap: Gap) -> bool:
     """Return whether every row has been compared since the gap, so that missing ones are named instead."""
     status, age = facts.sample.reconciliation, delivery.comparison_age(facts)
+    # Unless PostgreSQL has kept every row since the gap was seen, a lost event may have no row to compare.
     if status is None or not status.had_rows_at(gap.seen_at):
         return False
     if age is None or ExpiredRecords.of(gap) or facts.sample.at - age < (gap.seen_at or 0.0):

@@ -18,7 +18,7 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 
-LOOK_SECONDS = 3.0  # total time limit, excluding the pause between the two samples
+LOOK_SECONDS = 3.0  # for the first two samples together, without the pause between them
 FIRST_SECONDS = 2.5  # for the first sample
 LEAST_SECONDS = 0.5  # with less than this left there is no second sample
 FRESH_SECONDS = 60.0  # one sample is enough if the last command took one within this time
@@ -40,12 +40,15 @@ def look(
 
     `history_file` stores samples between runs. A recent sample from that file can serve as the first
     of the two, unless a server has stopped responding in the meantime. New samples are saved to the
-    file if possible.
+    file if possible. There is no second sample if the first got no answer from PostgreSQL, or took too long.
 
     If rows are then still undecided and no fault explains that, the reconciliation gets another
     `wait_seconds`, and a last sample is taken. A reader that may be frozen gets as long to answer, and so
     does the check whether this is the pipeline's database, before a command is advised. A table
     whose latest rows have no record yet gets as long too.
+
+    This also writes where it may. The reconciliation stores its checkpoint, heartbeats are committed during
+    its extra wait, and `note_gaps` is called for each sample to store its gaps.
     """
     assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()
@@ -64,6 +67,7 @@ def look(
     assessment = assessor.step(sample)
 
     # A command must not be advised for a database that is not the pipeline's.
+    # `settle` returns True if the connector reads another database, which the next sample then shows.
     if assessment.verdict.next_step.commands and sampler.identity and sampler.identity.settle(wait_seconds):
         assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
 

@@ -101,6 +101,7 @@ def _asked_as(
     live: CapturedTables, view: View, lineage: list[SourceTable], sent_as: SourceTable
 ) -> str | None:
     """Return the name by which a user expects the changes of `lineage[0]`; None if they are not expected."""
+    # A hand-made publication omits the table, and the connector does not name it: that is no fault.
     if all(live.is_left_out(table) for table in lineage):
         return None
 

@@ -61,7 +61,9 @@ class IdentitySource:
     def _check(self) -> str | None:
         """Ask PostgreSQL and Kafka Connect, and return the evidence that the connector reads elsewhere.
 
-        Returns None if there is none, and also if a server fails.
+        Returns None if there is none, and also if a server fails. Kafka Connect is made to log in with the
+        connector's configuration. If that tells nothing, the check may read the heartbeat topic in Kafka for
+        about one heartbeat interval.
         """
         shard = self._shard
         timeout, patience = time_limits.SAMPLE_ANSWER, time_limits.SAMPLE_REBALANCE

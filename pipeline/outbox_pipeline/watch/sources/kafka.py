@@ -103,7 +103,7 @@ class KafkaSource:
         )
         self._has_looked = True
 
-        # This may read records, to count those that a group has not consumed.
+        # This may read records for about a second per group, to count those that it has not consumed.
         groups = (
             replace(group, unread=clients.unread.count_unread(group.name, sample.ranges(group)))
             for group in sample.groups
@@ -127,6 +127,8 @@ class KafkaSource:
 
         Pipelines share the result to save requests. If another pipeline fetched the topics recently, its
         result is reused, provided that it includes every topic that this pipeline expects.
+
+        Raises AccessDenied if this user may not access a topic of the definition's aggregates.
         """
         at, topics = clients.listing.latest
         expected = filter(None, (*self._defined_topics(), self._heartbeat_topic))
@@ -183,7 +185,10 @@ class KafkaSource:
         return ends, starts
 
     def _count_recent_records(self, clients: _Clients, ends: Offsets) -> dict[str, int] | None:
-        """Count each topic's records of the last RECENT_SECONDS by their timestamps; None if that fails."""
+        """Count each topic's records of the last RECENT_SECONDS by their timestamps.
+
+        Returns None after a KafkaException. Unreachable is raised as usual, and fails the sample.
+        """
         since_ms = int((time.time() - RECENT_SECONDS) * 1000)
         try:
             firsts = clients.topics.read_offsets(ends, since_ms)

@@ -1,4 +1,4 @@
-"""Sample PostgreSQL: one round trip, no lock stronger than AccessShare, and a statement time-out."""
+"""Sample PostgreSQL: few round trips, no lock stronger than AccessShare, and a statement time-out."""
 
 from __future__ import annotations
 
@@ -179,7 +179,10 @@ class PostgresSource(_ConnectedSource):
             raise kind(_describe_failure(error)) from error
 
     def _open(self) -> psycopg.Connection[Any]:
-        """Connect, set the time-outs, and find out the columns of the outbox and whether it is trusted."""
+        """Connect, set the time-outs, and find out the columns of the outbox and whether it is trusted.
+
+        The session is made read-only.
+        """
         conn = self._conn = self._connect()
         try:
             conn.cursor().execute(sql.get("watch_session"), TIMEOUTS)
@@ -193,7 +196,10 @@ class PostgresSource(_ConnectedSource):
         return conn
 
     def _read_shape(self, conn: psycopg.Connection[Any]) -> bool:
-        """Load the outbox's column layout, and return whether it has the columns needed to read events."""
+        """Load the outbox's column layout, and return whether it has the columns needed to read events.
+
+        Without `outbox.columns`, the standard layout is assumed: no query is run, and the result is True.
+        """
         try:
             self._shape = outbox_shape.read_table(conn, self._table, self._columns)
             self._shape.places()
@@ -202,10 +208,10 @@ class PostgresSource(_ConnectedSource):
         return True
 
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
-        """Run the sampling queries in one round trip, skipping any for which the role lacks privileges.
+        """Run the sampling queries in pipeline mode, skipping any for which the role lacks privileges.
 
         Each call finds out which optional queries the next one may send. If one of them fails harmlessly,
-        this sample lacks its value and those of the queries after it.
+        this sample lacks its value and those of the queries after it. Each `sync` waits for the answers.
 
         Each statement is prepared on first use, to avoid a problem in psycopg 3.3. By default, psycopg
         prepares a statement only after five uses. If the batch of queries is aborted at that moment, psycopg

@@ -44,7 +44,7 @@ class ReconciliationSource:
             self._initial = replace(self._initial, rows_kept=False, kept_since=None)
 
     def begin(self) -> None:
-        """Start a step, unless one is running."""
+        """Start a step, unless one is running. It reads PostgreSQL and Kafka, and stores the checkpoint."""
         self._start(partial(self._reconciler.step, self._seconds))
 
     def await_result(self, seconds: float) -> ReconciliationStatus:
@@ -60,7 +60,7 @@ class ReconciliationSource:
         With `send_heartbeats`, a role that may write sends them meanwhile, or an idle slot confirms nothing.
         """
         deadline = time.monotonic() + seconds
-        stored = self.await_result(seconds).stored
+        stored = self.await_result(seconds).stored  # whether this process may write the checkpoint
         send_heartbeat = self._send_heartbeat if send_heartbeats and stored else None
         if (left := deadline - time.monotonic()) > 0:
             self._start(partial(self._reconciler.step, left, wait=True, send_heartbeat=send_heartbeat))
@@ -100,7 +100,7 @@ class ReconciliationSource:
             self._latest = replace(self._latest or self._initial, waiting_for=f"a server ({error})")
 
     def _send_heartbeat(self) -> None:
-        """Write a heartbeat for each shard, in a session of its own. A failure is ignored."""
+        """Commit a heartbeat for each shard, in a session of its own. A failure is ignored."""
         with (
             suppress(OutboxError, psycopg.Error),
             postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,

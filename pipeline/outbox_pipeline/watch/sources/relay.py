@@ -1,6 +1,6 @@
 """Read the relay's state from PostgreSQL for `outboxctl watch`.
 
-The queries are sent in the same round trip as the other monitoring queries.
+The queries are sent together with the other monitoring queries, in psycopg's pipeline mode.
 """
 
 from __future__ import annotations

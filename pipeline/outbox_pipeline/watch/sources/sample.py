@@ -45,7 +45,7 @@ class RelaySample:
     """
 
     stored: StoredPublisher | None = None  # None also if no publisher was ever stored
-    set_up: bool = False
+    set_up: bool = False  # the relay's table of settings exists
     unreadable: tuple[str, ...] = ()  # tables that this role may not read
     pipeline: str | None = None  # the pipeline whose relay publishes the outbox
     stripes: int | None = None
@@ -57,7 +57,7 @@ class RelaySample:
     dead_letter_ids: tuple[str, ...] = ()  # of the newest ones
     blocking: int | None = None  # dead letters that block later rows of the same aggregate
     unroutable: int | None = None  # dead letters that RabbitMQ has returned
-    oldest_seconds: float | None = None  # age of the oldest row; None also if there is none
+    oldest_seconds: float | None = None  # age of the oldest row, by occurred_at; None also if there is none
     oldest_free_seconds: float | None = None  # age of the oldest row that is not blocked by a dead letter
     history_seconds: float | None = None  # since the history's oldest row was published; None also if empty
 
@@ -96,7 +96,7 @@ class WatchedNames:
     connector: str
     connector_user: str
     groups: tuple[str, ...] = ()
-    topics: tuple[str, ...] = ()
+    topics: tuple[str, ...] = ()  # only those of kafka.aggregates; events may go to others too
     heartbeat_sender: str = ""  # its application_name; empty: the connector sends its own heartbeats
     failover: bool = False  # asked for in the definition
     kafka_servers: str = ""  # as in bootstrap.servers
@@ -173,13 +173,14 @@ class OutboxSample:
     live: int
     dead: int
     estimated_rows: int
-    bytes: int
+    bytes: int  # as of the last VACUUM or ANALYZE, without indexes and TOAST
     autovacuum_seconds: float | None  # since the last autovacuum; None: never
     stats_reset_at: float | None
     readable: bool  # we may SELECT from it
     unlogged: bool = False
-    partitions: Sequence[str] = ()  # schema.name of the newest ones
-    oldest_seconds: float | None = None  # age of the oldest row; None: empty, or not readable
+    partitions: Sequence[str] = ()  # schema.name of the 20 that were created last
+    # The age of the row with the lowest id; None: empty, not readable, or the ids are not ordered by time.
+    oldest_seconds: float | None = None
 
 
 class TableStatistics(NamedTuple):
@@ -230,15 +231,21 @@ class GapTable:
 
 @dataclass(frozen=True, slots=True)
 class PostgresSample:
-    """The state of PostgreSQL, read in one statement and so at one moment."""
+    """The state of PostgreSQL.
+
+    The WAL position, the slots, the transactions and the outbox's statistics are read in one statement, and
+    so at one moment. Most other fields come from further statements.
+    """
 
     server: ServerSample
     slots: tuple[Slot, ...]
-    transactions: tuple[OpenTransaction, ...]  # oldest first
+    # The 20 oldest of all databases that have written or hold a snapshot, oldest first by xid or xmin.
+    transactions: tuple[OpenTransaction, ...]
     outbox: OutboxSample | None  # None: no such table
     publication: Publication | None  # None: no such publication
     heartbeat_senders: int  # sessions of the heartbeat sender
-    changed_rows: int | None = None  # without an outbox: in the captured tables, by the statistics
+    # Without an outbox: a running total for the captured tables, by the statistics, rollbacks included.
+    changed_rows: int | None = None
     skipped: tuple[SkippedTables, ...] = ()  # without an outbox: tables whose changes do not arrive
     listing: TableListing | None = None  # without an outbox; None also while the connector's lists are new
     # By oid, of the outbox or of the tables in `listing`.
@@ -285,7 +292,7 @@ class TaskSample:
 
     id: int
     state: str
-    trace_line: str = ""
+    trace_line: str = ""  # the root cause in its stack trace
     worker: str = ""  # host:port of the worker that runs it
     exceptions: tuple[str, ...] = ()  # of its trace, outermost first, each in one line
 
@@ -299,7 +306,7 @@ class ConnectSample:
     tasks: tuple[TaskSample, ...] = ()
     trace_line: str = ""
     exceptions: tuple[str, ...] = ()  # of the connector's own trace
-    offset_lsn: int | None = None  # None: nothing stored yet, or offset_unreadable
+    offset_lsn: int | None = None  # None: nothing stored yet, offset_unreadable, or not offset_known
     offset_type: str | None = None
     offset_at: float | None = None  # epoch: the time that Debezium has put into the offset
     # Other connectors that are set to read the same slot, and not stopped; None: Connect did not list them.
@@ -307,7 +314,7 @@ class ConnectSample:
     offset_unreadable: bool = False  # an offset is stored that holds no position
     config: Mapping[str, str] | None = None  # as it is stored, secrets masked; None: not read
     incremental_snapshot: bool = False  # under way when the offset was stored
-    offset_known: bool = True  # False: the worker has no endpoint for offsets
+    offset_known: bool = True  # False: no endpoint for offsets, or it fails while the connector is FAILED
     too_old: str | None = None  # says that the worker or its Debezium is below the floor for watching
     used_topics: tuple[str, ...] | None = None  # None: not asked, or the worker does not track them
 
@@ -317,7 +324,7 @@ class GroupSample:
     """A consumer group. `committed` has no entry for a (topic, partition) without a committed offset."""
 
     name: str
-    state: str  # as the broker reports it: STABLE, EMPTY, DEAD, ...
+    state: str  # as the broker reports it, such as STABLE; DEAD also without such a group or a coordinator
     members: int
     committed: Mapping[tuple[str, int], int]
     assigned: frozenset[str] = frozenset()  # topics that its members read
@@ -339,8 +346,8 @@ class KafkaSample:
     ends: Mapping[tuple[str, int], int]
     starts: Mapping[tuple[str, int], int]
     groups: tuple[GroupSample, ...]
-    missing_topics: tuple[str, ...] = ()
-    heartbeat_topic: bool | None = None  # whether it exists; None: not checked
+    missing_topics: tuple[str, ...] = ()  # of kafka.aggregates
+    heartbeat_topic: bool | None = None  # whether it exists; None: not checked, or hidden from this user
     recent: Mapping[str, int] | None = None  # each topic's records of the last minute; only at the first look
     # The topics in `ends` whose growth says nothing about this publisher; None: they cannot be told apart.
     foreign_topics: frozenset[str] | None = frozenset()
@@ -385,7 +392,7 @@ class DiskSample:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The state of all servers at time `at` (epoch seconds).
+    """The state of all servers at time `at`: when the sampling began, in epoch seconds on this machine.
 
     A server's field is None if it was not queried, and `UnreachableSource` if the query failed.
     """

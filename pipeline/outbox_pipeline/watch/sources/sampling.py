@@ -78,7 +78,10 @@ class ConnectSource:
         self._rivals_due_at = 0.0
 
     def _refresh_rivals(self) -> tuple[str, ...] | None:
-        """Return the other connectors on this slot. Finding them reads all configurations, so it is rare."""
+        """Return the other connectors on this slot. Finding them reads all configurations, so it is rare.
+
+        While some are known, it is done at every call.
+        """
         if self._rivals or time.monotonic() >= self._rivals_due_at:
             self._rivals = self._look_for_rivals()
             self._rivals_due_at = time.monotonic() + RIVALS_SECONDS
@@ -254,7 +257,8 @@ class Sampler:
     ) -> Self:
         """Create a sampler for the servers of a definition. It connects when the first sample is taken.
 
-        `reconciliation` belongs to the whole pipeline, and the caller closes it.
+        `reconciliation` belongs to the whole pipeline, and the caller closes it. Raises DefinitionError for a
+        bad URL of Kafka Connect, or a missing file for TLS.
         """
         names = names_of(definition)
         policy = TrustPolicy.of(definition)
@@ -301,7 +305,8 @@ class Sampler:
         """Sample all servers in parallel, waiting `longest_seconds`, or longer while PostgreSQL answers.
 
         A server that takes longer is recorded as `UnreachableSource`. Its request continues in a daemon
-        thread, which does not block process exit.
+        thread, which does not block process exit. If there is a reconciliation, this also starts a step of
+        it, which stores the checkpoint where it may.
 
         Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
         later connection is recorded as `UnreachableSource` instead.
@@ -527,7 +532,10 @@ def _kafka_of_tables(definition: Definition) -> KafkaSource:
 
 
 def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
-    """Open the session for the samples. Raises UnknownServer rather than show another server's slot."""
+    """Open the session for the samples. Raises UnknownServer rather than show another server's slot.
+
+    That check may ask Kafka Connect, and remember the server in a file on this machine.
+    """
     conn = postgres.open_admin_session(
         definition.postgres.admin,
         definition.postgres.database,

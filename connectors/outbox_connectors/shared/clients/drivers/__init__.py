@@ -92,6 +92,8 @@ def join_transaction(
     `allow_autocommit` is set, in autocommit mode outside a transaction. With `expect_commit`, a SQLAlchemy
     session logs a warning if it is closed with neither a commit nor a rollback. With `allow_sqlite`, an ORM
     on SQLite is accepted too, but none of our statements can be executed there.
+
+    A SQLAlchemy session whose transaction has not begun is refused too, even with `allow_autocommit`.
     """
     kind = _kind_of(held, caller, asynchronous=False)
     try:
@@ -116,7 +118,10 @@ async def join_transaction_async(
     allow_sqlite: bool = False,
     expect_commit: bool = False,
 ) -> AsyncUserTransaction:
-    """Return the transaction of an asynchronous connection or session; see `join_transaction`."""
+    """Return the transaction of an asynchronous connection or session; see `join_transaction`.
+
+    In a handler, this may wait for a connection of the pool.
+    """
     kind = _kind_of(held, caller, asynchronous=True)
     try:
         _check_vendor(held, allow_sqlite)

@@ -48,7 +48,7 @@ AsyncConnectionOrSession: TypeAlias = _CommitsAsynchronously | _AsyncpgConnectio
 
 
 class Joined(Protocol):
-    """What is known about the application's transaction without asking the server."""
+    """What is known about the application's transaction without a statement. Django may connect for it."""
 
     @property
     def autocommit(self) -> bool:
@@ -60,7 +60,10 @@ class Joined(Protocol):
 
 
 class UserTransaction(Joined, Protocol):
-    """The application's transaction. It is neither begun nor ended here."""
+    """The application's transaction.
+
+    It is never ended here. Outside autocommit mode, the driver may begin it with our first statement.
+    """
 
     def execute(self, statement: str | bytes, values: Values) -> Rows:
         """Execute a statement and return its rows, if any. Errors are those of the driver or ORM.

@@ -221,7 +221,10 @@ def vendor_of(held: Any) -> str:
 
 
 def _connection_of(session: Session) -> Connection:
-    """Return the connection of the session's transaction. Raises UsageError if none has begun."""
+    """Return the connection of the session's transaction. Raises UsageError if none has begun.
+
+    A session that has no connection yet takes one from its engine's pool, and may wait for it.
+    """
     bind = session.get_bind()
     # A closed session looks like a new one. It would begin a transaction here that nobody commits.
     if not session.in_transaction() and not (isinstance(bind, Connection) and bind.in_transaction()):
