@@ -113,11 +113,9 @@ def create_partitions(
         )
     for warning in planned.warnings:
         on_progress(f"warning: {warning}")
-    wanted = [
-        (change, statement)
-        for change, statement in zip(planned.changes, planned.sql, strict=True)
-        if change.kind in (ChangeKind.MISSING_PARTITION, ChangeKind.PARTITION_PARAMETERS)
-    ]
+
+    is_adopted = outbox.columns is not None  # then its partitions are not ours to create
+    wanted = [] if is_adopted else list(tables.missing_partitions(live, outbox, today, taken))
     if wanted and not dry_run:
         only = replace(planned, sql=tuple(statement for _, statement in wanted))
         execute_sql(Pipeline(conn, definition, on_progress), only)

@@ -382,6 +382,15 @@ def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset
         yield from _options(live.options, outbox.table)
         return
 
+    yield from missing_partitions(live, outbox, today, taken)
+    for name, partition in live.partitions.items():
+        yield from _options(partition["options"], TableName(outbox.table.schema, name))
+
+
+def missing_partitions(
+    live: LiveTable, outbox: Outbox, today: date, taken: frozenset[str]
+) -> Iterator[Change]:
+    """Yield the changes that create the missing daily partitions, except for the days in `taken`. Pure."""
     for name in expected_partitions(outbox, today):
         table = TableName(outbox.table.schema, name)
         if name not in live.partitions and name.rpartition("_")[2] not in taken:
@@ -389,9 +398,6 @@ def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset
             yield made, _partition(outbox, name)
             field, kind = f"partition {name} parameters", ChangeKind.PARTITION_PARAMETERS
             yield FieldChange(field, "missing", "set", kind, name), _autovacuum(table)
-
-    for name, partition in live.partitions.items():
-        yield from _options(partition["options"], TableName(outbox.table.schema, name))
 
 
 def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:

@@ -9,7 +9,7 @@ import pytest
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from fixtures.provision import PASSWORD, NewSite, Pipeline
+from fixtures.provision import PASSWORD, NewSite, Pipeline, overlaid
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.shared.text.masking import Secret
@@ -50,6 +50,23 @@ def test_only_partitions_are_made(postgres: Stack, new_site: NewSite) -> None:
         live = tables.read(conn, site.definition.outbox.table)
         assert live is not None
         assert live.row_triggers[tables.TRIGGER] is False
+
+
+def test_partitions_are_made_while_a_new_header_column_awaits_apply(
+    postgres: Stack, new_site: NewSite
+) -> None:
+    site = new_site(postgres, outbox={"partition": "daily"})
+    edited = replace(site, document=overlaid(site.document, {"outbox": {"header_columns": ["tenant"]}}))
+    tomorrow = NOW + timedelta(days=1)
+    with site.admin() as conn:
+        for statement in tables.ddl(site.definition.outbox, NOW.date()):
+            conn.execute(statement)
+        (made,) = maintenance.create_partitions(conn, edited.definition, tomorrow)
+        live = tables.read(conn, site.definition.outbox.table)
+
+    assert live is not None
+    assert made in live.partitions
+    assert "tenant" not in [column["name"] for column in live.columns]
 
 
 def test_a_whole_turn_says_what_it_did(postgres: Stack, new_site: NewSite) -> None:
