@@ -64,7 +64,7 @@ class LiveGrants:
     """A role's privileges on the outbox table, its schema and its database.
 
     A privilege is None if the object does not exist yet. The `owns_` fields are about this session's role,
-    which would do the granting. A missing table counts as owned, but a missing schema does not.
+    which would do the granting. A missing schema or table counts as owned, because that role creates it.
     """
 
     connect: bool | None

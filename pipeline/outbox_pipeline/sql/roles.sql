@@ -110,7 +110,7 @@ SELECT
     has_table_privilege(r.oid, c.oid, 'SELECT') AS "select",
     has_table_privilege(r.oid, c.oid, 'INSERT') AS "insert",
     pg_has_role(d.datdba, 'USAGE') AS owns_database,
-    coalesce(pg_has_role(n.nspowner, 'USAGE'), false) AS owns_schema,
+    coalesce(pg_has_role(n.nspowner, 'USAGE'), true) AS owns_schema,
     coalesce(pg_has_role(c.relowner, 'USAGE'), true) AS owns_table
 FROM pg_roles AS r
 JOIN pg_database AS d ON d.datname = current_database()

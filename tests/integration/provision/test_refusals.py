@@ -374,6 +374,22 @@ def test_an_owner_with_createrole_and_replication_needs_no_superuser(
     assert {one.state for one in found} == {State.PRESENT}
 
 
+def test_an_owner_grants_an_existing_writer_the_use_of_a_schema_that_it_creates(
+    place: Site, limited: Callable[..., Site]
+) -> None:
+    in_new_schema = replace(place, document=overlaid(place.document, {"outbox": {"table": "events.outbox"}}))
+    site = limited("CREATEROLE REPLICATION", owns=True, place=in_new_schema)
+    (writer,) = site.definition.outbox.writers
+    with site.admin() as conn:
+        plans = [step.plan() for step in provision.postgres_steps(Pipeline(conn, site.definition))]
+    assert [plan.why for plan in plans if plan.state is State.BLOCKED] == []
+
+    apply(site)
+    with site.admin() as conn:
+        may_use = conn.execute("SELECT has_schema_privilege(%s, 'events', 'USAGE')", [writer])
+        assert may_use.fetchone() == (True,)
+
+
 def test_each_missing_right_is_named_with_its_statement(limited: Callable[..., Site]) -> None:
     site = limited()
     with site.admin() as conn:
