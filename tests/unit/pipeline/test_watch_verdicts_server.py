@@ -205,6 +205,12 @@ def test_a_slot_that_waits_for_a_standby_that_is_gone() -> None:
 # --- the far side ------------------------------------------------------------------------------
 
 
+def test_a_slot_that_cannot_be_seen_is_no_sign_of_delivery() -> None:
+    cut_off = [replace(later(HEALTHY, s), postgres=POSTGRES_GONE, kafka=KAFKA_GONE) for s in range(5, 60, 5)]
+    causes = {finding.code: finding.cause for finding in verdict(HEALTHY, *cut_off).findings}
+    assert "still delivers" not in causes["kafka_unreachable"]
+
+
 def test_a_group_without_members_and_with_lag_has_stopped() -> None:
     answer = verdict(with_group(HEALTHY, end=5100, state="EMPTY", members=0))
     assert (answer.key, answer.severity) == ("group_stopped", Severity.WARNING)

@@ -102,9 +102,10 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 def still_delivers(facts: Facts) -> bool:
     """Return whether the connector is still delivering, although this process cannot reach Kafka.
 
-    The evidence is that the slot has advanced more than ACKNOWLEDGED_SECONDS after the outage began. A slot
-    that is missing from this sample counts as having just advanced.
+    The evidence is that the slot has advanced more than ACKNOWLEDGED_SECONDS after the outage began.
     """
+    if facts.slot is None:
+        return False
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unreachable_seconds("kafka")
 
 
