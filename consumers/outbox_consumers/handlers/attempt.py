@@ -73,8 +73,8 @@ class Attempts:
         asynchronous and `call` is not, this blocks while the attempt runs in the event loop.
 
         Any error is raised after a rollback: NoConnection for a lost connection, after which the commit may
-        have happened, HandlerInterrupted after its time limit, and HandlerCancelled if the call was
-        cancelled.
+        have happened, HandlerInterrupted after its time limit (LockNotAvailable if it was waiting for a lock
+        then), and HandlerCancelled if the call was cancelled.
         """
         arguments = _Arguments(call, route, events, mark_done)
         context = self._context.copy()

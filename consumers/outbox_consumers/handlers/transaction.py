@@ -180,7 +180,10 @@ class HandlerTransaction(ABC):
         return self.ended_by_handler() if is_guard_error(error) else None
 
     def ended_by_handler(self) -> TransactionEndedByHandler:
-        """Fail the attempt of a handler that tried to end the transaction, and return the error."""
+        """Fail the attempt of a handler that tried to end the transaction, and return the error.
+
+        A statement that would make it read only counts as that too; see `statements.kind_of`.
+        """
         self.refusal = TransactionEndedByHandler(
             "a handler tried to end the transaction that records its event, or to make it read only",
             remedy="return from the handler to commit, raise an exception to roll back, "

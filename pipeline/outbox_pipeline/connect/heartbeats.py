@@ -71,6 +71,7 @@ class HeartbeatCheck:
         definition: Definition,
         client: ConnectClient | None = None,
     ) -> None:
+        """Send no request yet. Raises DefinitionError for a bad URL of Connect, or a missing file for TLS."""
         self._definition = definition
         self._owns_client = client is None
         self._client = client or ConnectClient(

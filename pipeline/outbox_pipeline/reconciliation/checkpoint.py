@@ -194,6 +194,7 @@ class Checkpoint:
         self.late = []
         self.compared_until = self.last_row = None
 
+        # The offset to read from becomes 0, not `start`, so that the next round sees what has expired.
         for topic in self.topics.values():
             topic.partitions = [PartitionProgress(partition.start) for partition in topic.partitions]
         self.started_over = why

@@ -160,7 +160,7 @@ def _read_ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
 class Round:
     """The phases of one round. `checkpoint` stays correct if one of them fails or runs out of time.
 
-    `Reconciler.step` and `compare` each take one or more rounds.
+    `Reconciler.step` takes rounds with `run`. `compare` calls the phases itself.
     """
 
     definition: Definition
@@ -177,7 +177,10 @@ class Round:
     _present_ends: dict[str, list[int]] = field(default_factory=dict)  # a target's ends may be older
 
     def run(self, lock_holder: int | None) -> None:
-        """Take a mark, and move the checkpoint to the newest mark that is settled."""
+        """Take a mark, and move the checkpoint to the newest mark that is settled.
+
+        It goes by `rows.state` as last read, so the caller refreshes that between rounds.
+        """
         checkpoint, rows, state = self.checkpoint, self.rows, self.rows.state
         doubt.follow_sequence(checkpoint, rows)  # may make the checkpoint start over
         checkpoint.follow_publisher(relayed=self.is_relayed())

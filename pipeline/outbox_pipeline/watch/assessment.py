@@ -355,7 +355,7 @@ class AssessmentLog:
         self._assess, self._clock = assess, clock
         self.answer: Assessment | None = None
         self.changes: tuple[VerdictChange, ...] = ()  # of verdict or severity, oldest first
-        self.counts = WatchCounts()
+        self.counts = WatchCounts()  # only those of samples; the live watch adds the others to a copy
         self._answered_at = float("-inf")
 
     def step(self) -> Assessment:

@@ -51,7 +51,10 @@ def _has_include_list(view: View) -> bool:
 
 
 def _omitted_tables(live: CapturedTables, view: View) -> str:
-    """Say which tables a hand-made publication omits although the connector's include lists cover them."""
+    """Say which tables a hand-made publication omits although the connector's include lists cover them.
+
+    Only tables that are covered by a pattern or a schema count here. One listed by name is a finding.
+    """
     if not _has_include_list(view):
         return ""
 
