@@ -54,7 +54,8 @@ def _has_passed(checkpoint: Checkpoint, rows: Rows, target: Mark, trigger: LateT
     if checkpoint.relayed or not position:  # no earlier event can wait in a slot
         return True
 
-    # While a slot is gone or a command is at work, a record may be that of a replay or a recovery.
+    # While a command is at work (no LSN) or a slot is gone (MAX_BIGINT), a record may be that of a replay or
+    # a recovery.
     if not target.confirmed or MAX_BIGINT in target.confirmed:
         return False
     # One row speaks only for its own shard.
