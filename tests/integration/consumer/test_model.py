@@ -55,15 +55,21 @@ class Members:
 
     def __init__(self, bench: Bench) -> None:
         self.environ = os.environ | bench.environ
+        self.instance_number = 0
         self.running = {"static": self.start("static")}
 
     def start(self, name: str) -> subprocess.Popen[bytes]:
-        return subprocess.Popen([sys.executable, APPLICATION, *name.split()], env=self.environ)
+        instance_id = [f"static-{self.instance_number}"] if name == "static" else []
+        return subprocess.Popen([sys.executable, APPLICATION, *instance_id], env=self.environ)
 
     def restart_crashed(self) -> None:
         for name, process in self.running.items():
             if process.poll() is not None:
                 assert process.returncode == -9, "a consumer gave up"
+                # Beside another member, it may have died between the two rounds of a cooperative rebalance.
+                # If it came back under its id, Kafka would leave the revoked partitions without an owner.
+                if name == "static" and len(self.running) > 1:
+                    self.instance_number += 1
                 self.running[name] = self.start(name)
 
     def rebalance(self) -> None:
