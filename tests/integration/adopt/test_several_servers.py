@@ -69,6 +69,9 @@ def test_a_slot_of_the_same_name_on_another_server_is_not_seen(
         finally:
             existing.client.delete(name)
             existing.sql(f"DROP ROLE {role}")
+
+        # Closing the connection does not wait for its backend, whose slot would keep the database in use.
+        conn.execute("SELECT pg_drop_replication_slot(%s)", (name,))
     with psycopg.connect(other.conninfo(), autocommit=True) as conn:
         conn.execute(f"DROP DATABASE {database} WITH (FORCE)".encode())
 
