@@ -42,8 +42,10 @@ def find_possibly_superseded(
 ) -> list[OutboxRow]:
     """Return the rows whose key has a record in a compacted topic that is not known to be older.
 
-    A record is older than a row if its own row has a lower rank. Without a row of its own, it is older if
-    a record behind it in its partition is. Reads those topics once; raises Unreachable and Failed.
+    A record is older than a row if its own row has a lower rank: an earlier position, or else an earlier
+    time. An equal rank proves nothing, since the rows of one transaction usually share their time. A record
+    without a row is older if a later record of its partition is. Reads those topics once; raises Unreachable
+    and Failed.
 
     A row of such a topic is also returned if it has no rank, or if a later row of its key precedes it in
     `rows`.
@@ -57,12 +59,13 @@ def find_possibly_superseded(
             form = Routing.of(definition, session.shape).form
             newest = _read_newest_ranks(kafka, form, name, keys, session.read_ranks)
 
+        published: dict[bytes, Rank] = {}
         for row, rank in ranked:  # in the order in which they would be published
             key = (row.key or "").encode()
-            if rank is None or newest.get(key, -inf) > rank:
+            if rank is None or newest.get(key, -inf) >= rank or published.get(key, -inf) > rank:
                 held.append(row)
             else:
-                newest[key] = rank
+                published[key] = rank
     return held
 
 
@@ -71,7 +74,8 @@ def find_followed_by_others(
 ) -> list[OutboxRow]:
     """Return those rows of compacted topics whose key has a later row that is not among `rows`.
 
-    The later row may be a tombstone that Kafka has removed together with the key.
+    The later row may be a tombstone that Kafka has removed together with the key. A row of equal rank counts
+    as later.
     """
     compacted = find_compacted_topics(definition, (row.topic for row in rows))
     keyed = [row for row in rows if row.topic in compacted]
@@ -81,7 +85,7 @@ def find_followed_by_others(
     session = _read_rows(conn, definition)
     latest = session.read_latest_others(keyed)
     ranked = _read_ranks(session, keyed)
-    return [row for row, rank in ranked if rank is None or latest.get((row.topic, row.key), -inf) > rank]
+    return [row for row, rank in ranked if rank is None or latest.get((row.topic, row.key), -inf) >= rank]
 
 
 def read_newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[object]) -> list[OutboxRow]:

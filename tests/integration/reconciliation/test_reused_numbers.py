@@ -215,3 +215,22 @@ def test_after_a_restart_an_older_row_supersedes_no_newer_one(relayed: Relayed, 
         rows = [row for row in found if row.topic == by_hand.topic("state")]
         assert [str(row.id) for row in rows] == [newest, earlier]
         assert compaction.find_possibly_superseded(conn, by_hand.definition, rows) == rows[1:]
+
+
+def test_a_row_of_the_same_time_as_a_record_of_its_key_may_be_superseded(relayed: Relayed) -> None:
+    by_hand = HandPublished(relayed)
+    by_hand.create_topic("state", {"cleanup.policy": "compact"})
+    definition = adopted(by_hand, "uuid DEFAULT gen_random_uuid()")
+    one_transaction = """
+        INSERT INTO "Events" (kind, "100% key") VALUES ('state', 7), ('state', 7), ('state', 8), ('state', 8)
+        RETURNING kind, "100% key"::text, "Id"::text
+    """
+    older, newer, *lost = by_hand.run(one_transaction)
+    by_hand.produce([newer])  # all that compaction leaves of the key 7
+    by_hand.confirm()
+
+    with relayed.site.admin() as conn:
+        rows = missing_rows.find(Pipeline(conn, definition))
+        assert {str(row.id) for row in rows} == {event_id for _, _, event_id in (older, *lost)}
+        for find in (compaction.find_possibly_superseded, compaction.find_followed_by_others):
+            assert [str(row.id) for row in find(conn, definition, rows)] == [older[2]]
