@@ -124,7 +124,10 @@ class PsycopgTransaction(HandlerTransaction):
         return self._pooled
 
     def template(self) -> psycopg.Connection[Any]:
-        """Return a connection to read settings from: ours if it is known, or else any, which is not lent."""
+        """Return a connection to read settings from: this transaction's if it has one, or else any.
+
+        It neither borrows the connection nor waits. Raises NoConnection if the pool has none that is open.
+        """
         try:
             return self._pooled or self._pool.choose()
         except psycopg.OperationalError as error:

@@ -65,7 +65,8 @@ class Route:
     def prepare(self, events: Sequence[Event]) -> None:
         """Bind the first event of a call to this route; with a payload class, bind and decode them all.
 
-        A payload that does not fit the class thus raises here, before the handler is called.
+        The other events of a batch were bound when they were read. A payload that does not fit the class
+        raises UnreadablePayload here, before the handler is called.
         """
         events[0]._route = self
         if self.payload_class is not None:

@@ -85,10 +85,10 @@ class HandlerTransaction(ABC):
     def __init__(self, settings: TransactionSettings, *, asynchronous: bool) -> None:
         self.asynchronous = asynchronous
         self.refusal: Exception | None = None  # fails the attempt even if the handler catches it
-        self.stopwatch = Stopwatch()  # of its attempt; it is paused during the wait for a connection
+        self.stopwatch = Stopwatch()  # the attempt replaces it by its own; paused while we await a connection
         self._settings = settings
-        self._guarded = False
-        self._role_restored = True  # no handler has run since
+        self._guarded = False  # whether the cursor is open that makes a COMMIT by the handler fail
+        self._role_restored = True  # False while a role that the handler may have set is still in effect
         self._with_commit: list[str] = []
         self._active_at = 0.0
         self._longest_pause = 0.0

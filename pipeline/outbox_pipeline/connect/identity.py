@@ -77,8 +77,9 @@ def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
 
 
 def _is_relayed(conn: Connection, definition: Definition) -> bool:
+    """Return whether a relay publishes this outbox, or is set up for it and has not started yet."""
     stored = publisher.read_stored(conn, definition)
-    if stored is None:  # a relay stores it at its first start
+    if stored is None:  # a relay's first start stores it, and so does a switch
         # A missing publication alone says nothing: logical replication does not copy it.
         is_set_up = publisher.read_relay_settings(conn, relay_names(definition)) is not None
         return is_set_up and catalog.read_publication(conn, definition.shards[0].postgres.publication) is None

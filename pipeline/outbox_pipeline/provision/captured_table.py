@@ -166,7 +166,10 @@ def missing_heartbeat(live: CapturedTables) -> Finding | None:
 
 
 def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
-    """Return those of `findings` by which a change that is made now never becomes a record."""
+    """Return those of `findings` by which a change that is made now never becomes a record.
+
+    A missing publication is not among them, because the watch has a rule of its own for it.
+    """
     return tuple(
         result for result in _of_filters(live, View(live.config)) if isinstance(result, SkippedTables)
     )
