@@ -142,6 +142,9 @@ def test_a_consumer_reports_whatever_stops_it(
         assert app.health().lag > 0
         if obstacle not in ("lock", "empty pool"):
             until(lambda: "hang" in caplog.text and __file__ in caplog.text, "where the handler stands")
+        if obstacle in ("task", "async middleware"):
+            # The stall is reported before the task is cancelled, and a task that ends in between commits.
+            until(lambda: app.counters.failures, "the cancellation")
         obstacles.close()
         until(lambda: app.counters.processed == 3 and app.health().healthy and app.health().alive)
     bench.applied_once()
