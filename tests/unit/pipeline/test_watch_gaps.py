@@ -155,6 +155,18 @@ def test_a_late_write_off_leaves_the_losses_that_were_not_shown() -> None:
     assert (paste(second), [gap.code for gap in files.read()]) == (ExitCode.OK, ["publication_missing"])
 
 
+def test_a_loss_that_is_recorded_during_a_write_off_stays_open() -> None:
+    files = GapFiles.of(os.environ, OF_TABLES)
+    no_slot = with_postgres(TABLES, slots=())
+    remembering(no_slot, later(TABLES, 10), definition=OF_TABLES)
+    shown = files.read()
+
+    remembering(later(no_slot, 20), later(TABLES, 30), definition=OF_TABLES)
+    files.write_off(shown, "rebuilt")
+
+    assert remembering(later(TABLES, 40), definition=OF_TABLES).key == "events_missing"
+
+
 def test_a_write_off_without_a_scope_needs_consent() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     remembering(with_postgres(TABLES, slots=()), definition=OF_TABLES)

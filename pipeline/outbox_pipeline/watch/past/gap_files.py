@@ -78,6 +78,8 @@ class GapFiles:
         `tables` name the changes without a record that were shown with the gaps. The watch reads the log
         back, so as not to report these losses again. A gap's file of another format raises UnknownFormat,
         after the log has been written.
+
+        A gap that has been recorded again since it was read stays open, because nobody has seen that loss.
         """
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         entry = {
@@ -90,7 +92,10 @@ class GapFiles:
             log.write(json.dumps(entry) + "\n")
 
         for gap in gaps:
-            self.remove(gap)
+            self.check_format(gap)
+            stored = _read(self._path(gap))
+            if stored is not None and stored.id == gap.id:
+                self._path(gap).unlink(missing_ok=True)
 
     def read_written_off(self) -> list[ScopePart]:
         """Return what has been written off here. A line of the log that cannot be read accepts nothing."""
