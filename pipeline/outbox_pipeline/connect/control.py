@@ -80,8 +80,9 @@ class Target:
             identity.refuse_other_database(conn, definition, self.client)
 
     def protect(self, action: str) -> None:
-        """Raise Refused if ending the connector's task now could lose rows.
+        """Raise Refused if stopping or starting the connector's task now could lose rows.
 
+        A task that stops can drop its slot, and one that starts can skip rows because of its stored offset.
         Asks Kafka Connect, and PostgreSQL if open transactions matter. Raises Unreachable if that fails.
         """
         restart_guard.protect(self.client, self.name, action, self.open_database)
@@ -140,7 +141,11 @@ def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
 
 
 def _check_start(target: Target, action: str) -> None:
-    """Raise Refused if starting the task would fail or could lose rows, or if that cannot be checked."""
+    """Raise Refused if starting the task would fail or could lose rows, or if that cannot be checked.
+
+    Asks Kafka Connect and PostgreSQL, and changes nothing. Raises Failed or Unreachable if not even the
+    connector's configuration can be read.
+    """
     config = target.config()
     try:
         target.protect(action)

@@ -62,7 +62,10 @@ def find_possibly_superseded(
         published: dict[bytes, Rank] = {}
         for row, rank in ranked:  # in the order in which they would be published
             key = (row.key or "").encode()
-            if rank is None or newest.get(key, -inf) >= rank or published.get(key, -inf) > rank:
+            rank_on_topic = newest.get(key, -inf)
+            rank_just_published = published.get(key, -inf)
+            # Missing rows of equal rank do not hold each other back, or only one of them would be delivered.
+            if rank is None or rank_on_topic >= rank or rank_just_published > rank:
                 held.append(row)
             else:
                 published[key] = rank
