@@ -9,6 +9,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,16 @@ from support.waiting import PATIENCE_SECONDS, until
 pytestmark = [pytest.mark.matrix, pytest.mark.slow]
 
 SLOT = "kept"
+NAMES = WatchedNames(
+    pipeline="kept",
+    database="shop",
+    slot=SLOT,
+    publication="kept",
+    table="public.outbox",
+    connector="kept",
+    connector_user="postgres",
+    failover=True,
+)
 
 
 @dataclass(slots=True)
@@ -151,26 +162,16 @@ def _until_up(standby: Standby) -> None:
 
 
 def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: Acted) -> None:
-    names = WatchedNames(
-        pipeline="kept",
-        database="shop",
-        slot=SLOT,
-        publication="kept",
-        table="public.outbox",
-        connector="kept",
-        connector_user="postgres",
-        failover=True,
-    )
-    verdict = standby.expect(names, "failover_not_ready", acted)
+    verdict = standby.expect(NAMES, "failover_not_ready", acted)
     assert "no copy" in verdict.cause
     with standby.connect() as conn:
         conn.execute("ALTER SYSTEM SET sync_replication_slots = on")
         conn.execute("SELECT pg_reload_conf()")
     with psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as conn:
         _await_copy(conn, standby)
-        standby.expect(names, "unverified", acted)
+        standby.expect(NAMES, "unverified", acted)
     # A slot of the standby's own is judged like any other.
-    own = replace(names, slot="own", failover=False)
+    own = replace(NAMES, slot="own", failover=False)
     with (
         psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as primary,
         standby.connect() as conn,
@@ -185,6 +186,41 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
         for shown, remains in ((replace(slot, restart_lsn=1), True), (slot, False)):
             conn.execute(shlex.split(drop_on_standby(shown))[-1].encode())
             assert ("own" in read_slots(conn)) is remains
+
+
+def test_a_standby_is_blamed_for_dead_rows_only_while_a_query_keeps_them(standby: Standby) -> None:
+    def connect() -> psycopg.Connection[Any]:
+        return psycopg.connect(standby.primary.conninfo("shop"), autocommit=True)
+
+    def relay_rows() -> None:
+        primary.execute("INSERT INTO outbox SELECT gen_random_uuid(), now() FROM generate_series(1, 2000)")
+        primary.execute("DELETE FROM outbox")
+        primary.execute("SELECT pg_stat_force_next_flush()")
+
+    def await_feedback() -> None:
+        until(lambda: read_slots(primary)["standby"].xmin_age == 0, "the standby's feedback")
+
+    def is_blamed_after_more_rows() -> bool:
+        relay_rows()
+        verdict = assessor.step(sampler.take()).verdict
+        return "outbox_not_vacuumable" in [finding.code for finding in verdict.findings]
+
+    assessor = Assessor(QUICK, History())
+    sampler = Sampler(NAMES, PostgresSource(connect, NAMES, TableName("public", "outbox")), None, None)
+    with closing(sampler), connect() as primary, standby.connect() as reader:
+        reader.execute("ALTER SYSTEM SET wal_receiver_status_interval = '1s'")
+        reader.execute("SELECT pg_reload_conf()")
+        for _ in range(3):
+            await_feedback()
+            assert not is_blamed_after_more_rows()
+
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        reader.execute("SELECT count(*) FROM outbox")
+        until(is_blamed_after_more_rows)
+
+        reader.execute("COMMIT")
+        await_feedback()
+        assert not is_blamed_after_more_rows()
 
 
 def test_a_slot_on_a_standby_has_wal_kept_and_time_left(

@@ -156,6 +156,7 @@ SELECT
     coalesce(standby.safe_bytes, s.safe_wal_size) AS safe_wal_bytes,
     age(s.xmin) AS xmin_age,
     age(s.catalog_xmin) AS catalog_xmin_age,
+    s.xmin::text::bigint,
     s.catalog_xmin::text::bigint,
     newer.invalidation_reason,
     newer.conflicting,

@@ -71,8 +71,11 @@ def catalog_held_for_weeks() -> list[Sample]:
 
 def standby_feedback_bloats_the_table() -> list[Sample]:
     """patroni 3153, cloudnative-pg 4802: a physical slot's xmin never advances."""
-    feedback = replace(SLOT, name="replica_2", kind="physical", xmin_age=2_000_000, catalog_xmin_age=None)
-    return [with_postgres(with_outbox(HEALTHY, dead=500_000, live=100), slots=(SLOT, feedback))]
+    feedback = replace(
+        SLOT, name="replica_2", kind="physical", xmin=700, xmin_age=2_000_000, catalog_xmin_age=None
+    )
+    sample = with_postgres(with_outbox(HEALTHY, dead=500_000, live=100), slots=(SLOT, feedback))
+    return [sample, later(sample, 60)]
 
 
 def replicas_that_cannot_connect() -> list[Sample]:

@@ -125,10 +125,23 @@ def test_a_prepared_transaction_that_keeps_dead_rows_is_not_rolled_back() -> Non
     assert "ROLLBACK" not in str(answer.next_step)
 
 
+def bloated_beside_a_standby(**slot: Any) -> Sample:
+    standby = replace(SLOT, name="standby", kind="physical", xmin_age=9000, catalog_xmin_age=None, **slot)
+    return with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), slots=(SLOT, standby))
+
+
+def test_a_standby_whose_xmin_advances_does_not_hold_the_outbox() -> None:
+    before, after = bloated_beside_a_standby(xmin=700), bloated_beside_a_standby(xmin=50_000)
+    assert verdict(before, later(after, 60)).severity is Severity.OK
+
+
+def test_a_standby_that_is_gone_holds_the_outbox_at_first_sight() -> None:
+    assert verdict(bloated_beside_a_standby(xmin=700, sender=None)).key == "outbox_not_vacuumable"
+
+
 def test_a_standby_query_holds_the_outbox_too() -> None:
-    standby = replace(SLOT, name="standby", kind="physical", xmin_age=9000, catalog_xmin_age=None)
-    sample = with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), slots=(SLOT, standby))
-    answer = verdict(sample)
+    sample = bloated_beside_a_standby(xmin=700)
+    answer = verdict(sample, later(sample, 60))
     assert answer.key == "outbox_not_vacuumable"
     assert "standby" in answer.cause
 

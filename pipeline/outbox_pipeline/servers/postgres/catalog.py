@@ -68,6 +68,7 @@ class Slot:
     safe_wal_bytes: int | None
     xmin_age: int | None
     catalog_xmin_age: int | None
+    xmin: int | None = None
     catalog_xmin: int | None = None
     invalidation_reason: str | None = None  # PostgreSQL 17
     conflicting: bool | None = None  # PostgreSQL 16

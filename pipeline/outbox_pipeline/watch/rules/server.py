@@ -7,7 +7,7 @@ from outbox_connectors.shared.text.formatting import count, duration, number, si
 from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
+from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unchanged_seconds
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
     Diagnosis,
@@ -278,9 +278,13 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
         open_long_enough = holder.seconds is None or holder.seconds >= facts.thresholds.vacuum_holder
         if holder.database == facts.names.database and open_long_enough:
             holders.append((age, holder))
-    for slot in postgres.slots:
-        if slot.kind == "physical" and slot.xmin_age and not slot.lost:
-            holders.append((slot.xmin_age, slot))
+
+    # The xmin of a healthy standby trails too. It counts only if it stands still, or if the standby is gone.
+    slot = postgres.oldest_feedback_slot
+    still_seconds = unchanged_seconds(facts.points, lambda point: point.standby_xmin)
+    if slot is not None and (still_seconds >= facts.thresholds.vacuum_holder or not slot.active):
+        holders.append((slot.xmin_age or 0, slot))
+
     if not holders:
         return None
 

@@ -267,6 +267,12 @@ class PostgresSample:
         oldest = min([self.server.redo_position, *starts])
         return max(self.server.wal_position - oldest, self.server.settings.wal_keep_bytes)
 
+    @property
+    def oldest_feedback_slot(self) -> Slot | None:
+        """The slot of the standby that holds vacuum back the furthest by hot_standby_feedback, if any."""
+        holding = [slot for slot in self.slots if slot.kind == "physical" and slot.xmin_age and not slot.lost]
+        return max(holding, key=lambda slot: slot.xmin_age or 0, default=None)
+
     def slot(self, name: str) -> Slot | None:
         return next((slot for slot in self.slots if slot.name == name), None)
 
