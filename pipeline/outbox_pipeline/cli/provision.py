@@ -261,7 +261,8 @@ def _apply_result(done: Plan, delivery: delivery_check.DeliveryCheck | None = No
 def ddl(invocation: Invocation) -> CommandResult:
     """Print the SQL that creates the outbox and the tables beside it, for a migration. Needs no server.
 
-    The SQL contains no date and creates only what is missing. For a consumer's tables, see inbox init --sql.
+    The SQL creates only what is missing. With daily partitions, it works out their dates when it runs. For a
+    consumer's tables, see inbox init --sql.
     """
     from outbox_pipeline.frameworks.ddl import outbox_script  # imports the consumers
 

@@ -169,7 +169,10 @@ def refuse_old_versions(pipeline: Pipeline) -> None:
 
 
 def check_versions(client: ConnectClient, definition: Definition) -> list[Finding]:
-    """Return the one warning about the worker's versions, if there is any."""
+    """Ask Kafka Connect for its version and Debezium's, and return at most one warning about them.
+
+    It warns of a version that is too old or is known to lose rows. `plan`, `doctor` and `adopt` show it.
+    """
     if not definition.connect.has_api:
         return []
     return checks.releases(
