@@ -408,10 +408,7 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     """
     table = outbox.table
     if outbox.add_position and all(column["name"] != "position" for column in live.columns):
-        yield (
-            _missing_column("position", "bigint"),
-            statements.compose("add_position", table=table),
-        )
+        yield _missing_column("position", "bigint"), _position_column(live, outbox)
 
     if not outbox.add_constraints:
         return
@@ -428,6 +425,25 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
                 limit=limit,
             )
             yield FieldChange(f"check {check}", "missing", "NOT VALID"), added
+
+
+def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:
+    """Return the statement that adds `position`, and numbers the existing rows as they were written."""
+    types = {column["name"]: column["type"] for column in live.columns}
+    time_column = outbox.column("occurred_at")
+    has_times = types.get(time_column, "").startswith("timestamp")
+
+    tag = "position"
+    while f"${tag}$" in f"{outbox.table} {time_column}":  # no name may end the block that it stands in
+        tag += "_"
+
+    return statements.compose(
+        "add_position",
+        quote=sql.SQL(f"${tag}$"),
+        table=outbox.table,
+        name=identifier(outbox.table).as_string(None),
+        occurred_at=sql.Identifier(time_column) if has_times else sql.SQL("NULL::timestamptz"),
+    )
 
 
 def _header_columns(live: LiveTable, outbox: Outbox) -> Iterator[Change]:

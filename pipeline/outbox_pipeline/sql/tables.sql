@@ -22,7 +22,37 @@ ALTER TABLE {table} ADD COLUMN IF NOT EXISTS {column} {type} DEFAULT {default}
 
 -- name: add_position
 -- Add the column that orders the rows. Rewrites the table under an ACCESS EXCLUSIVE lock: readers and writers wait until it is done.
-ALTER TABLE {table} ADD COLUMN position bigint NOT NULL GENERATED ALWAYS AS IDENTITY
+DO {quote} BEGIN
+    ALTER TABLE {table} ADD COLUMN position bigint NOT NULL DEFAULT 0;
+    ALTER TABLE {table} ALTER position DROP DEFAULT, ALTER position ADD GENERATED ALWAYS AS IDENTITY;
+    IF EXISTS (
+        SELECT FROM pg_inherits JOIN pg_attribute ON attrelid = inhrelid
+        WHERE inhparent = {name}::regclass AND attname = 'position' AND attidentity = ''
+    ) THEN
+        RAISE 'child tables cannot share an identity column, except partitions on PostgreSQL 17 or later';
+    END IF;
+
+    -- A new row is stored wherever there is room, so its location counts last: after its time, transaction and statement.
+    -- Rows that share an exact time are of one transaction, even if savepoints have given them different xmins.
+    CREATE TEMPORARY TABLE outboxctl_positions AS
+    SELECT tableoid AS relation, ctid AS location, row_number() OVER (
+        ORDER BY
+            {occurred_at} NULLS FIRST,
+            CASE WHEN {occurred_at} > date_trunc('second', {occurred_at}) THEN 0 ELSE age(xmin) END DESC,
+            cmin::text::bigint,
+            ctid
+    ) AS position
+    FROM {table};
+    CREATE UNIQUE INDEX ON pg_temp.outboxctl_positions (relation, location);
+    CREATE FUNCTION pg_temp.outboxctl_position(oid, tid) RETURNS bigint LANGUAGE sql STABLE
+    RETURN (SELECT position FROM pg_temp.outboxctl_positions WHERE relation = $1 AND location = $2);
+
+    -- Unlike an UPDATE, a rewrite fires no trigger and sends nothing to the connector.
+    ALTER TABLE {table} ALTER position TYPE bigint USING pg_temp.outboxctl_position(tableoid, ctid);
+    PERFORM setval(pg_get_serial_sequence({name}, 'position'), max(position)) FROM pg_temp.outboxctl_positions;
+    DROP FUNCTION pg_temp.outboxctl_position(oid, tid);
+    DROP TABLE pg_temp.outboxctl_positions;
+END {quote}
 
 -- name: add_size_check
 -- Reject new rows with a value that is too large for a record. Takes an ACCESS EXCLUSIVE lock for a moment; existing rows are not read.

@@ -51,7 +51,7 @@ _NUMBER: Final = re.compile(rb"-?\d{1,19}")
 
 _ADD_POSITION: Final = (
     "set outbox.add_position: true and run the command again; adding the column rewrites the table and "
-    "numbers its rows in the order in which they are stored"
+    "numbers its rows by their times and transactions"
 )
 # How error messages describe each column.
 _MEANING: Final[Mapping[str, str]] = {
