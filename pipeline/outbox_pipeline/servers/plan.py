@@ -186,10 +186,13 @@ def text_of(statements: Sequence[sql.Composed]) -> str:
 
 
 def on_one_line(statements: Iterable[sql.Composed]) -> str:
-    """Join SQL statements with semicolons into one line, dropping the comment line that each starts with."""
-    return "; ".join(
-        " ".join(statement.as_string(None).split("\n", 1)[1].split()) for statement in statements
-    )
+    """Join SQL statements with semicolons into one line, dropping their comment lines."""
+    texts = []
+    for statement in statements:
+        lines = statement.as_string(None).split("\n")
+        code = " ".join(line for line in lines if not line.lstrip().startswith("--"))
+        texts.append(" ".join(code.split()))
+    return "; ".join(texts)
 
 
 def quoted(name: str) -> str:

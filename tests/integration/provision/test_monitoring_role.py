@@ -12,7 +12,7 @@ from fixtures.provision import PASSWORD, NewSite, Site
 from fixtures.stack import Stack
 from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import destroy, roles
+from outbox_pipeline.provision import destroy, monitoring, roles
 from outbox_pipeline.provision.pipeline import apply_postgres, postgres_steps
 from outbox_pipeline.servers.plan import State
 
@@ -70,3 +70,17 @@ def test_a_role_that_exists_gets_the_grants_and_keeps_its_password(site: Site) -
     with site.connect(name, "its own") as conn:
         conn.execute("SELECT FROM events.outbox")
     assert not destroyed(site)
+
+
+def test_an_administrator_with_too_few_rights_is_told_what_to_ask_for(site: Site) -> None:
+    name = site.definition.watch.roles[0]
+    with site.admin() as superuser, site.admin() as conn:
+        conn.execute("SET ROLE pg_read_all_data")
+
+        role = monitoring.plan_role(name, conn, site.definition)
+        assert role.state is State.BLOCKED
+        superuser.execute(role.remedy.partition(", or ")[0].encode())
+
+        (warning,) = monitoring.plan_grants(name, conn, site.definition).warnings
+        superuser.execute(warning.rpartition(": ")[2].encode())
+        assert monitoring.read(conn, site.definition, name).monitors
