@@ -130,9 +130,15 @@ def bloated_beside_a_standby(**slot: Any) -> Sample:
     return with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), slots=(SLOT, standby))
 
 
-def test_a_standby_whose_xmin_advances_does_not_hold_the_outbox() -> None:
+def test_a_standby_that_keeps_up_does_not_hold_the_outbox() -> None:
     before, after = bloated_beside_a_standby(xmin=700), bloated_beside_a_standby(xmin=50_000)
     assert verdict(before, later(after, 60)).severity is Severity.OK
+
+
+@pytest.mark.parametrize("first_xmin", [600, 2**32 - 100])
+def test_a_delayed_standby_holds_the_outbox_although_its_xmin_advances(first_xmin: int) -> None:
+    before, after = bloated_beside_a_standby(xmin=first_xmin), bloated_beside_a_standby(xmin=700)
+    assert verdict(before, later(after, 60)).key == "outbox_not_vacuumable"
 
 
 def test_a_standby_that_is_gone_holds_the_outbox_at_first_sight() -> None:

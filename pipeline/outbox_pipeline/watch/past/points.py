@@ -41,7 +41,7 @@ class Point:
     confirmed: int | None = None
     restart: int | None = None
     other_restart: int | None = None  # the oldest restart_lsn among the slots that are not ours
-    standby_xmin: int | None = None  # the oldest xmin by which a standby holds vacuum back
+    next_xid: int | None = None  # the next transaction id; known only while a standby holds vacuum back
     pid: int | None = None  # of the process that holds the slot
     spill_bytes: int | None = None
     total_txns: int | None = None
@@ -110,7 +110,6 @@ def point_of(sample: Sample) -> Point:
 def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Point:
     """Return the point with the measurements of the server, and those of the slot if it exists."""
     server, outbox, relay = postgres.server, postgres.outbox, postgres.relay
-    standby_slot = postgres.oldest_feedback_slot
     point = replace(
         point,
         cluster=f"{server.system_identifier}/{server.timeline}",
@@ -120,7 +119,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         heartbeat_senders=postgres.heartbeat_senders,
         inserted=outbox.inserted if outbox else postgres.changed_rows,
         other_restart=_other_restart(postgres, slot_name),
-        standby_xmin=standby_slot.xmin if standby_slot else None,
+        next_xid=_next_xid(postgres),
         relayed=postgres.by_relay(slot_name),
         relay_workers=relay.workers if relay else None,
         unowned_stripes=relay.unowned if relay else None,
@@ -139,6 +138,13 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         counted_since=max(server.stats_reset_at or 0.0, slot.stats_reset_at or 0.0),
         reply_at=slot.sender.reply_at if slot.sender else None,
     )
+
+
+def _next_xid(postgres: PostgresSample) -> int | None:
+    slot = postgres.oldest_feedback_slot
+    if slot is None or slot.xmin is None or slot.xmin_age is None:
+        return None
+    return slot.xmin + slot.xmin_age
 
 
 def _other_restart(postgres: PostgresSample, slot_name: str) -> int | None:

@@ -7,7 +7,7 @@ from outbox_connectors.shared.text.formatting import count, duration, number, si
 from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Slot
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes, unchanged_seconds
+from outbox_pipeline.watch.estimates.facts import Facts, retained_bytes
 from outbox_pipeline.watch.rules import (
     NO_KAFKA,
     Diagnosis,
@@ -279,10 +279,8 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
         if holder.database == facts.names.database and open_long_enough:
             holders.append((age, holder))
 
-    # The xmin of a healthy standby trails too. It counts only if it stands still, or if the standby is gone.
     slot = postgres.oldest_feedback_slot
-    still_seconds = unchanged_seconds(facts.points, lambda point: point.standby_xmin)
-    if slot is not None and (still_seconds >= facts.thresholds.vacuum_holder or not slot.active):
+    if slot is not None and (not slot.active or _has_old_xmin(facts, slot)):
         holders.append((slot.xmin_age or 0, slot))
 
     if not holders:
@@ -297,6 +295,20 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     title = oldest.title + (f", open for {duration(oldest.seconds)}," if oldest.seconds is not None else "")
     evidence: dict[str, object] = {"gid": oldest.gid} if oldest.gid else {"pid": oldest.pid, "xmin_age": age}
     return title, look_at(oldest), evidence
+
+
+def _has_old_xmin(facts: Facts, slot: Slot) -> bool:
+    """Return whether the history shows that a slot's xmin began `thresholds.vacuum_holder` ago or earlier.
+
+    The xmin of a healthy standby trails too, but only by the seconds between two of its reports.
+    """
+    long_ago = facts.sample.at - facts.thresholds.vacuum_holder
+    earlier = [point.next_xid for point in facts.past if point.at <= long_ago and point.next_xid is not None]
+    if not earlier or facts.present.next_xid is None:
+        return False
+
+    begun_since = (facts.present.next_xid - earlier[-1]) % 2**32  # transaction ids wrap around
+    return (slot.xmin_age or 0) > begun_since
 
 
 @VerdictKind(
