@@ -429,7 +429,7 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
 
 def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:
     """Return the statement that adds `position`, and numbers the existing rows as they were written."""
-    types = {column["name"]: column["type"] for column in live.columns}
+    types = {column["name"]: column["base_type"] for column in live.columns}
     time_column = outbox.column("occurred_at")
     has_times = types.get(time_column, "").startswith("timestamp")
 

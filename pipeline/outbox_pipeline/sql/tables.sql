@@ -33,12 +33,12 @@ DO {quote} BEGIN
     END IF;
 
     -- A new row is stored wherever there is room, so its location counts last: after its time, transaction and statement.
-    -- Rows that share an exact time are of one transaction, even if savepoints have given them different xmins.
+    -- Rows that share a microsecond are of one transaction, even if savepoints have given them different xmins.
     CREATE TEMPORARY TABLE outboxctl_positions AS
     SELECT tableoid AS relation, ctid AS location, row_number() OVER (
         ORDER BY
             {occurred_at} NULLS FIRST,
-            CASE WHEN {occurred_at} > date_trunc('second', {occurred_at}) THEN 0 ELSE age(xmin) END DESC,
+            CASE WHEN {occurred_at} > date_trunc('milliseconds', {occurred_at}) THEN 0 ELSE age(xmin) END DESC,
             cmin::text::bigint,
             ctid
     ) AS position
@@ -288,6 +288,7 @@ SELECT
         SELECT jsonb_agg(jsonb_build_object(
             'name', a.attname,
             'type', format_type(a.atttypid, a.atttypmod),
+            'base_type', (SELECT format_type(coalesce(nullif(typbasetype, 0), oid), NULL) FROM pg_type WHERE oid = a.atttypid),
             'not_null', a.attnotnull,
             'default', pg_get_expr(d.adbin, d.adrelid),
             'identity', a.attidentity <> ''

@@ -27,7 +27,7 @@ def create(conn: Connection, time_type: LiteralString, partitioning: LiteralStri
     conn.execute(f"""
         CREATE TABLE "Events" (
             id uuid DEFAULT gen_random_uuid(), written int, payload text,
-            "100% $position$ 'at'" {time_type} DEFAULT now()
+            "{TIME}" {time_type} DEFAULT now()
         ) {partitioning}
     """)
 
@@ -59,7 +59,8 @@ def assert_numbered_as_written(conn: Connection, rows: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("time_type", "time_column"), [("timestamptz", TIME), ("timestamp(0)", TIME), ("timestamptz", "")]
+    ("time_type", "time_column"),
+    [("timestamptz", TIME), ("timestamp(0)", TIME), ("timestamp(3)", TIME), ("timestamptz", "")],
 )
 def test_rows_in_reused_space_keep_their_order(
     site: Site, time_type: LiteralString, time_column: str
@@ -78,8 +79,11 @@ def test_rows_in_reused_space_keep_their_order(
 
 def test_a_savepoint_and_an_update_do_not_change_the_order_of_rows_with_times(site: Site) -> None:
     with site.admin() as conn:
-        create(conn, "timestamptz")
+        conn.execute("CREATE DOMAIN moment AS timestamptz")
+        create(conn, "moment")
         write(conn, 1)
+        # This stands in for now(), which falls on a whole millisecond once in a thousand runs.
+        conn.execute(f"""ALTER TABLE "Events" ALTER "{TIME}" SET DEFAULT '2999-01-01 00:00:00.000001'""")
         with conn.transaction():
             with conn.transaction():
                 write(conn, 2)
