@@ -503,10 +503,11 @@ class Sampler:
 
     def close(self) -> None:
         """Close all connections, except those that another thread still uses: they must not be freed."""
-        for name in filter(self._is_idle, self._sources):
-            self._sources[name].close()
-        if "postgres" in self._sources and not self._is_idle("postgres"):
-            self._running["postgres"].add_done_callback(lambda _: self._sources["postgres"].close())
+        for name, source in self._sources.items():
+            if self._is_idle(name):
+                source.close()
+            elif name == "postgres":  # the callback also runs if the sample has ended just now
+                self._running[name].add_done_callback(lambda _: self._sources["postgres"].close())
         if isinstance(self._disk, SizedDisk):
             self._disk.close()
 
