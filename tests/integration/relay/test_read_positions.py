@@ -1,7 +1,6 @@
 """The relay does not read dead rows again and again, and never overlooks one that commits late.
 
-Sessions of the relay without Kafka. `OUTBOX_TEST_QUEUE_HOURS` and `OUTBOX_TEST_QUEUE_EVENTS` (events an
-hour) make the queue in fast motion longer (`make soak`).
+Sessions of the relay without Kafka. The queue in fast motion runs for longer in `make soak`.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from typing import Any
@@ -58,7 +56,9 @@ class Reader:
         return found
 
     def lift(self) -> None:
-        self.session.raise_scan_starts(range(STRIPES), time.monotonic())
+        # The clock stands still. A session forgets its scan starts once a minute, and the speed of the
+        # machine would decide whether that happens while a test counts blocks.
+        self.session.raise_scan_starts(range(STRIPES), now=0.0)
 
     def start(self) -> int:
         return max(self.session._starts.of(stripe) for stripe in range(STRIPES))
