@@ -96,14 +96,20 @@ def shop(request: pytest.FixtureRequest, broker: Stack, database: Database, tmp_
 @pytest.mark.soak
 def test_the_crash_matrix(shop: Shop) -> None:
     writer = OrderWriter(shop.bench, 0, random.Random(SEED), keys=7)
+
+    def is_done() -> bool:
+        time.sleep(sized(0.0, 2.0))  # looking without a pause would take the processor from the consumer
+        [(applied,)] = shop.bench.query("SELECT count(DISTINCT (key, n)) FROM effect")
+        return bool(applied >= len(writer.sent))
+
     crashes = crash_matrix(
         f"{shop.example.package}.billing:billing",
-        lambda: not ledger_of(shop.bench, writer.sent).missing,
+        is_done,
         steps=STEPS,
         nths=(1, 2) if LONG else (1,),
         environ=shop.environ | {"STORM_KAFKA": json.dumps({"group.instance.id": "one"})},
         folder=shop.folder,
-        patience=PATIENCE_SECONDS,
+        patience=sized(1, 3) * PATIENCE_SECONDS,  # the last process finds nearly all events still waiting
         before_each=lambda step: writer.finish(len(writer.sent) + sized(50, 2500)),
     )
     assert all(crash.killed for crash in crashes), crashes

@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,7 +23,7 @@ from fixtures.stack import run, running_stack
 from support.effect_ledger import EFFECT_TABLE, Ledger, Writer, read_effects
 from support.run_length import SEED, sized
 from support.secret_files import from_file
-from support.waiting import PATIENCE_SECONDS
+from support.waiting import PATIENCE_SECONDS, until_count
 
 ROOT = Path(__file__).parents[2]
 OUTBOXCTL = str(Path(sys.executable).with_name("outboxctl"))
@@ -82,14 +82,10 @@ def ledger(admin: str) -> Ledger:
         return Ledger(frozenset(row[0] for row in written), read_effects(billing))
 
 
-def wait_for(condition: Callable[[], bool], seconds: float) -> bool:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        with contextlib.suppress(psycopg.OperationalError):
-            if condition():
-                return True
-        time.sleep(2)  # each check reads all events and effects
-    return False
+def count_applied(admin: str) -> int:
+    with psycopg.connect(f"{admin} dbname=billing") as billing:
+        [(count,)] = billing.execute("SELECT count(DISTINCT event_id) FROM effect")
+        return int(count)
 
 
 class WholePipeline:
@@ -166,15 +162,18 @@ def test_nothing_is_lost_or_doubled_while_everything_is_killed(whole_pipeline: W
         writer.stopped.set()
         thread.join()
     quiet = time.monotonic()
-    arrived = wait_for(lambda: not ledger(whole_pipeline.admin).missing, PATIENCE_SECONDS)
+    print(f"seed={SEED} kills={len(victims)} ({', '.join(victims)}); the logs are in {whole_pipeline.folder}")
+
+    written = len(ledger(whole_pipeline.admin).written)
+    until_count(lambda: count_applied(whole_pipeline.admin), written, "applied events", pause_seconds=2)
+
     result = ledger(whole_pipeline.admin)
     print(
-        f"seed={SEED} kills={len(victims)} ({', '.join(victims)}) attempts={writer.attempts} "
-        f"drained in {time.monotonic() - quiet:.0f} s "
+        f"attempts={writer.attempts} drained in {time.monotonic() - quiet:.0f} s "
         f"written={len(result.written)} applied={len(result.effects)} "
         f"missing={len(result.missing)} duplicated={result.duplicated}"
     )
-    assert arrived, f"{len(result.missing)} events missing, the logs are in {whole_pipeline.folder}"
+    assert len(result.missing) == 0
     assert result.duplicated == 0
     assert result.out_of_order() == []
     assert len(result.written) > SECONDS * RATE / 10, "the writer hardly wrote: the run proves nothing"

@@ -19,7 +19,6 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import IO, Any, ClassVar
 
@@ -34,7 +33,7 @@ from fixtures.consumer import Bench
 from outbox_connectors.errors import ExitCode
 from support.commit_cutter import CommitCutter
 from support.kafka_admin import administrator
-from support.waiting import until
+from support.waiting import until, until_count
 
 PATIENCE = 300.0
 PROGRAMS = Path(__file__).parents[1] / "programs"
@@ -207,9 +206,7 @@ class Storm:
 
     def drain(self, wanted: int) -> None:
         """Wait for the last effect, for as long as there is any progress."""
-        done = 0
-        while done < wanted:
-            done = until(partial(self._more_than, done), f"more than {done} of {wanted} effects")
+        until_count(self.applied, wanted, "effects")
 
     def end(self) -> list[int]:
         """Stop all members in an orderly way and give their exit codes."""
@@ -292,10 +289,6 @@ class Storm:
     def _complete(self) -> bool:
         self.fill()
         return len(self._known_members() or ()) == self.size
-
-    def _more_than(self, done: int) -> int:
-        applied = self.applied()
-        return applied if applied > done else 0
 
     def _some_member(self) -> str:
         """Choose a member that lives and is not frozen; one at least always comes back."""

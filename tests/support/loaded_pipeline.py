@@ -21,7 +21,7 @@ from outbox_pipeline import handle, outbox
 from outbox_pipeline.operations import audit
 from support.run_length import sized
 from support.secret_files import from_file
-from support.waiting import PATIENCE_SECONDS, until
+from support.waiting import PATIENCE_SECONDS, until, until_count
 
 KEYS = 23
 TESTS = Path(__file__).parents[1]
@@ -104,12 +104,12 @@ class LoadedPipeline:
 
 
 def check(site: LoadedPipeline, *, may_repeat: bool) -> None:
-    def applied() -> bool:
+    def count_applied() -> int:
         ((count,),) = site.pipeline.sql("SELECT count(*) FROM effect")
         print(f"{count:,} of {site.writer.written:,} events applied")
-        return bool(count >= site.writer.written)
+        return int(count)
 
-    until(applied, "every event is applied", pause_seconds=sized(0.5, 5.0))
+    until_count(count_applied, site.writer.written, "applied events", pause_seconds=sized(0.5, 5.0))
     with site.pipeline.site.admin() as conn, site.database.connect() as far:
         inbox = audit.InboxTable(far, TableName("public", "inbox"))
         books = audit.audit(

@@ -26,3 +26,16 @@ def until(look: Callable[[], Seen], what: str = "it", *, pause_seconds: float | 
         assert waited < PATIENCE_SECONDS, f"waited too long: {what} did not happen; last seen: {seen!r}"
         time.sleep(min(0.05 + waited / 8, 0.5) if pause_seconds is None else pause_seconds)
     return seen
+
+
+def until_count(count: Callable[[], int], wanted: int, what: str, *, pause_seconds: float = 0.5) -> None:
+    """Call `count` until it returns at least `wanted`; fail if it does not rise for `PATIENCE_SECONDS`.
+
+    Use this for a backlog, which takes as long as its size and the speed of the machine demand.
+    """
+    highest, rose_at = 0, time.monotonic()
+    while (counted := count()) < wanted:
+        if counted > highest:
+            highest, rose_at = counted, time.monotonic()
+        assert time.monotonic() - rose_at < PATIENCE_SECONDS, f"stalled at {counted:,} of {wanted:,} {what}"
+        time.sleep(pause_seconds)
