@@ -1,0 +1,72 @@
+"""Count what a command reads: blocks of tables and their indexes, and records of Kafka.
+
+Unlike times, these counts do not depend on the machine's load. Autovacuum's reads count too, so a test should
+turn it off for its tables. Needs PostgreSQL 15 or later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+from unittest import mock
+
+import psycopg
+from confluent_kafka import Message
+
+from outbox_pipeline.reconciliation import records
+from support.waiting import until
+
+_SESSIONS: Final = """
+    SELECT array_agg(pid) FROM pg_stat_activity
+    WHERE datname = current_database() AND backend_type = 'client backend'
+"""
+_BLOCKS: Final = """
+    SELECT coalesce(sum(heap_blks_read + heap_blks_hit + coalesce(idx_blks_read + idx_blks_hit, 0)), 0)
+    FROM pg_statio_user_tables WHERE relname LIKE %s
+"""
+
+
+@dataclass(slots=True)
+class ReadCounts:
+    """The blocks that were accessed, cached or not, and the records that the reconciliation has received."""
+
+    blocks: int = 0
+    records: int = 0
+
+
+@contextmanager
+def count_reads(
+    conninfo: str, *open_sessions: psycopg.Connection[Any], tables: str = "outbox%"
+) -> Iterator[ReadCounts]:
+    """Count the reads of the block, in the tables whose names are LIKE `tables`. Look at them afterwards.
+
+    A session reports its reads when it ends, so this waits for those that the block has opened. Pass as
+    `open_sessions` those that it uses and that stay open. Records are counted in this process only.
+    """
+    counts = ReadCounts()
+    take = records._Reading.take
+
+    def count_and_take(reading: records._Reading, messages: Sequence[Message]) -> object:
+        counts.records += sum(message.error() is None for message in messages)
+        return take(reading, messages)
+
+    with psycopg.connect(conninfo, autocommit=True) as conn:
+
+        def read_sessions() -> set[int]:
+            ((pids,),) = conn.execute(_SESSIONS)
+            return set(pids)
+
+        def read_blocks() -> int:
+            for session in open_sessions:
+                session.execute("SELECT pg_stat_force_next_flush()")
+                session.execute("SELECT")  # the flush has happened once the next statement runs
+            ((blocks,),) = conn.execute(_BLOCKS, (tables,))
+            return int(blocks)
+
+        sessions_before, blocks_before = read_sessions(), read_blocks()
+        with mock.patch.object(records._Reading, "take", count_and_take):
+            yield counts
+        until(lambda: read_sessions() <= sessions_before, "the end of the sessions that have read")
+        counts.blocks = read_blocks() - blocks_before
