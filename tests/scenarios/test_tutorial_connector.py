@@ -201,7 +201,7 @@ def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
             tutorial.sql("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", tutorial.name)
         assert tutorial.run("status")["severity"] == "critical"
         take_a_new_snapshot()
-        accept("made anew")
+        accept("created again")
 
         # A task that loses its slot outlives a stop, and may store its old offset again after the reset.
         tutorial.client.stop(tutorial.name)

@@ -119,7 +119,7 @@ class RunningAttempt:
                 background_thread.start(partial(self._disconnect, database))
 
     def position(self) -> str:
-        """Describe where its code stands, beginning with the innermost call."""
+        """Describe the calls that the handler is executing, beginning with the innermost call."""
         frames = _frames_of_thread(self.thread)
         if self.task is not None and asyncio.current_task(self.task.get_loop()) is None:
             frames = _frames_of_task(self.task)  # otherwise the thread shows what blocks the event loop
@@ -135,7 +135,7 @@ class RunningAttempt:
             self.timeout = LockNotAvailable(f"the handler still waited for a lock after {self.limit:g} s")
         else:
             self.timeout = TimeLimitExceeded(
-                f"the handler took longer than {self.limit:g} s, and stood in {self.position()}",
+                f"the handler took longer than {self.limit:g} s; it was running {self.position()}",
                 remedy="give its calls a time-out, or raise Timeouts(handler=...) or the job's timeout=",
             )
         self.timed_out_at = now
@@ -299,7 +299,7 @@ class Watchdog:
             attempt = (hung or stalled)[0]
             problem = (
                 f"stalled: the {'commit' if attempt.committing else 'handler'} of {attempt.event!r} has not "
-                f"returned for {attempt.stopwatch.seconds(now):.0f} s; it stands in {attempt.position()}"
+                f"returned for {attempt.stopwatch.seconds(now):.0f} s; it is running {attempt.position()}"
             )
             return Stall(seconds, problem, bool(hung)), attempt.event
 

@@ -1,9 +1,13 @@
-"""Decide since when every event that could be lost has had a row.
+"""Determine since when the outbox table is known to hold a row for every event that could have been lost.
 
-The trigger of `outbox.rows: kept` vouches only for the events that were written after it. If it was created
-with the table and never disabled, those are all events. Otherwise, earlier events without a row may still
-wait in the slot, or may have been lost in an outage that is not over. Such a trigger therefore counts only
-from the moment at which the publisher is seen to have delivered everything before it.
+The reconciliation finds a lost event by its row, so it cannot notice the loss of an event whose row was
+deleted. With `outbox.rows: kept`, a trigger on the outbox table refuses deletes. If that trigger was created
+together with the table and was never disabled, every event has its row.
+
+A trigger that was added or enabled later protects only the events written after that moment. Earlier events
+whose rows were deleted may still be waiting in the replication slot, or may have been lost in an outage that
+is not over yet. A late trigger is therefore relied on only once the publisher is seen to have delivered all
+events that were written before the trigger.
 """
 
 from __future__ import annotations
@@ -17,22 +21,29 @@ from outbox_pipeline.servers.postgres.delete_trigger import DeleteTrigger
 
 
 def kept_since(trigger: DeleteTrigger | None, noted: LateTrigger | None) -> float | None:
-    """Return the time since which no fault can have lost an event without a row; 0 for always. Pure.
+    """Return the epoch time since which every lost event still has its row, or 0 if that was always so.
 
-    Returns None if a fault can do so even now. `noted` is what the checkpoint remembers.
+    Returns None if an event could be lost without a row even now. `trigger` is the delete trigger as the
+    catalog shows it, and `noted` is the checkpoint's record of a trigger that was added late. No I/O.
     """
     if trigger is None or not trigger.enabled:
         return None
     if noted is None:  # `unaltered` means that the trigger was not disabled since it was created or restored
         return 0.0 if trigger.created_with_table and trigger.unaltered else None
 
-    # A dump carries the trigger and the checkpoint into a new table together.
+    # pg_restore and pg_upgrade give the trigger a new version. They copy the trigger and the checkpoint
+    # together, so the checkpoint's record still applies.
     restored = noted.table_version != trigger.table_version and trigger.unaltered
     return noted.passed_at if restored or noted.version == trigger.version else None
 
 
 def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
-    """Note a trigger that is new, and when the publisher has passed it. Call this after judging `target`."""
+    """Update `checkpoint.late_trigger` for a delete trigger that was added or enabled after its table.
+
+    When the trigger is first seen, the outbox's last position and the end of the WAL are recorded. Once the
+    publisher has delivered the events up to there, the time is recorded as well. Call this function after the
+    rows up to `target` have been compared with Kafka.
+    """
     trigger, noted = rows.state.trigger, checkpoint.late_trigger
     since = kept_since(trigger, noted)
     if trigger is None or not trigger.enabled or since == 0.0:
@@ -47,18 +58,18 @@ def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
 
 
 def _has_passed(checkpoint: Checkpoint, rows: Rows, target: Mark, trigger: LateTrigger) -> bool:
-    """Return whether the publisher is seen to have delivered everything from before the trigger."""
+    """Return whether the publisher is seen to have delivered all events written before the trigger."""
     position = min(trigger.position, rows.read_last_position())  # the sequence may have been restarted
     if checkpoint.decided < position or checkpoint.positions(Outcome.MISSING):
         return False
     if checkpoint.relayed or not position:  # no earlier event can wait in a slot
         return True
 
-    # While a command is at work (no LSN) or a slot is gone (MAX_BIGINT), a record may be that of a replay or
-    # a recovery.
+    # The proof below is a later row whose record came through the slot. While an outboxctl command is at work
+    # (no LSN) or a slot is gone (MAX_BIGINT), the record may have come from a replay or a recovery instead.
     if not target.confirmed or MAX_BIGINT in target.confirmed:
         return False
-    # One row speaks only for its own shard.
+    # A delivered row proves progress only for its own shard, so every shard's slot must be past the trigger.
     if len(target.confirmed) > 1 and min(target.confirmed) < trigger.lsn:
         return False
 

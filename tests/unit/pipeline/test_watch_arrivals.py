@@ -189,7 +189,7 @@ def test_a_topic_that_kafka_hides_and_a_standby() -> None:
     used = ("p.s.orders", "p.s.items")
     hidden = [replace(with_connect(one, used_topics=used), kafka=KafkaSample({}, {}, ())) for one in loss()]
     assert "not visible" in verdict(*hidden).cause
-    assert "standby does not count" in verdict(*(with_server(one, in_recovery=True) for one in loss())).cause
+    assert "is a standby" in verdict(*(with_server(one, in_recovery=True) for one in loss())).cause
 
 
 @pytest.mark.parametrize(

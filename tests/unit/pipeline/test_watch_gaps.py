@@ -188,12 +188,12 @@ def test_a_slot_that_was_made_anew_between_two_looks() -> None:
     used, anew = with_slot(TABLES, total_txns=900), later(with_slot(TABLES, total_txns=3), 3600)
     for reset in (with_server(anew, stats_reset_at=NOW + 5), with_slot(anew, stats_reset_at=NOW + 5)):
         assert remembering(used, reset, definition=OF_TABLES).severity == "ok"
-    assert "made anew" in remembering(used, anew, definition=OF_TABLES).cause
+    assert "created again" in remembering(used, anew, definition=OF_TABLES).cause
     files = GapFiles.of(os.environ, OF_TABLES)
     files.write_off(files.read(), "rebuilt")
     assert remembering(used, anew, definition=OF_TABLES).severity == "ok"
     used_again = later(used, 3700)
-    assert "made anew" in remembering(used_again, later(anew, 200), definition=OF_TABLES).cause
+    assert "created again" in remembering(used_again, later(anew, 200), definition=OF_TABLES).cause
 
 
 def test_a_gap_of_another_format_stays_open_and_is_not_overwritten(tmp_path: Path) -> None:
@@ -222,7 +222,7 @@ def test_a_damaged_or_unwritable_folder_hides_no_loss(
     monkeypatch.setenv("XDG_STATE_HOME", str(file))
     repaired = remembering(with_postgres(TABLES, slots=()), later(TABLES, 5), definition=OF_TABLES)
     assert repaired.key == "events_missing"
-    assert "forgets" in repaired.notes[-1]
+    assert "will be forgotten" in repaired.notes[-1]
 
 
 @pytest.mark.parametrize(

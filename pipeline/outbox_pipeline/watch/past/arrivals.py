@@ -1,12 +1,20 @@
-"""Compare the statistics of each table with the growth of its topics, from one sample to the next. No I/O.
+"""Notice lost changes by comparing each table's row counters with the end offsets of its Kafka topics.
 
-This is the evidence wherever rows cannot be compared by their ids: for a connector of ordinary tables, and
-for an outbox whose rows are not kept or not ordered. It needs no knowledge of why a change is lost.
+The watch reads PostgreSQL's statistics and the topics' end offsets in every sample. If the counters of a
+table rise, the connector reads past that point in the WAL, and the table's topics do not grow, then changes
+were lost, whatever the cause. This module collects those observations and performs no I/O; `rules.arrivals`
+reports them. The comparison is used where rows cannot be looked up on Kafka by their ids: for a connector of
+ordinary tables, and for an outbox whose rows are not kept or not ordered.
 
-The statistics mislead in two ways (pgstat_relation.c, pgstat.c). Most counters include rows that were rolled
-back; see `committed_rows`. And a session reports late: by ten seconds if it has gone idle, after its next
-transaction if it has begun one, and on PostgreSQL 14 only then. So a record can be seen long before its row
-is counted, and the records that are ahead of the statistics are remembered as `TableArrivals.ahead`.
+There are two checks. The first waits for any record at all after rows were committed; rows in that state are
+called *awaited*. The second keeps running totals of rows and records, the *tally* (see `past.tally`), and so
+notices a partial loss while the topic keeps growing.
+
+PostgreSQL's statistics mislead in two ways (pgstat_relation.c, pgstat.c). Most counters include rows that
+were rolled back; see `committed_rows`. And a session updates the counters late: up to ten seconds after it
+has gone idle, or at the end of its next transaction if it has begun one. PostgreSQL 14 always waits for the
+next transaction. A record can therefore be on Kafka long before its row is counted, and
+`TableArrivals.ahead` is the number of such records.
 """
 
 from __future__ import annotations
@@ -31,65 +39,71 @@ from outbox_pipeline.watch.sources.sample import (
 )
 
 LATE_COUNT_SECONDS: Final = 12.0  # an idle session reports up to 10 s late (PGSTAT_IDLE_INTERVAL)
-# Rows that are counted at this many samples are no late report, however many records are ahead.
+# If the row counters rise in this many samples while the topics do not grow, late statistics are ruled out.
 LOOKS_WITHOUT_RECORDS: Final = 3
-PERIOD_SECONDS: Final = 1800.0  # what was seen is summed up over one or two of these
-FORGOTTEN_SECONDS: Final = 86_400.0  # after the last row that got no record
-_ALL_TOPICS: Final = "*"  # of an outbox
-_NOT_COUNTED: Final = "a standby does not count rows"
-_WITHOUT_KAFKA: Final = "no Kafka broker was asked, and Connect only tells that it has used the topic before"
-_WITHOUT_TOPICS: Final = "no Kafka broker was asked, and Connect does not tell its topics"
+PERIOD_SECONDS: Final = 1800.0  # the summary in a status covers the last one or two periods of this length
+FORGOTTEN_SECONDS: Final = 86_400.0  # rows without a record are forgotten this long after the last one
+_ALL_TOPICS: Final = "*"  # stands for all topics of an outbox together
+
+# The reasons why a table cannot be compared with its topics, as shown to the user.
+_NOT_COUNTED: Final = "the server is a standby, whose statistics do not count changed rows"
+_WITHOUT_KAFKA: Final = "no Kafka broker was queried, and Connect lists the topic but not its size"
+_WITHOUT_TOPICS: Final = "no Kafka broker was queried, and Connect does not list the connector's topics"
 _NOT_VISIBLE: Final = "the topic is not visible on this Kafka cluster, or to this user"
 
 
 @dataclass(frozen=True, slots=True)
 class TableArrivals:
-    """What is known about one table. Times are those of samples, in epoch seconds; 0 stands for never."""
+    """The state of the comparison between one table and its topics.
+
+    Fields that end in `_at` hold the time of a sample in epoch seconds, or 0 for never.
+    """
 
     table: AskedTable
-    unknown: str = ""  # why its rows cannot be compared at present
-    arrived_at: float = 0.0  # its topics grew
-    unclear_at: float = 0.0  # rows changed, and the statistics do not tell whether they were committed
-    ahead: int = 0  # records whose rows may not have been counted yet
-    rows: int = 0  # committed since its topics last grew
-    looks: int = 0  # the samples that counted some of these, apart from those just after a record
-    counted_at: float = 0.0  # the last of these rows
-    awaited_at: float = 0.0  # since then, late reports do not explain these rows
-    awaited_wal: int = 0  # they were committed before this position
-    sent_at: float = 0.0  # the server had sent the WAL up to that position to the connector
-    passed: bool = False  # the connector has confirmed that position, and the topics were read afterwards
-    has_grown: bool = False  # these rows are what the tally lacks, although the topics have grown
+    unknown: str = ""  # why the table cannot be compared with its topics at present
+    arrived_at: float = 0.0  # when the table's topics last grew
+    unclear_at: float = 0.0  # when rows last changed without the statistics showing whether they committed
+    ahead: int = 0  # the number of records on Kafka whose rows the statistics may not include yet
+    rows: int = 0  # the number of rows committed since the topics last grew
+    looks: int = 0  # the number of samples in which `rows` rose, except within LATE_COUNT_SECONDS of a record
+    counted_at: float = 0.0  # when `rows` last rose
+    awaited_at: float = 0.0  # when late statistics were ruled out as the explanation for `rows`
+    awaited_wal: int = 0  # the end of the WAL at `awaited_at`; the awaited rows were committed before it
+    sent_at: float = 0.0  # when PostgreSQL was seen to have sent the WAL up to `awaited_wal` to the connector
+    passed: bool = False  # the connector has confirmed `awaited_wal`, and the topics were read afterwards
+    has_grown: bool = False  # the topics did grow, but by too few records; `rows` is then the shortfall
     tally: Tally = field(default_factory=Tally)
 
 
 @dataclass(frozen=True, slots=True)
 class Arrivals:
-    """The evidence for all tables of a connector, with the counters of the last sample that added to it."""
+    """The state of the comparison for all tables of a connector, with the last readings of the servers."""
 
-    source: str = ""  # the servers whose counters these are
+    source: str = ""  # identifies the PostgreSQL server and timeline, and whether Kafka was read
     lists: str = ""  # the connector's include and exclude lists
-    since: float = 0.0  # the start of the time that is summed up
-    next_since: float = 0.0
-    confirmed: int = 0  # the slot's confirmed position in that sample; 0 if there was none
+    since: float = 0.0  # the start of the time that the summary covers, in epoch seconds
+    next_since: float = 0.0  # the start of the current period, which becomes `since` when the period ends
+    confirmed: int = 0  # the slot's confirmed WAL position in the last sample; 0 if there was none
     tables: tuple[TableArrivals, ...] = ()
-    counts: Mapping[int, TableStatistics] = field(default_factory=dict)
-    ends: Mapping[str, int] = field(default_factory=dict)
+    counts: Mapping[int, TableStatistics] = field(default_factory=dict)  # the row counters, by table oid
+    ends: Mapping[str, int] = field(default_factory=dict)  # the sum of the end offsets, by topic
 
 
 @dataclass(frozen=True, slots=True)
 class _Topics:
-    """The records that each topic has ever had. A topic without an entry has had none."""
+    """The number of records ever written to each topic. A topic without an entry has had no records."""
 
-    ends: Mapping[str, int]  # without Kafka, 1 for each topic that Connect says it has used
-    recent: Mapping[str, int]  # those whose rows may not have been counted yet
-    unknown: Mapping[str, str]  # why the growth of a topic cannot be seen
+    ends: Mapping[str, int]  # by topic; without Kafka, 1 for each topic that Connect lists as used
+    recent: Mapping[str, int]  # by topic, the number of records whose rows the statistics may not include yet
+    unknown: Mapping[str, str]  # by topic, why its growth cannot be observed
 
 
 def compared(before: Arrivals, sample: Sample) -> Arrivals:
-    """Return the evidence `before` with a sample added to it.
+    """Return the state `before`, updated with the row counters and end offsets of a new sample.
 
-    A sample adds nothing if it lacks the answer of a server that is needed. The evidence starts afresh on
-    another server or timeline, and is empty for an outbox that is not compared here.
+    The state is unchanged if a server that the comparison needs did not answer. The comparison starts over on
+    another PostgreSQL server or timeline. The result is empty for an outbox that needs no such comparison, or
+    allows none; see `_listing`.
     """
     postgres = sample.postgres
     if not isinstance(postgres, PostgresSample):
@@ -162,10 +176,10 @@ def _why_unknown(table: AskedTable, topics: _Topics) -> str:
 
 
 def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
-    """Return the tables to compare: the outbox if its table exists, or else those that were listed.
+    """Return the tables to compare: the outbox table if it exists, or else the connector's tables.
 
-    Returns None if none were listed. For an outbox it does so if every event is compared by its id, or if
-    Kafka or the reconciliation was not asked.
+    Returns None if the sample does not list the connector's tables. For an outbox, returns None if the
+    reconciliation looks up every event by its id, or if the sample includes no reconciliation or no Kafka.
     """
     if postgres.outbox is None:
         return postgres.listing
@@ -176,10 +190,11 @@ def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
 
 
 def _renamed(before: Arrivals, listing: TableListing) -> Iterator[AskedTable]:
-    """Yield the tables that were renamed or moved out of the connector's lists.
+    """Yield the tables that the connector's include list no longer matches after a rename or a move.
 
-    They are still expected, until the lists are changed or another table takes the former name. Debezium
-    goes on using the former topic until its task restarts (measured on 3.7.1.Final).
+    Records are still expected for such a table until the include or exclude list is changed, or another table
+    takes the former name. Debezium goes on using the former topic until its task restarts (measured on
+    3.7.1.Final).
     """
     if before.lists != listing.lists:
         return
@@ -196,9 +211,10 @@ def _renamed(before: Arrivals, listing: TableListing) -> Iterator[AskedTable]:
 def _topics(
     sample: Sample, postgres: PostgresSample, asked: tuple[AskedTable, ...], before: Arrivals
 ) -> _Topics | None:
-    """Return what Kafka, or else Connect, tells about the topics.
+    """Return the size of each topic according to Kafka, or according to Connect if no broker is configured.
 
-    Returns None if an answer that is needed is lacking, or if an outbox's topics cannot be told from others.
+    Returns None if a server that is needed did not answer, or if the outbox's topics cannot be distinguished
+    from the other topics of the cluster.
     """
     kafka, connect = sample.kafka, sample.connect
     wanted = {topic for table in asked for topic in table.topics}
@@ -219,7 +235,8 @@ def _topics(
     if not isinstance(connect, ConnectSample):
         return None
 
-    # Kafka hides the topics that a user may not describe. One that was seen before has been deleted.
+    # Kafka hides the topics that a user may not describe, so a topic that was never listed may be hidden.
+    # A topic that was listed in an earlier sample has been deleted.
     absent = wanted - ends.keys() - before.ends.keys()
     if connect.used_topics is not None:
         hidden = absent.intersection(connect.used_topics)
@@ -230,7 +247,7 @@ def _topics(
 
 
 def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics | None:
-    """Return the outbox's own topics as one; None if it is not known which they are."""
+    """Return the sum of the outbox's topics as a single topic, or None if their names are not known."""
     ends = kafka.own_totals()
     if ends is None:
         return None
@@ -242,16 +259,17 @@ def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics 
 def _counted(
     entry: TableArrivals, before: Arrivals, postgres: PostgresSample, topics: _Topics, at: float
 ) -> TableArrivals:
-    """Return the entry with the new rows and records of a sample added. `at` is the time of that sample.
+    """Return `entry` with the rows and records added that are new in the sample taken at time `at`.
 
-    Rows without a record become awaited once late statistics cannot explain them. Any new record ends the
-    wait for all earlier rows; from then on only the tally can show a shortfall.
+    Rows without a record become awaited once late statistics can no longer explain the difference. Any new
+    record in the table's topics ends the wait for all earlier rows. After that, only the tally can show that
+    some of those rows got no record.
     """
     table = entry.table
     records = 0
     for topic in table.topics:
         end, earlier = topics.ends.get(topic, 0), before.ends.get(topic, 0)
-        records += end - earlier if end >= earlier else end  # a topic that was made anew starts at zero
+        records += end - earlier if end >= earlier else end  # a recreated topic starts at zero
 
     rows = expected_records = 0
     for oid in table.oids:
@@ -272,7 +290,7 @@ def _counted(
         entry = replace(entry, tally=tally._replace(rows=tally.rows + rows, records=tally.records + records))
 
     if records:
-        # Once the slot has `passed` the awaited rows without a record, the new records cannot be theirs.
+        # If the slot had already passed the awaited rows, the new records cannot belong to those rows.
         on_their_way = 0 if entry.passed else entry.rows
         ahead = max(0, entry.ahead + records - expected_records - on_their_way)
         return TableArrivals(table, entry.unknown, arrived_at=at, ahead=ahead, tally=entry.tally)
@@ -292,20 +310,22 @@ def _counted(
 def _followed(
     entry: TableArrivals, before: Arrivals, sample: Sample, postgres: PostgresSample, listing: TableListing
 ) -> TableArrivals:
-    """Return the entry with `sent_at` and `passed` updated for its awaited rows, if it has any."""
+    """Return `entry` with the connector's progress towards the awaited rows, in `sent_at` and `passed`."""
     slot = postgres.slot(sample.names.slot)
     # The table may have been given another name or a row filter since it was listed.
     if not entry.awaited_at or entry.passed or slot is None or listing.read_at_wal < entry.awaited_wal:
         return entry
 
-    # A record is on Kafka before the slot passes it, but within one sample Kafka may be read first.
+    # A record is on Kafka before the slot passes its row. Within one sample Kafka may be read before the
+    # slot, so the slot's position is taken from the previous sample.
     if before.confirmed >= entry.awaited_wal:
         return replace(entry, passed=True)
 
     if slot.sender is None:
         return replace(entry, sent_at=0.0)
     sent = slot.sender.sent_lsn
-    # Without pg_monitor, a slot that stands is the only sign that the connector is not working on a backlog.
+    # Without pg_monitor, sent_lsn is hidden. A slot that has not moved is then the only sign that the
+    # connector is not working through a backlog.
     is_sent = slot.confirmed_lsn == before.confirmed if sent is None else sent >= entry.awaited_wal
     if not is_sent:
         return replace(entry, sent_at=0.0)
@@ -313,11 +333,12 @@ def _followed(
 
 
 def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: int) -> TableArrivals:
-    """Return the entry with the rows that its tally lacks marked as skipped, once the slot has passed them.
+    """Return `entry` with a loss noted if the tally has too few records for rows that the slot has passed.
 
-    `passed_wal` is a position that the slot had passed before the topics were read. `at` and `wal_position`
-    are the time and the end of the WAL in this sample: a new shortfall is judged when the slot gets there.
-    A shortfall counts only if it is at least LOST_ROWS, and a tenth of the rows (see `past.tally`).
+    `passed_wal` is a WAL position that the slot had confirmed before the topics were read. `at` is the time
+    of this sample, and `wal_position` the end of the WAL at that time. A shortfall that is new in this sample
+    is judged only when the slot has reached `wal_position`, since the records may still be on their way. A
+    shortfall counts if it is at least LOST_ROWS rows and a tenth of all rows in the tally (see `past.tally`).
     """
     tally = entry.tally
     if entry.unknown or not tally.rows:
@@ -336,20 +357,21 @@ def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: in
 
 
 def _with_new_tally(entry: TableArrivals, at: float) -> TableArrivals:
-    """Return the entry with a new tally. If the old one had a shortfall, `short_at` is set to `at`."""
+    """Return `entry` with its tally reset. If the old tally had a shortfall, `short_at` is set to `at`."""
     short_at = at if entry.tally.is_short else entry.tally.short_at
     return replace(entry, tally=Tally(entry.ahead, short_at=short_at))
 
 
 def scope_of(entry: TableArrivals, milliseconds: int) -> ScopePart:
-    """Return what names, in a write-off, the rows of a table that were counted up to an epoch time."""
+    """Return the part of `write-off --scope` for a table's rows that were counted up to an epoch time."""
     return ScopePart.of(LossKind.TABLE, milliseconds, entry.table.name)
 
 
 def written_off(arrivals: Arrivals, parts: Iterable[ScopePart]) -> Arrivals:
-    """Return the evidence without the missing rows that the `parts` of write-offs have accepted.
+    """Return `arrivals` without the lost rows that an operator has accepted with `outboxctl write-off`.
 
-    A table keeps its rows if more have been counted since the time that its part names.
+    `parts` are the scopes of the write-offs, each of which names a table and a time. A table's loss is still
+    reported if more rows were counted after that time.
     """
     accepted = [part for part in parts if part.kind is LossKind.TABLE]
 
@@ -370,19 +392,19 @@ def written_off(arrivals: Arrivals, parts: Iterable[ScopePart]) -> Arrivals:
 
 
 def _without_awaited_rows(entry: TableArrivals) -> TableArrivals:
-    """Stop waiting for a table's rows. They use up as many of the records that were ahead."""
+    """Return `entry` with no awaited rows. Each dropped row is matched with one record of `entry.ahead`."""
     ahead = max(0, entry.ahead - entry.rows)
     return TableArrivals(entry.table, entry.unknown, entry.arrived_at, ahead=ahead, tally=entry.tally)
 
 
 def shared_topics(arrivals: Arrivals) -> set[str]:
-    """Return the topics that get the records of several tables, so that their growth proves nothing."""
+    """Return the topics to which several tables are routed. Their growth proves nothing about one table."""
     users = Counter(topic for entry in arrivals.tables for topic in entry.table.topics)
     return {topic for topic, tables in users.items() if tables > 1}
 
 
 def shifted(arrivals: Arrivals, seconds: float) -> Arrivals:
-    """Return the evidence as if this machine's clock had always been `seconds` later."""
+    """Return `arrivals` with `seconds` added to every timestamp, for use after the local clock has jumped."""
 
     def moved(entry: TableArrivals) -> TableArrivals:
         times = (name for name in entry.__slots__ if name.endswith("_at") and getattr(entry, name))
@@ -395,7 +417,7 @@ def shifted(arrivals: Arrivals, seconds: float) -> Arrivals:
 
 
 def restored(raw: Mapping[str, Any]) -> Arrivals:
-    """Rebuild the evidence from the history file. Raises TypeError or KeyError if it is damaged."""
+    """Rebuild `Arrivals` from the JSON of the history file. Raises TypeError or KeyError if it is damaged."""
     tables = tuple(_restored_table(entry) for entry in raw.get("tables", ()))
     counts = {int(oid): TableStatistics(*values) for oid, values in raw.get("counts", {}).items()}
     return Arrivals(**{**raw, "tables": tables, "counts": counts})

@@ -1,8 +1,12 @@
-"""Remember the losses that the reconciliation cannot: those of rows that cannot be compared.
+"""Record that events were lost, in the cases where the lost events cannot be identified afterwards.
 
-A repaired slot or publication shows no trace of the rows that it skipped. Where there are no rows to compare,
-without an outbox or with rows that may be deleted, the fault itself is stored as a gap: beside the outbox
-(see `servers.state.gap_table`), or on this machine if nothing may be written there (see `past.gap_files`).
+Once a broken slot or publication has been repaired, nothing in PostgreSQL shows that it skipped changes. If
+the outbox keeps its rows, the reconciliation finds the lost events by looking for each row on Kafka. That is
+impossible for a connector without an outbox, and for an outbox whose rows may be deleted. For these
+pipelines the watch stores the fault itself, as a *gap*, and reports the gap until it is closed.
+
+A gap is stored in the gap table beside the outbox (see `servers.state.gap_table`). If that table is missing
+or may not be written, the gap is stored in a local file (see `past.gap_files`).
 """
 
 from __future__ import annotations
@@ -38,12 +42,19 @@ from outbox_pipeline.watch.sources.kafka import NO_GROUP
 
 APPLICATION_NAME = "outboxctl gaps"
 SLOT_RECREATED = "slot_recreated"
+_STORED_LOCALLY = (
+    "a loss of events is recorded only on this machine, because it could not be stored in the database. "
+    "To accept the loss, run outboxctl write-off on this machine, as the same user and with the same "
+    "definition file or connection options"
+)
 
 
 def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
-    """Return a gap for each fault that skips rows now, unless the rows are `compared`. Performs no I/O.
+    """Return a gap for each fault that is making the connector skip rows at present. Performs no I/O.
 
-    An offset from before a restore is always a gap, because it looks valid once the WAL has passed it.
+    `compared` means that the reconciliation looks for every row on Kafka, so that skipped rows need no gap.
+    A stored offset from before a database restore gets a gap even then, because the fault becomes invisible
+    once the WAL has grown past that offset.
     """
     offset = facts.present.offset
     has_run = facts.slot is not None or offset is not None or seen_before(facts)
@@ -75,11 +86,13 @@ def _gap_of(facts: Facts, finding: Finding) -> Gap:
 
 
 def recreated_slot(facts: Facts, since: float) -> Gap | None:
-    """Return a gap if the slot was dropped and made anew between two samples after `since`. No I/O.
+    """Return a gap if the slot was dropped and created again between the last two samples. No I/O.
 
-    A slot has no identity, and a new one soon looks like the old. But its count of decoded transactions
-    starts again, which otherwise happens only when the statistics are reset, as they are by a crash. A new
-    slot that has already overtaken the old count is not noticed.
+    The earlier sample is ignored if it was taken before the epoch time `since`.
+
+    PostgreSQL gives a slot no identity, so a new slot soon looks like the old one. But the slot's counter of
+    decoded transactions, total_txns, starts again at zero. Otherwise that happens only when the statistics
+    are reset, for example by a crash. A new slot whose counter has overtaken the old value is not noticed.
     """
     now = facts.present
     before = next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
@@ -90,11 +103,14 @@ def recreated_slot(facts: Facts, since: float) -> Gap | None:
         return None
     if now.total_txns >= before.total_txns:
         return None
-    return Gap(SLOT_RECREATED, f"slot {facts.names.slot} was dropped and made anew")
+    return Gap(SLOT_RECREATED, f"slot {facts.names.slot} was dropped and created again")
 
 
 class GapMemory:
-    """Stores the gaps of one slot. Those that it can store nowhere, it keeps until the process ends."""
+    """Detects and stores the gaps of one slot.
+
+    A gap that can be written neither to the gap table nor to a file is kept in memory until the process ends.
+    """
 
     def __init__(self, definition: Definition, *, store: bool = True) -> None:
         """With `store=False` nothing is written to the database; gaps are still written to files."""
@@ -102,18 +118,19 @@ class GapMemory:
         self._files = GapFiles.of(os.environ, definition)
         self._unstored: dict[str, Gap] = {}
         self._present: set[str] = set()  # the codes of the faults at the last sample
-        self._outliving: set[tuple[str, str]] = set()  # gaps that were found to hold for a new server too
+        # The (gap code, new server) pairs for which Kafka has shown that the topics are older than the gap.
+        self._outliving: set[tuple[str, str]] = set()
         self._expiry = UnreadExpiry(definition)
         self._compared = definition.ownership.has_outbox and definition.outbox.rows is RowPolicy.KEPT
 
     def record_gaps(self, facts: Facts) -> Facts:
-        """Store the gaps that `facts` shows, and return `facts` with all open gaps in its sample.
+        """Store the gaps that `facts` shows, and return `facts` with all open gaps added to its sample.
 
-        This may commit to the gap table, write and remove files on this machine, and ask Kafka. The arrivals
-        in the result are without the rows that have been written off on this machine.
+        This may commit to the gap table, write and remove local files, and query Kafka. Lost rows that were
+        written off on this machine are removed from the `arrivals` of the result.
         """
         database, status = facts.postgres, facts.sample.reconciliation
-        # The rows of a renamed table are compared later.
+        # While the outbox table is absent, keep the last answer: a renamed table's rows are compared later.
         if database is not None and database.outbox is not None:
             self._compared = status is not None and not status.unavailable and status.kept_since is not None
 
@@ -122,7 +139,7 @@ class GapMemory:
             in_table = {gap.code: gap for gap in database.gap_table.open}
         on_machine = {gap.code: gap for gap in self._files.read()}
 
-        # Forget the local gaps that the table has taken over, and those that no longer apply.
+        # Forget the local gaps that are now in the gap table, and the gaps that no longer apply.
         for gap in [*on_machine.values(), *self._unstored.values()]:
             is_settled = gap.code in in_table or _is_decided(facts, gap)
             if is_settled or self._check_servers_discarded(facts, gap):
@@ -139,19 +156,19 @@ class GapMemory:
 
         notes = facts.notes
         if on_machine and facts.names.capture is Capture.OUTBOX:
-            where = "a gap is stored on this machine, since it cannot be stored beside the outbox"
-            notes += (f"{where}: the command write-off, here and in place of this command, accepts it",)
+            notes += (_STORED_LOCALLY,)
         try:
             known |= self._store_unstored(facts)
         except OSError as error:
             problem = f"{self._files.folder} cannot be written ({error.strerror})"
-            notes += (f"{problem}: this process forgets the loss when it ends; set XDG_STATE_HOME",)
+            remedy = "Set XDG_STATE_HOME to a writable directory"
+            notes += (f"{problem}, so the loss of events will be forgotten when this process ends. {remedy}",)
 
         gaps = tuple(known.values())
         return replace(facts, notes=notes, sample=replace(facts.sample, gaps=gaps))
 
     def _remove_file(self, gap: Gap) -> bool:
-        """Try to remove a gap's file. Returns False if the gap stays open, because its format is unknown."""
+        """Try to remove a gap's file. Return False if the file has an unknown format and is left alone."""
         try:
             with suppress(OSError):
                 self._files.remove(gap)
@@ -160,10 +177,11 @@ class GapMemory:
         return True
 
     def _check_servers_discarded(self, facts: Facts, gap: Gap) -> bool:
-        """Return whether both the database and the topics that a gap was about have been thrown away.
+        """Return whether both the database and the topics in which a gap occurred have since been replaced.
 
-        Another PostgreSQL server is not enough: after an upgrade or a move, the topics still lack the events.
-        Kafka may be asked for the age of the topics. What cannot be found out counts as False.
+        A new PostgreSQL server alone is not enough: after an upgrade or a move, the old topics still lack the
+        events. Kafka may be queried for the age of the topics. If the answer cannot be found, the result is
+        False, so the gap stays open.
         """
         server, kafka, connect = facts.present.system_identifier, facts.kafka, facts.connect
         if server is None or gap.server in (None, server) or gap.seen_at is None:
@@ -172,7 +190,7 @@ class GapMemory:
             return False
 
         written = [partition for partition, end in kafka.ends.items() if end]
-        if not written:  # unless Kafka merely hides them from this user
+        if not written:  # the topics are empty or gone, unless Kafka merely hides them from this user
             return bool(kafka.ends) or (connect.offset_lsn is None and not connect.used_topics)
 
         try:
@@ -181,24 +199,26 @@ class GapMemory:
         except (OutboxError, KafkaException):
             return False
 
-        # The topics are newer than the gap only if the first record since then is their very first.
+        # The topics are newer than the gap only if, in every partition, the first later record has offset 0.
         if any(first_since_gap.values()):
             self._outliving.add((gap.code, server))
         return all(first_since_gap.get(partition) == 0 for partition in written)
 
     def _note_faults(self, facts: Facts, known: dict[str, Gap], accepted: list[ScopePart]) -> None:
-        """Add the gaps of the present faults to `_unstored`.
+        """Add a gap to `_unstored` for each fault that has appeared since the last sample.
 
-        A fault that has lasted since the last sample is not added again while its gap is open. One that has
-        come back is, because it is a loss that was not shown yet, and so is any fault in this process's first
-        sample. Its gap gets a new id, which a write-off that was printed earlier does not cover.
+        A fault that was already present in the last sample is not added again while its gap is open. A fault
+        that went away and came back is a further loss, so it is added again, as is every fault in the first
+        sample of this process. The gap then gets a new id, so that a `write-off` command that was printed
+        earlier cannot accept a loss that nobody has seen.
 
-        `known` has the stored gaps by code, and `accepted` what has been written off on this machine.
+        `known` holds the stored gaps by code. `accepted` holds the scopes of the write-offs on this machine.
         """
         gaps = present_gaps(facts, compared=self._compared)
-        # The slot of an outbox is made anew by outboxctl recover, which records a gap itself.
+        # The slot of an outbox is recreated by outboxctl recover, which records a gap itself.
         if facts.names.capture is not Capture.OUTBOX:
-            # Another process may have looked since our last sample, and its finding has been written off.
+            # Another process may have reported the new slot since our last sample. If that gap has been
+            # written off, it must not be reported again.
             looked_at = max((part.number for part in accepted if part.kind is LossKind.GAP), default=0) / 1000
             skipped = gap_of_skipped_rows(facts, (known | self._unstored).get(NO_RECORDS))
             gaps += filter(None, [recreated_slot(facts, since=looked_at), skipped])
@@ -210,11 +230,11 @@ class GapMemory:
         self._present = {gap.code for gap in gaps}
 
     def _note_expired(self, facts: Facts, known: dict[str, Gap]) -> None:
-        """Add to `_unstored` a gap for each new loss of records that a consumer group had not read.
+        """Add a gap to `_unstored` whenever Kafka has deleted records that a consumer group had not read.
 
-        It replaces an earlier gap of the same group and topic, which is taken out of `known`, and whose file
-        is removed. Only the gap table remembers that such a loss was written off. After a write-off on this
-        machine, it is reported again until the group has moved past the deleted records.
+        The new gap replaces an earlier gap of the same group and topic, which is removed from `known` and
+        the local files. Only the gap table remembers that such a loss was written off. After a write-off on
+        this machine, the loss is reported again until the group has moved past the deleted records.
         """
         shard = self._definition.shard
         if facts.read_elsewhere or (shard and shard.number > 1):  # all shards see the same groups
@@ -232,13 +252,14 @@ class GapMemory:
             self._unstored[gap.code] = _seen(gap, None, facts.present)
 
     def _store_unstored(self, facts: Facts) -> dict[str, Gap]:
-        """Write the gaps in `_unstored` to the gap table, or failing that to files on this machine.
+        """Write the gaps in `_unstored` to the gap table, or to local files if that is not possible.
 
-        Returns those that went into the table, by code, with the ids that they have there. A gap whose file
-        has an unknown format stays in `_unstored`. Raises OSError if a file cannot be written.
+        Returns the gaps that were written to the table, by code, with the ids that the table gave them. A gap
+        whose existing file has an unknown format stays in `_unstored`. Raises OSError if a file cannot be
+        written.
 
-        For the table it opens a session of its own, commits each gap, and may wait 10 s for a lock. A gap of
-        expired records also closes the earlier ones of its group and topic there.
+        Writing to the table opens a separate session, commits each gap, and may wait 10 s for a lock. A gap
+        for expired records also closes the table's earlier gaps of the same consumer group and topic.
         """
         in_table = {}
         table = facts.postgres.gap_table if facts.postgres else None
@@ -253,7 +274,7 @@ class GapMemory:
                         in_table[gap.code] = replace(gap, id=gap_id)
                         del self._unstored[gap.code]
 
-        # What could not be stored in the table is kept on this machine.
+        # The gaps that could not be stored in the table go into local files.
         refused = {}
         for gap in self._unstored.values():
             try:
@@ -265,7 +286,10 @@ class GapMemory:
 
 
 def _seen(gap: Gap, earlier: Gap | None, now: Point) -> Gap:
-    """Return a gap as it is stored when its cause appears. If it is still open, it keeps its first time."""
+    """Return `gap` with the time, id and server under which it is stored.
+
+    If the `earlier` gap with the same code is still open, the two are merged and keep the earlier time.
+    """
     if earlier is None:
         return replace(gap, seen_at=now.at, id=int(now.at * 1000), server=now.system_identifier)
 
@@ -276,12 +300,16 @@ def _seen(gap: Gap, earlier: Gap | None, now: Point) -> Gap:
 
 
 def _have_one_subject(gap: Gap, other: Gap) -> bool:
+    """Return whether both gaps are about expired records of the same consumer group and topic."""
     first, second = ExpiredRecords.of(gap), ExpiredRecords.of(other)
     return first is not None and second is not None and first.subject == second.subject
 
 
 def _is_decided(facts: Facts, gap: Gap) -> bool:
-    """Return whether every row has been compared since the gap, so that missing ones are named instead."""
+    """Return whether the reconciliation has looked for every row on Kafka since the gap was seen.
+
+    The gap is then no longer needed, because any lost events are reported by their ids.
+    """
     status, age = facts.sample.reconciliation, delivery.comparison_age(facts)
     # Unless PostgreSQL has kept every row since the gap was seen, a lost event may have no row to compare.
     if status is None or not status.had_rows_at(gap.seen_at):
