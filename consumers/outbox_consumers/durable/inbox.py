@@ -126,11 +126,13 @@ class DurableInbox(JobApplication):
                 f"lease={lease:g}, grace={grace:g}: "
                 "lease must be at least 1 second, and grace must not be negative"
             )
+
         policies = policies or Policies()
         timeouts = timeouts or Timeouts()
         orm = orm_of(sessions)
         database = Database(dsn_of(dsn, orm), name, table, timeouts.lock, idle_timeout=0)
         super().__init__(name, database, grace, id_retention)
+
         self._orm = orm
         self._retry = retry or RetryStrategy()
         self._concurrency = concurrency
@@ -140,10 +142,12 @@ class DurableInbox(JobApplication):
         self._retention = retention_seconds(retention)
         self._stale: OnStale = "stop" if policies.stale == "dead_letter" else policies.stale
         self._layout = foreign_layout(record)
+
         self._routes = Routes()
         self._writer = JobWriter(name, table, notify)
         # All event types share this batch handler, so that one INSERT stores events of different types.
         self._store = Route(name, self._writer.enqueue, batch_size)
+
         if kafka is not None or topics:
             self._receiver = Consumer(
                 name, kafka=kafka or {}, topics=topics, dsn=self.dsn, table=table, batch_size=batch_size,
@@ -197,6 +201,7 @@ class DurableInbox(JobApplication):
                 ),
                 event_type,
             )
+
             if self._receiver is not None:
                 self._receiver._routes.by_type[name.encode()] = self._store
             return function
@@ -304,18 +309,21 @@ class DurableInbox(JobApplication):
     def _add_steps(self, transaction: Joined, jobs: Sequence[tuple[Job, Event]]) -> Steps[int]:
         named = [job.id for job, _ in jobs if job.id is not None]
         fresh: set[Any] = set((yield from claim_steps(self.name, named, self.table, self._stale)))
+
         unused = set(fresh)  # of several jobs with the same id, only the first is new
         new = []
         for job, event in jobs:
             if job.id is None or job.id in unused:
                 unused.discard(job.id)
                 new.append((job, event))
+
         try:
             if new:
                 yield from self._writer.enqueue_steps(
                     transaction, [e for _, e in new], [job for job, _ in new]
                 )
         except Exception:
+            # No job was stored, so release the claimed ids in case the caller commits all the same.
             if fresh:
                 with suppress(Exception):  # fails if the transaction is aborted, which releases them too
                     yield give_back_statement(self.name, self.table, fresh)

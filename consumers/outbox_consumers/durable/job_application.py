@@ -176,6 +176,7 @@ class JobApplication(ABC):
         if self._receiver is not None:
             receive = partial(self._receiver._consume_alone, self._stop)
             roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver._monitored())
+
         if self._orm is not None:  # a mistake is reported once, and not by each worker again and again
             with (
                 outage_as_unreachable(),
@@ -185,6 +186,7 @@ class JobApplication(ABC):
             ):
                 pass
             self._orm.before_fork()
+
         with self._stop.run():
             Fleet(roles, self._expire, self._grace, listen).run(self._stop)
 
@@ -230,6 +232,7 @@ class JobApplication(ABC):
         health = self._monitored().health()
         if self._receiver is None or not self._receiver._state.running:
             return health
+
         receiver = self._receiver.health()
         return replace(
             health,

@@ -36,6 +36,7 @@ class QueuedJobsTrial(Trial):
             await transaction.commit()
         finally:
             await transaction.close()
+
         rows = [dict(zip(_COLUMNS, values, strict=True)) for values in taken]
         queued = [event_of(row | {"headers": json.loads(row["headers"])}, self.layout) for row in rows]
         return await Trial._run(self, new_transaction, call, [*queued, *events])

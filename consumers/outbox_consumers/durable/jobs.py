@@ -81,6 +81,7 @@ class Job:
                 f"the data of job {self.type} is a string that holds JSON, which would be encoded twice",
                 remedy="pass the value itself, or the string as bytes",
             )
+
         cause = current_cause()
         try:
             if is_payload_class(type(self.data)):
@@ -235,6 +236,7 @@ def states(
         cursor.execute(sql.of(table)["durable_status"], {"consumer": consumer})
     except errors.UndefinedTable:
         raise missing(table) from None
+
     by_consumer: dict[str, dict[str, Count]] = {}
     for name, state, jobs, oldest in cursor:
         by_consumer.setdefault(name, {})[state] = Count(jobs, oldest)

@@ -81,6 +81,7 @@ class JobsInProgress:
         """Note that a handler is called. Returns False if its job has been released, so that it must not."""
         if not self.remove(attempt.job):
             return False
+
         with self._lock:
             attempt.began_at = self._progress_at = now
             self._running.add(attempt)
@@ -167,11 +168,13 @@ class LeaseRenewal:
         self._counters = counters
         self._watchdog = watchdog
         self._clock = clock
+
         self._sql = sql.of(table)
         self._channel = job_tables.channel(table, self._consumer)
         self._thread = threading.Thread(target=self._run, name="outbox lease", daemon=True)
         self._stopped = threading.Event()
         self._woken = threading.Event()
+
         self.conn: psycopg.Connection[Any] | None = None  # for the watchdog
         self.label = ""  # the application_name of its handlers' transactions
         self.dead_jobs: int | None = None  # of all workers; counted at each renewal
@@ -240,11 +243,13 @@ class LeaseRenewal:
         while not self._stopped.is_set():
             for _ in conn.notifies(timeout=0 if purging else tick, stop_after=1):
                 self._woken.set()
+
             self._check_running(conn)
             if self._clock() >= self._extend_at:
                 self._extend(conn)
                 self._extend_at = self._clock() + self._lease.interval
                 self._count_dead_jobs(conn)
+
             if self._clock() >= self._check_at:
                 self._rescue_jobs(conn)
                 self._check_at = self._clock() + CHECK_SECONDS
@@ -255,10 +260,12 @@ class LeaseRenewal:
     def _extend(self, conn: psycopg.Connection[Any]) -> None:
         """Extend the worker's lease. If the database reports that the lease is lost, stop renewing it."""
         worker = self._worker
+        # The lease is counted from before the statement, so it never ends later here than in the database.
         begun = self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
             alive = conn.execute(self._sql["durable_heartbeat"], values).rowcount == 1
+            # The worker may have registered again meanwhile, and the answer is then about its old lease.
             if worker == self._worker:
                 if alive:
                     self._expires_at = begun + self._lease.seconds
@@ -274,10 +281,12 @@ class LeaseRenewal:
         values = {"consumer": self._consumer}
         dead = conn.execute(self._sql["durable_remove_expired_workers"], values).fetchall()
         rescued = conn.execute(self._sql["durable_take_back"], values, prepare=False).rowcount
+
         for name, ended in dead:
             log.warning(
                 "the lease of worker %s has expired%s", name, ", its session was terminated" if ended else ""
             )
+
         if rescued:
             log.warning("%d jobs of dead workers are ready again", rescued)
             self._counters.rescued += rescued
@@ -289,6 +298,7 @@ class LeaseRenewal:
         now = self._clock()
         if worker is None:
             return
+
         try:
             if self._jobs.stalled_seconds(now) >= SLOW_JOB_SECONDS:
                 self._release_others(conn, worker)
@@ -303,6 +313,7 @@ class LeaseRenewal:
         handled = self._jobs.take_handled()
         if not (waiting or handled):
             return
+
         with conn.transaction():
             if waiting:
                 self._counters.given_back += self._queue.give_back(conn, worker, waiting)

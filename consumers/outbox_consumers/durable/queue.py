@@ -65,14 +65,18 @@ class JobQueue(KeyQueues):
         cursor.nextset()
         preparing = self._lock_and_plan(conn, cursor.fetchall())
         preparing.append(self._bound(conn, "durable_make_due_ready", limit=ACTIVATE_AT_ONCE))
+
         taking = self._bound(conn, "durable_take", worker=worker, limit=limit)
         cursor = execute_together(conn, [*preparing, taking, "COMMIT"])
+
+        # Each statement has a result of its own. The jobs follow those of the preparing statements.
         for _ in preparing:
             cursor.nextset()
         cursor.row_factory = dict_row
         rows = cursor.fetchall()
         cursor.nextset()
         require_commit(cursor.statusmessage)
+
         jobs = [leased_job(row, self._layout) for row in rows]
         return sorted(jobs, key=lambda job: (-job.priority, job.position))
 

@@ -80,6 +80,7 @@ class RegisteredWorker(ABC):
         self._settings = settings
         self._counters = counters
         self._now = now
+
         self._bookkeeping = WorkerConnection(database)
         self._queue = JobQueue(database.consumer, database.table, settings.retention, settings.layout)
         self._jobs = JobsInProgress()
@@ -87,6 +88,7 @@ class RegisteredWorker(ABC):
         self.renewal = LeaseRenewal(
             database, settings.lease, self._jobs, self._queue, counters, self.watchdog, now
         )
+
         self._sql = sql.of(database.table)
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
         self._registered_conn: psycopg.Connection[Any] | None = None
@@ -106,6 +108,7 @@ class RegisteredWorker(ABC):
             self._bookkeeping.open()
             running.enter_context(self._prepare_run(host))
             self._ensure_registered()
+
             running.enter_context(explaining_vanished_tables())
             running.enter_context(
                 self.watchdog.run_in_background(
@@ -114,9 +117,11 @@ class RegisteredWorker(ABC):
                     lambda: [self._bookkeeping.current, self.renewal.conn],
                 )
             )
+
             self.renewal.start()
             running.callback(self.renewal.stop)
             running.callback(self._unregister)
+
             host.started()
             while not host.stopping():
                 self._work_once(host.stopping)
@@ -152,10 +157,14 @@ class RegisteredWorker(ABC):
         """
         if self._is_registered():
             return
+
         conn = self._bookkeeping.connection()
+        # Give up the old registration first. Its id is kept until the commit below, so that a failed attempt
+        # can be repeated.
         self._former_id = self._worker_id or self._former_id
         self._worker_id = 0
         self.renewal.set_worker(None)
+
         values = {
             "consumer": self._settings.database.consumer,
             "name": self._name,
@@ -169,6 +178,7 @@ class RegisteredWorker(ABC):
         except errors.UndefinedTable:
             raise missing(self._settings.database.table) from None
         self._bookkeeping.commit()
+
         assert row is not None
         self._worker_id = row[0]
         self._former_id = 0

@@ -86,6 +86,7 @@ class JobWorker(RegisteredWorker):
         self._routes = routes
         self._executor: Executor  # this and the next are set when it runs
         self._new_transaction: NewTransaction
+
         self._pool = self._new_pool()
         self._unsubmitted: deque[LeasedJob] = deque()
         self._submitted: dict[Call, JobAttempt] = {}
@@ -95,6 +96,7 @@ class JobWorker(RegisteredWorker):
         self._next_take = 0.0
         self._next_flush = math.inf
         self._unknown_types: set[str] = set()
+
         self._put_off: LeasedJob | None = None  # met an outage or a lock, and no job has ended since
         self._put_off_at = 0.0
 
@@ -139,6 +141,7 @@ class JobWorker(RegisteredWorker):
     def _work_once(self, stopping: Callable[[], bool]) -> None:
         if not self._is_registered():
             self._finish()  # registering anew would give the running jobs to other workers
+
         try:
             self._ensure_registered()
             if count := self._jobs_to_take():
@@ -147,11 +150,13 @@ class JobWorker(RegisteredWorker):
             self._back_off_or_raise(error)
             return
         self._outages = 0
+
         self._submit()
         if self._submitted:
             self._collect(GROUP_SECONDS)
         if self._now() >= self._next_flush or self._held == 0:
             self._flush_handled()
+
         idle = self._held == 0 and self._jobs_to_take() == 0
         if idle and self._now() > self._put_off_at + 3 * POLL_SECONDS:  # or it would have been taken again
             self._note_progress()
@@ -162,6 +167,8 @@ class JobWorker(RegisteredWorker):
     def _finish(self) -> None:
         """Release the jobs that have not begun, and wait for the others or for their cancellation."""
         self._release_waiting()
+
+        # A cancelled handler may never return, so the wait is limited once all of them are cancelled.
         give_up_at = math.inf
         while self._submitted and time.monotonic() < give_up_at:
             self._collect(CHECK_SECONDS)
@@ -185,8 +192,10 @@ class JobWorker(RegisteredWorker):
             refill_below += self._prefetched // 2
         if self._held >= refill_below or time.monotonic() < self._next_take:
             return 0
+        # A job whose last worker died must run alone, so no other job is taken beside it.
         if self._suspect_runs() or any(job.suspect for job in self._unsubmitted):
             return 0
+
         # The prefetch doubles with each take, as far as the handlers get through it in PREFETCH_SECONDS.
         handled_in_time = concurrency * PREFETCH_SECONDS / max(self._job_seconds, 1e-6)
         prefetch = int(min(handled_in_time, 2 * self._prefetched + 1, MAX_PREFETCH))
@@ -195,9 +204,11 @@ class JobWorker(RegisteredWorker):
     def _take(self, limit: int) -> list[LeasedJob]:
         with self._bookkeeping.in_autocommit() as conn:
             jobs = self._queue.take(conn, self._worker_id, limit)
+
         self._counters.taken += len(jobs)
         self._jobs.add(jobs, self._now())
         self._unsubmitted.extend(jobs)
+
         self._more_ready = len(jobs) == limit
         self._prefetched = max(0, self._held - self._settings.concurrency)
         self._next_take = 0.0 if self._more_ready else time.monotonic() + POLL_SECONDS
@@ -229,11 +240,13 @@ class JobWorker(RegisteredWorker):
             if self._jobs.remove(job):
                 self._mark_dead(job, job.attempts, CrashedTooOften("its worker died each time"))
             return
+
         if job.suspect and self._jobs.is_waiting(job):
             # A worker died holding this job. It runs alone, so that another crash can be attributed to it.
             self._release_waiting(but=job)
         if job.suspect or (self._settings.concurrency == 1 and route.seconds > GROUP_SECONDS):
             self._flush_handled()  # or the handled jobs would wait for this one
+
         attempt = JobAttempt(job, route, self._worker_id)
         attempts = Attempts(
             self._new_transaction, self._executor, self.watchdog, self._settings.database.schemas
@@ -266,11 +279,15 @@ class JobWorker(RegisteredWorker):
             attempt = self._submitted.pop(call)
             error = call.error
             self._next_take = 0.0  # the next job of its key is ready
+            # If the handler was never called, the job was released or the lease was lost while it waited.
             if attempt.began_at is None:
                 continue
+
             attempt.route.note_duration(attempt.seconds)
             self._job_seconds = attempt.route.seconds
+
             if attempt.abandoned and isinstance(error, Exception):
+                # The thread that renews the lease has already recorded this failure.
                 self._note_progress()
             elif error is None:
                 self._note_done(attempt)
@@ -280,6 +297,7 @@ class JobWorker(RegisteredWorker):
                 self._give_back([attempt.job])
                 if not isinstance(error, HandlerCancelled):
                     fatal = error
+
         if fatal is not None:
             raise fatal
 
@@ -315,6 +333,7 @@ class JobWorker(RegisteredWorker):
         if is_lost_job(error):
             self._count_fenced(1)
             return
+
         if isinstance(error, InboxUnusable | Stopped):  # would stop a consumer, but fails this job alone
             kind = FailureKind.EVENT
         else:
@@ -323,7 +342,9 @@ class JobWorker(RegisteredWorker):
         decision = decide(kind, FailureHistory(job.attempts), policy, datetime.now(UTC), random.random())
         attempts = decision.history.attempts
         delay = decision.delay
+
         if kind in (FailureKind.OUTAGE, FailureKind.TRANSIENT):
+            # The job is not at fault, so this does not use up one of its attempts.
             self._counters.transient += 1
             self._put_off = job
             self._put_off_at = self._now()
@@ -333,14 +354,17 @@ class JobWorker(RegisteredWorker):
             )  # fmt: skip
             self._give_back([job], delay)
             return
+
         if isinstance(error, TimeLimitExceeded):
             self._counters.timeouts += 1
         else:
             self._counters.failed += 1
         self._note_progress()
+
         if decision.disposition is Disposition.DEAD_LETTER:
             self._mark_dead(job, attempts, error)
             return
+
         log.error(
             "%r failed, attempt %d, trying again in %.1f s: %s", job.event, attempts, delay, describe(error),
             exc_info=exc_info(error), extra=log_fields(job.event, attempts),

@@ -67,11 +67,13 @@ def run(
         problem = " ".join((error.diag.message_primary or str(error)).split())
         where = f"PostgreSQL, database {definition.postgres.database}"
         raise Unreachable(problem, where=where, remedy="run the command again") from error
+
     waiter = waiter or Waiter()
     if settings.workers > 1:
         return supervise(
             definition, stripes, settings, on_progress=on_progress, stop=stop, waiter=waiter, listen=listen
         )
+
     worker = RelayWorker(definition, stripes, settings, on_progress=on_progress, waiter=waiter, stop=stop)
     shown = MonitoredRelay(definition.pipeline, 1, lambda: (worker.report,))
     with serve_health(shown, listen, on_progress):

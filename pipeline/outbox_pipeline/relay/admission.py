@@ -62,13 +62,17 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
     """
     destination = destination_of(definition)
     destination.check_definition()
+
     names = relay_names(definition)
     found = publisher.read_relay_settings(conn, names)
     if found is None:
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=_SET_UP)
     pipeline, stripes = found
+
     _check_table(conn, definition)
     tables.refuse_referenced(conn, definition.outbox.table)
+
+    # Plan the set-up without applying it. Whatever the plan would create is missing.
     rows = row_format.read(conn, definition)
     options = relay_objects.SetUpOptions(stripes, notify=False, archive=settings.mode is Mode.ARCHIVE)
     live = relay_objects.read(conn, names)
@@ -80,8 +84,10 @@ def check_start(conn: Connection, definition: Definition, settings: RelaySetting
         what = ", ".join(missing)
         archive = " --archive" if settings.mode is Mode.ARCHIVE else ""
         raise Failed(f"{what} is missing", where=planned.name, remedy=_SET_UP + archive)
+
     identity.refuse_other_database(conn, definition, None)
     publisher.refuse_relay_while_connected(conn, definition)
+
     destination.admit(stripes, transactions=settings.transactions)
     published = destination.read_last_published(
         stripes, START_TIMEOUT_SECONDS, transactions=settings.transactions
@@ -103,7 +109,9 @@ def open_session(
     Other failures raise Unreachable or psycopg.Error.
     """
     destination, names = destination_of(definition), relay_names(definition)
+    # Kafka's batch numbers must be read before PostgreSQL's; see `find_stripes_ahead`.
     published = destination.read_last_published(stripes, SESSION_TIMEOUT_SECONDS, transactions=transactions)
+
     session = RelaySession.open(definition, stripes)
     try:
         while not session.try_enter():
@@ -111,12 +119,14 @@ def open_session(
                 session.close()
                 return None
             waiter.wait(SWITCH_POLL_SECONDS)
+
         # The address may lead to another database than at the start.
         if difference := origin.read(session.conn, definition).difference:
             raise identity.refusal(session.conn, definition, difference)
         publisher.check_still_relay(session.conn, definition)
         tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
         _refuse_other_destination(session.conn, definition, names)
+
         if find_stripes_ahead(session.conn, names, published):
             # `admit` reads all topics, which takes longer than a worker's session may be idle.
             with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
@@ -124,6 +134,7 @@ def open_session(
     except BaseException:
         session.close()
         raise
+
     return session
 
 
@@ -136,6 +147,7 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
     own = definition.destination
     if not read_other_destinations():
         return
+
     time.sleep(SWITCH_POLL_SECONDS)  # a session that is ending releases its locks one by one
     if found := read_other_destinations():
         raise Refused(
@@ -161,6 +173,7 @@ def admit(conn: Connection, definition: Definition, names: RelayNames, published
     if found:
         refuse_relay_elsewhere(conn, definition)
     admit_relay(conn, definition, restored=bool(found))
+
     catch_up = statements.compose("relay_adopt_batch_number", batch=names.qualified(names.batch))
     for stripe, n in found.items():
         conn.execute(catch_up, {"stripe": stripe, "n": n})
@@ -178,6 +191,7 @@ def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
     settings = publisher.read_relay_settings(conn, names)
     if settings is None:
         return
+
     first: dict[int, int] | None = None
     for _ in backoff.pace_attempts(OTHER_RELAY_SECONDS, 1.0):
         try:
@@ -186,9 +200,11 @@ def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
             )
         except OutboxError:
             return  # a relay without transactions stores no numbers
+
         ahead = find_stripes_ahead(conn, names, published)
         if not ahead:
             return
+
         first = first or ahead
         if any(number > first.get(stripe, 0) for stripe, number in ahead.items()):
             raise identity.refusal(conn, definition, "its relay is publishing from another database")
@@ -243,9 +259,11 @@ def admit_relay(conn: Connection, definition: Definition, *, restored: bool = Fa
     found = publisher.read_stored(conn, definition)
     if found is Publisher.RELAY and not restored:
         return
+
     empty = publisher.outbox_is_empty(conn, definition)
     if not empty:
         _prove_unpublished(conn, definition, found, restored)
+
     why = publisher.Why.OUTBOX_EMPTY if empty else publisher.Why.NOTHING_PUBLISHED
     publisher.write(conn, definition, Publisher.RELAY, why)
 
@@ -261,6 +279,7 @@ def _prove_unpublished(
             where=table,
             remedy=publisher.with_kafka(definition, TO_RELAY),
         )
+
     if found is None and not definition.ownership.our_table:
         had_connector = not definition.ownership.our_connector or gap_table.exists(conn, definition)
         raise Refused(
@@ -268,12 +287,14 @@ def _prove_unpublished(
             where=table,
             remedy=TO_RELAY if had_connector else _FROM_POLLER,
         )
+
     count = destination_of(definition).count_published(conn)
     if count is None:
         if found is None and gap_table.exists(conn, definition):  # created only for Kafka
             problem = "a connector was set up for this outbox: its rows may be in Kafka already"
             raise Refused(problem, where=table, remedy=publisher.with_kafka(definition, TO_RELAY))
         return
+
     # Another relay may have been admitted and have published rows since this one started.
     began = not restored and publisher.read_stored(conn, definition) is Publisher.RELAY
     if count and not began:

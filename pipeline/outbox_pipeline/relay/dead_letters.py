@@ -30,10 +30,12 @@ def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> 
     """
     tables.refuse_referenced(conn, definition.outbox.table)
     variant = outbox_shape.read(conn, definition.outbox).variant
+
     with delete_trigger.allow_deletes(conn):
         if not _exists(conn, definition):
             for name in (variant("relay_create_dead_letter"), "relay_create_blocking_index"):
                 conn.execute(_read_shape_and_compose(conn, definition, name))
+
         values = {"id": event_id, "cause": cause, "attempts": 1, "blocks": False}
         conn.execute(_read_shape_and_compose(conn, definition, variant("relay_add_dead_letter")), values)
 
@@ -56,9 +58,11 @@ def find(
     """
     if not _exists(conn, definition):
         return []
+
     wanted = outbox_shape.read(conn, definition.outbox).parse_id(str(event_id)) if event_id else None
     values = {"id": wanted, "aggregate_id": aggregate_id, "limit": limit, "sizes": sizes}
     values["after_time"], values["after"] = after
+
     with conn.cursor(row_factory=dict_row) as cursor:
         return cursor.execute(
             _read_shape_and_compose(conn, definition, "relay_list_dead_letters"), values

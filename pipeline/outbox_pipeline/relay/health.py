@@ -100,9 +100,11 @@ class MonitoredRelay:
         now = time.monotonic()
         begun = [report for report in reports if report.came_round_at]
         silent = max((now - report.came_round_at for report in begun), default=0.0)
+
         database = bool(begun) and all(report.database for report in begun)
         alive = silent <= SILENT_SECONDS
         healthy = alive and database and len(begun) >= self._wanted
+
         return RelayHealth(
             self._pipeline,
             healthy,
@@ -119,10 +121,12 @@ class MonitoredRelay:
         total = self._ended()
         for report in self._reports():
             total = total + report.counters
+
         for name, value in total.document().items():
             family = CounterMetricFamily(f"outbox_relay_{name}", HELP[name], labels=["pipeline"])
             family.add_metric([self._pipeline], value)
             yield family
+
         health = self.health()
         for name, number, text in (
             ("healthy", float(health.healthy), "1 while every worker is connected and its loop is running"),
@@ -143,6 +147,7 @@ def serve_health(
     if listen is None:
         yield
         return
+
     with open_health_port(shown, *listen) as port:
         on_progress(f"serving {base_url(listen[0], port)}health and /metrics")
         yield

@@ -68,11 +68,15 @@ def decide(rows: Sequence[Row], search: Search, error: RefusedBatch, on_poison: 
         return _with_dead_letters(rows, error.found, on_poison)
     if error.fault is Fault.OTHER:
         return RefusalDecision(search, wait=True)
+
+    # The fault lies in one row or in its topic. Act on that row if it is known which one it is.
     at = 0 if len(rows) == 1 else error.at
     if at is not None and error.fault is Fault.ROW:
         return _with_dead_letters(rows, [(at, error.problem)], on_poison)
     if at is not None:
         return _hold_back_type(rows, rows[at].aggregate_type)
+
+    # The broker did not name the row, so search for it by sending half of the batch.
     search = search.refused(len(rows))
     return RefusalDecision(search, rows=rows[: search.limit(len(rows))])
 
@@ -94,6 +98,7 @@ def _with_dead_letters(
             where=f"row {row.id} of aggregate {row.aggregate_type} {row.aggregate_id}",
             remedy=f"{repair}, or run with --on-poison block_aggregate",
         )
+
     causes = dict(found)
     blocked: set[tuple[str, str]] = set()
     kept: list[Row] = []
@@ -108,6 +113,7 @@ def _with_dead_letters(
                 blocked.add(aggregate)
         else:
             kept.append(row)
+
     return RefusalDecision(
         Search(), rows=kept, dead_letters=tuple(dead_letters), blocks=on_poison is OnPoison.BLOCK_AGGREGATE
     )

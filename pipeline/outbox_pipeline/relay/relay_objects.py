@@ -82,6 +82,7 @@ def read(conn: Connection, names: RelayNames) -> RelayObjects:
     }
     wanted["notify"] = f"{names.qualified(names.notify).as_string(conn)}()"
     wanted["table"] = names.qualified(names.outbox).as_string(conn)
+
     with conn.cursor(row_factory=dict_row) as cursor:
         row = cursor.execute(statements.get("relay_read_objects"), wanted).fetchone()
     return RelayObjects(**(row or {}))
@@ -113,6 +114,7 @@ def init(conn: Connection, definition: Definition, options: SetUpOptions, *, on_
     pipeline = Pipeline(conn, definition, on_progress)
     if read(conn, relay_names(definition)).settings:  # no step would notice a missing gap table
         _add_gaps(pipeline)
+
     done = apply_steps(pipeline, tuple(_steps(pipeline, options)))
     origin.record_if_missing(conn, definition, on_progress)
     return done
@@ -136,9 +138,11 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
         wide_publications.refuse_new_tables(
             conn, outbox.table, "relay", "history" if options.archive else "publisher"
         )
+
         shape = outbox_shape.read_planned(conn, outbox)
         if not definition.ownership.our_table:
             check_adopted(conn, definition, shape)
+
         rows = RowFormat(definition, shape)
         return plan_objects(
             read(conn, names), publisher.read_relay_settings(conn, names), names, rows, options
@@ -189,6 +193,7 @@ def plan_objects(
     name = f"{names.schema}.{names.settings}"
     if settings is not None and settings != (names.pipeline, options.stripes):
         return _other_settings(name, settings, names, options)
+    # The index hashes each aggregate modulo the number of stripes, so it is useless for another number.
     if live.stripe_of is not None and not _bare(live.stripe_of).endswith(f"&2147483647%{options.stripes}"):
         return blocked(
             KIND,
@@ -196,6 +201,7 @@ def plan_objects(
             f"index {names.index} was not created for {options.stripes} stripes",
             f"stop the relay, DROP INDEX {names.schema}.{names.index}, and run relay --init again",
         )
+
     values = {**identifiers(names, rows, options.stripes), "channel": sql.Literal(names.channel)}
     missing = [
         (what, outbox_shape.without_parameters(statements.compose(statement, **values)))
@@ -204,6 +210,7 @@ def plan_objects(
     missing += _missing_in_history(live, names, rows.shape)
     if not missing:
         return ObjectPlan(KIND, name, State.PRESENT)
+
     found = tuple(statement for _, statement in missing)
     changes = tuple(FieldChange(what, "missing", "present") for what, _ in missing)
     return ObjectPlan(KIND, name, State.MISSING, changes=changes, statement=text_of(found), sql=found)
@@ -226,6 +233,7 @@ def _missing(
             ("relay_create_history", "relay_create_history_default", "relay_create_history_identity"),
         ),
     )
+
     for there, what, names in wanted:
         if not there:
             yield from ((what, name) for name in names)
@@ -252,6 +260,7 @@ def _other_settings(
             f"the relay of pipeline {pipeline} publishes outbox {names.schema}.{names.outbox}",
             "give this pipeline an outbox of its own or, if you have renamed it, its former name",
         )
+
     return blocked(
         KIND,
         name,

@@ -74,9 +74,11 @@ class ScanStarts:
         if now >= self._since + FORGET_SECONDS:
             self.forget()
             self._since = now
+
         candidate = self._candidate
         if candidate is not None and candidate.writers & seen.writers:
             return None
+
         self._candidate = seen
         return candidate.position if candidate is not None else None
 

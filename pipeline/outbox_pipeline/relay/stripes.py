@@ -51,6 +51,7 @@ def moves(
     share = -(-stripes // max(1, workers))
     if len(mine) > share:
         return StripeMoves(release=tuple(sorted(mine)[share - len(mine) :]))
+
     free = [stripe for stripe in range(stripes) if stripe not in held]
     rng.shuffle(free)
     return StripeMoves(take=tuple(free[: share - len(mine)]))

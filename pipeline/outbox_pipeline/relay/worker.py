@@ -74,9 +74,11 @@ class RelayWorker:
         self._waiter = waiter
         self._stop = stop
         self._rng = random.Random()
+
         self._mine: dict[int, StripePublisher] = {}
         self._unwritable = UnwritableTopics()
         self._polling_delay = PollingDelay()
+
         self._next_rebalance = 0.0
         self._next_read = 0.0
         self._next_raise = 0.0
@@ -105,8 +107,10 @@ class RelayWorker:
             except (Unreachable, psycopg.Error) as error:
                 failures = self._back_off(failures, str(error))
                 continue
+
             if session is None:
                 break
+
             began, done = time.monotonic(), self.counters.batches
             try:
                 if self._work(session):
@@ -114,6 +118,7 @@ class RelayWorker:
             except psycopg.Error as error:
                 if postgres.is_refused(error):
                     raise postgres.failure(error) from error
+                # A session that published something, or lasted for a while, starts a new series of attempts.
                 if self.counters.batches > done or time.monotonic() - began > LONGEST_BACKOFF_SECONDS:
                     failures = 0
                 failures = self._back_off(failures, f"lost the session with PostgreSQL: {error}")
@@ -121,6 +126,7 @@ class RelayWorker:
                 self._abandon()
                 self.report.database, self.report.stripes = False, 0
                 session.close()
+
         if self._left_behind:
             raise self._left_behind
         return self.counters
@@ -128,16 +134,20 @@ class RelayWorker:
     def _open(self) -> RelaySession | None:
         place = (self._definition, self._stripes)
         if self._until is not None:
+            # `outboxctl switch` runs this worker while it locks out all others, so it must not register.
             session = RelaySession.open(*place)
             session.until = self._until
             return session
+
         transactions = self._settings.transactions
         return admission.open_session(*place, transactions=transactions, waiter=self._waiter, stop=self._stop)
 
     def _back_off(self, failures: int, why: str) -> int:
+        # Only the first failure of an outage is reported.
         if failures == 0:
             self._on_progress(" ".join(why.split()))
         self._waiter.watch(None)
+
         failures += 1
         deadline = time.monotonic() + backoff.delay(
             failures,
@@ -146,7 +156,9 @@ class RelayWorker:
             jitter=BACKOFF_JITTER,
             random=self._rng.random(),
         )
+
         while not self._stop.is_set() and (left := deadline - time.monotonic()) > 0:
+            # A worker that waits for a server must not look hung to the health check.
             self.report.came_round_at = time.monotonic()
             self._waiter.wait(left)
         return failures
@@ -169,20 +181,25 @@ class RelayWorker:
         self._next_rebalance = self._next_read = 0.0
         grace_ends: float | None = None
         self._left_behind = None
+
         while True:
             self.report.came_round_at, self.report.stripes = time.monotonic(), len(self._mine)
             self.report.database = True
+
             self._collect(session)
+            # When the worker is to end, each stripe is released as soon as its batch in flight is finished.
             if grace_ends or self._stop.is_set() or self._backlog_is_done(session):
                 grace_ends = grace_ends or time.monotonic() + GRACE_SECONDS
                 for owned in self._mine.values():
                     owned.to_release = True
             elif time.monotonic() >= self._next_rebalance:
                 self._rebalance(session)
+
             if session.take_notifications() or time.monotonic() >= self._next_read:
                 self._find_stripes_with_rows(session)
             self._advance(session)
             self._raise_scan_starts(session)
+
             if grace_ends is not None and (not self._mine or time.monotonic() >= grace_ends):
                 return True
             self._waiter.wait(0.0 if session.has_notification else self._idle_seconds(bool(grace_ends)))
@@ -191,6 +208,7 @@ class RelayWorker:
         moments = [self._next_rebalance, self._next_read]
         moments += [c.resume_at for c in self._mine.values() if c.phase is Phase.PAUSING]
         moments += [self._next_backlog_check] if self._settings.until_empty else []
+
         if any(
             c.phase is Phase.READY and (c.may_have_rows or c.progress.published) for c in self._mine.values()
         ):
@@ -202,13 +220,17 @@ class RelayWorker:
     def _rebalance(self, session: RelaySession) -> None:
         now = time.monotonic()
         self._next_rebalance = now + REBALANCE_SECONDS * self._rng.uniform(0.8, 1.0)
+
         seen = session.read_workers()
         if seen.slot and self._until is None:
             publisher.refuse_relay_while_connected(session.conn, self._definition)
+
+        # Just after the start, leave stripes for the configured workers that have not registered yet.
         workers = (
             max(seen.workers, self._settings.workers) if now < self._started + START_SECONDS else seen.workers
         )
         todo = moves(self._stripes, workers, mine=self._mine.keys(), held=seen.held, rng=self._rng)
+
         for stripe in todo.release:
             self._mine[stripe].to_release = True
         for stripe in todo.take:
@@ -252,11 +274,14 @@ class RelayWorker:
                 owned.producer.abandoned.set()
                 self._replace_producer(session, owned, Fenced("a call to the Kafka client is hanging"))
                 continue
+
             if future is None or not future.done():
                 continue
+
             owned.future = None
             self.counters.sent_again += owned.producer.sent_again
             owned.producer.sent_again = 0
+
             try:
                 answer = future.result()
             except Fenced as error:
@@ -284,13 +309,16 @@ class RelayWorker:
             # From then on, only a later owner can fence this producer.
             owned.phase = Phase.READY
             owned.progress = resume(session.read_noted_number(owned.stripe), answer)
+
             if owned.progress.unsent is not None:
+                # The previous owner stored a batch that is not known to be published. Send it again.
                 owned.rows = session.read_noted_rows(owned.stripe)
                 self.counters.sent_again += len(owned.rows)
                 self._check_and_send(session, owned)
             else:
                 owned.attempts = 0
             return
+
         self.counters.published += len(owned.rows)
         self.counters.batches += 1
         owned.search = owned.search.sent(len(owned.rows))
@@ -310,6 +338,7 @@ class RelayWorker:
         self.counters.fenced += 1
         self._on_progress(f"stripe {owned.stripe}: {error.problem}")
         del self._mine[owned.stripe]
+
         if owned.stripe in session.read_workers().mine:
             self._take_over(session, owned.stripe)
             new = self._mine[owned.stripe]
@@ -318,6 +347,9 @@ class RelayWorker:
     def _handle_refusal(self, session: RelaySession, owned: StripePublisher, error: RefusedBatch) -> None:
         self.counters.refused += 1
         decision = refusals.decide(owned.rows, owned.search, error, self._settings.on_poison)
+
+        # Commit the dead letters and the shortened batch together, so that the next owner of the stripe finds
+        # both or neither.
         n = owned.progress.last
         with session.conn.transaction():
             for row, cause in decision.dead_letters:
@@ -326,16 +358,19 @@ class RelayWorker:
                 session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=decision.blocks)
             if decision.rows is not None:
                 session.note(owned.stripe, n, decision.rows)
+
         if decision.unwritable:
             self._on_progress(
                 f"{decision.unwritable}: {error.problem}; its rows wait, the others are published"
             )
             self._unwritable.pause(decision.unwritable, time.monotonic())
+
         if decision.rows is not None:
             owned.rows = list(decision.rows)
         owned.search = decision.search
         if decision.wait:
             owned.pause(time.monotonic())
+
         if error.spent or not owned.producer.survives_refusal:
             self._replace_producer(session, owned, Fenced(error.problem))
         elif not decision.wait:
@@ -357,8 +392,10 @@ class RelayWorker:
             if ready
             else frozenset()
         )
+
         for stripe in found:
             self._mine[stripe].may_have_rows = True
+
         if found:
             self._polling_delay.found()
         else:
@@ -372,11 +409,13 @@ class RelayWorker:
                 owned.phase = Phase.READY  # the next owner sends the batch
             if owned.phase is Phase.PAUSING and now >= owned.resume_at:
                 self._send(owned)
+
             if owned.phase is not Phase.READY:
                 continue
             if owned.to_release:
                 self._release(session, owned)
             elif owned.may_have_rows or owned.progress.published is not None:
+                # This also removes the last published batch from the outbox, even if no rows wait.
                 self._read(session, owned)
 
     def _raise_scan_starts(self, session: RelaySession) -> None:
@@ -389,6 +428,7 @@ class RelayWorker:
         published = owned.progress.published
         if published is not None:
             session.clear(owned.stripe, published, self._settings.mode)
+
         session.release_stripe(owned.stripe)
         self._mine.pop(owned.stripe).producer.release()
 
@@ -403,10 +443,12 @@ class RelayWorker:
             unwritable=self._unwritable.now(time.monotonic()),
             mode=self._settings.mode,
         )
+
         owned.may_have_rows = False
         if not rows:
             owned.progress = Progress(last=progress.last)
             return
+
         owned.progress, owned.rows = Progress(last=n, unsent=n), rows
         self._check_and_send(session, owned)
 
@@ -429,15 +471,19 @@ class RelayWorker:
         if not self._settings.until_empty or not self._next_rebalance or now < self._next_backlog_check:
             return False
         self._next_backlog_check = now + BACKLOG_SECONDS
+
         unwritable = self._unwritable.now(now)
         if session.read_waiting_stripes(self._mine, unwritable, end):
             return False
+
+        # A stripe is stuck if its remaining rows all belong to topics that cannot be written.
         waiting = session.read_waiting_stripes(range(self._stripes), unwritable, end)
         stuck = (
             session.read_waiting_stripes(range(self._stripes), (), end) - waiting
             if unwritable
             else frozenset()
         )
+
         others = session.read_workers().held - self._mine.keys() if stuck else frozenset()
         # Only its owner learns that a stripe is stuck, so such owners must not wait for each other.
         if (stuck and not waiting) or (stuck & self._mine.keys() and waiting <= others):
@@ -446,6 +492,7 @@ class RelayWorker:
                 remedy="create the topic or grant write access to it, then run the relay again",
             )
             return True
+
         self._announce_wait_at = self._announce_wait_at or now + QUIET_SECONDS
         if waiting and now >= self._announce_wait_at:
             self._on_progress(

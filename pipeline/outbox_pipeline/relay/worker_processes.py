@@ -61,6 +61,7 @@ def supervise(
     port) for the combined health status and metrics.
     """
     processes = _WorkerProcesses(definition, stripes, settings, on_progress, stop)
+
     # The tracker would unblock SIGINT again if it were started with the first process.
     resource_tracker.ensure_running()
     supervisor = Supervisor(
@@ -72,9 +73,11 @@ def supervise(
         first_pause=FIRST_PAUSE_SECONDS,
         longest_pause=LONGEST_PAUSE_SECONDS,
     )
+
     shown = MonitoredRelay(definition.pipeline, settings.workers, processes.current, lambda: processes.total)
     with serve_health(shown, listen, on_progress):
         supervisor.run(stop.is_set, waiter)
+
     if processes.failure:
         raise processes.failure
     return processes.total
@@ -123,6 +126,7 @@ class _WorkerProcesses:
         report = self.reports.pop(ended.place, None)
         if report is not None:  # for a killed worker, use the last counters that it reported
             self.total += report.counters
+
         if ended.stopping or self.stop.is_set() or ended.code == 0:
             return False
         if ended.code > 0 and ended.place not in self.started:
@@ -133,6 +137,7 @@ class _WorkerProcesses:
                     '`if __name__ == "__main__":`',
                 )
             )
+
         self.on_progress(f"worker {ended.place} died (exit {ended.code}), starting another")
         return True
 
@@ -147,6 +152,7 @@ class _WorkerProcesses:
 def _work(definition: Definition, stripes: int, settings: RelaySettings, channel: Connection) -> None:
     trace_crashes()
     gc.set_threshold(COLLECTION_OBJECTS)
+    # A service manager may send SIGTERM to every process. The parent decides when this worker stops.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     stop, waiter, ended = Event(), Waiter(), Event()
 
@@ -171,6 +177,7 @@ def _work(definition: Definition, stripes: int, settings: RelaySettings, channel
     worker = RelayWorker(definition, stripes, settings, on_progress=send_to_parent, waiter=waiter, stop=stop)
     reporter = Thread(target=report, daemon=True)
     reporter.start()
+
     try:
         worker.run()
     except OutboxError as error:

@@ -129,6 +129,7 @@ class RelaySession:
         settled = self._starts.settled(self._read_horizon(), now)
         if settled is None:
             return
+
         values = {
             "stripes": list(stripes),
             "starts": [self._starts.of(stripe) for stripe in stripes],
@@ -196,6 +197,7 @@ class RelaySession:
             "until": self.until,
             "unwritable": list(unwritable),
         }
+
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
             return cursor.execute(self._statement("relay_read_next", mode), choice).fetchall()
 
@@ -237,6 +239,7 @@ def identifiers(
     columns, history = _column_lists(rows.shape), names.qualified(names.history)
     archived = sql.SQL(", archived AS (INSERT INTO {history} ({columns}) SELECT {columns} FROM gone)")
     archives = mode is Mode.ARCHIVE
+
     return {
         **places,
         **columns,
