@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from typing import Any, Final
 
@@ -79,6 +80,15 @@ def savepoints_in(conn: object) -> NewTransaction:
     return partial(PsycopgSavepoint, Pool(lambda: conn, 1), IN_A_TEST)
 
 
+class _State(Enum):
+    """How far a transaction has come. Giving the connection back returns it to the first state."""
+
+    UNCONNECTED = auto()  # a task may have chosen a connection, or may be waiting for one
+    BORROWED = auto()  # it has the connection to itself, and no transaction is open on it
+    UNGUARDED = auto()  # it has begun, and the handler has sent nothing but SET and LOCK
+    GUARDED = auto()
+
+
 class PsycopgTransaction(HandlerTransaction):
     """A transaction that holds a connection of the pool from its first statement to its end."""
 
@@ -89,16 +99,25 @@ class PsycopgTransaction(HandlerTransaction):
         self._pool = pool
         self._request: Future[psycopg.Connection[Any]] | None = None
         self._pooled: psycopg.Connection[Any] | None = None
-        self._borrowed = False
-        self._begun = False
-        self._running = False  # the handler
+        self._state = _State.UNCONNECTED
+
+        # What the handler does is independent of the state: our own statements may precede and follow it.
+        self._handler_conn: HandlerConnection | AsyncHandlerConnection | None = None
+        self._running = False
         self._next_is_setting = False
         self._aborted_by_cancellation = False
-        self._handler_conn: HandlerConnection | AsyncHandlerConnection | None = None
 
     @property
     def begun(self) -> bool:
-        return self._begun
+        return self._state in (_State.UNGUARDED, _State.GUARDED)
+
+    @property
+    def guarded(self) -> bool:
+        return self._state is _State.GUARDED
+
+    @property
+    def _borrowed(self) -> bool:
+        return self._state is not _State.UNCONNECTED
 
     # -- For the handler's connection
 
@@ -158,18 +177,19 @@ class PsycopgTransaction(HandlerTransaction):
         """
         await self.borrow()
         self._note_activity()
-        if self._begun and self._status() == Status.IDLE:
+        if self.begun and self._status() == Status.IDLE:
             raise self.ended_by_handler()
-        if self._guarded:
+        if self.guarded:
             return
 
-        statements = [] if self._begun else [self._begin_statement(level)]
-        # The guard takes a snapshot, after which SET TRANSACTION would fail.
-        self._guarded = not self._next_is_setting or bool(self._settings.opening)
-        if self._guarded:
+        statements = [] if self.begun else [self._begin_statement(level)]
+        if self._next_is_setting and not self._settings.opening:
+            # The guard takes a snapshot, after which SET TRANSACTION would fail.
+            self._state = _State.UNGUARDED
+        else:
+            self._state = _State.GUARDED
             statements += [*self._settings.opening, OPEN_GUARD]
 
-        self._begun = True
         self._next_is_setting = False
         if statements:
             await self._send(statements)
@@ -204,7 +224,7 @@ class PsycopgTransaction(HandlerTransaction):
             unreachable = isinstance(error, psycopg.OperationalError | ReadOnlyDatabase)
             self.refusal = no_connection(error) if unreachable else error
             raise self.refusal from None
-        self._borrowed = True
+        self._state = _State.BORROWED
         self._pooled.add_notice_handler(self._pass_notice)
 
     def _pass_notice(self, notice: psycopg.errors.Diagnostic) -> None:
@@ -242,7 +262,7 @@ class PsycopgTransaction(HandlerTransaction):
         return has_failed
 
     def explain(self, error: BaseException) -> Exception | None:
-        lost_unused = not self._begun and self._pooled is not None and self._pooled.closed
+        lost_unused = not self.begun and self._pooled is not None and self._pooled.closed
         if lost_unused and isinstance(error, psycopg.OperationalError):  # a task had chosen it
             return no_connection(error)
         return super().explain(error)
@@ -264,7 +284,7 @@ class PsycopgTransaction(HandlerTransaction):
                 coroutine.close()
 
         # `users` counts the statements and savepoint blocks that have not ended.
-        in_use = conn.users > 0 or (self._begun and not self._is_at_rest())
+        in_use = conn.users > 0 or (self.begun and not self._is_at_rest())
         if in_use or any(state != inspect.CORO_CLOSED for state in states):
             self.refusal = UsageError(
                 "an asynchronous handler returned without awaiting one of its statements",
@@ -272,7 +292,7 @@ class PsycopgTransaction(HandlerTransaction):
                 "and give a synchronous handler no async decorator",
             )
 
-        if in_use and self._begun:
+        if in_use and self.begun:
             await self._close_under_task(conn)
 
     def _is_at_rest(self) -> bool:
@@ -368,7 +388,7 @@ class PsycopgTransaction(HandlerTransaction):
         if self._request is not None:
             self._pool.give_back(self._request)
         self._request = self._pooled = None
-        self._borrowed = self._begun = False
+        self._state = _State.UNCONNECTED
 
 
 class PsycopgSavepoint(PsycopgTransaction):
@@ -380,11 +400,11 @@ class PsycopgSavepoint(PsycopgTransaction):
     async def _commit(self, first: Sequence[str]) -> None:
         await self.begin()
         await self._send([*first, "RELEASE outbox_event"])
-        self._begun = False
+        self._state = _State.BORROWED
 
     async def _roll_back(self) -> None:
         try:
-            if self._begun:
+            if self.begun:
                 await self._send(["ROLLBACK TO outbox_event", "RELEASE outbox_event"])
         except psycopg.Error as error:
             raise OuterTransactionLost from error

@@ -87,7 +87,6 @@ class HandlerTransaction(ABC):
         self.refusal: Exception | None = None  # fails the attempt even if the handler catches it
         self.stopwatch = Stopwatch()  # the attempt replaces it by its own; paused while we await a connection
         self._settings = settings
-        self._guarded = False  # whether the cursor is open that makes a COMMIT by the handler fail
         self._role_restored = True  # False while a role that the handler may have set is still in effect
         self._with_commit: list[str] = []
         self._active_at = 0.0
@@ -97,6 +96,11 @@ class HandlerTransaction(ABC):
     @abstractmethod
     def begun(self) -> bool:
         """Whether the transaction has begun on the server, even if it has only read."""
+
+    @property
+    @abstractmethod
+    def guarded(self) -> bool:
+        """Whether the cursor has been declared that makes a COMMIT by the handler fail."""
 
     async def call(self, route: Route, events: Sequence[Event]) -> None:
         """Call the handler, without committing.
@@ -118,7 +122,7 @@ class HandlerTransaction(ABC):
         status = self._status()
         if status == Status.INERROR:
             raise self._swallowed()
-        if status == Status.IDLE and self._guarded:
+        if status == Status.IDLE and self.guarded:
             raise self.ended_by_handler()
         if status == Status.ACTIVE:
             raise UsageError(

@@ -78,10 +78,15 @@ class OrmTransaction(HandlerTransaction):
         super().__init__(settings, asynchronous=asynchronous)
         self._in_test = settings is IN_A_TEST
         self._raw: Any = None  # the driver's connection, once the transaction has begun
+        self._guarded = False
 
     @property
     def begun(self) -> bool:
         return self._raw is not None
+
+    @property
+    def guarded(self) -> bool:
+        return self._guarded
 
     def held_connection(self) -> object:
         return self._raw
