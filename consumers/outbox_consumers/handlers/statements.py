@@ -47,6 +47,7 @@ class TransactionSettings:
     opening: tuple[str, ...] = ()
     closing: tuple[str, ...] = (_RUN_DEFERRED, "RESET ROLE")
     idle_timeout: float = 0.0  # seconds after which the server ends an idle transaction; 0: never
+    may_use_plpgsql: bool = False  # every role may, unless an administrator has revoked it
 
 
 _RESTORED: Final = ("role", "search_path")  # in a test, where SET LOCAL would outlast its event
@@ -70,6 +71,16 @@ def local_settings(database: Database) -> tuple[str, ...]:
     if database.label:
         return settings, f"SET LOCAL application_name = {quote(database.label)}"
     return (settings,)
+
+
+@lru_cache(maxsize=16)
+def as_one_statement(statements: tuple[str, ...]) -> str:
+    """Return a DO block that executes statements without parameters. It needs USAGE on PL/pgSQL.
+
+    Local settings and a cursor belong to the transaction, so they outlast the block.
+    """
+    body = " ".join(f"EXECUTE {quote(statement)};" for statement in statements)
+    return f"DO {quote(f'BEGIN {body} END')}"
 
 
 def is_guard_error(error: BaseException) -> bool:

@@ -30,7 +30,8 @@ SELECT pg_is_in_recovery() AS standby,
 -- name: check_sessions
 -- Check the connection of an ORM. It gets the lock, which our own connection holds, only in another database.
 SELECT pg_try_advisory_xact_lock(CAST(%(lock)s AS bigint)), CAST(current_database() AS text),
-       current_setting('transaction_isolation'), current_setting('role')
+       current_setting('transaction_isolation'), current_setting('role'),
+       EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege(oid, 'USAGE'))
 
 -- name: identify_inbox
 -- Read what changes when the server is restarted or replaced, or when the database or the inbox is restored.

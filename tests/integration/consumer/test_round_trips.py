@@ -21,6 +21,7 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from sqlalchemy import event as sqlalchemy_events
 from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
 from uuid_utils.compat import uuid7
 
 import outbox_consumers
@@ -28,7 +29,7 @@ from benchmarks.distance import DatabaseProxy
 from fixtures.consumer import Bench, running
 from fixtures.stack import Database
 from outbox_connectors.definition_file import loading
-from outbox_consumers import DurableInbox, Event, Job
+from outbox_consumers import DurableInbox, Event, Job, Timeouts
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.inbox import job_tables, schema
 from outbox_pipeline import outbox
@@ -50,7 +51,7 @@ HANDLERS: Final = {
     "sync psycopg": 3,
     "async psycopg": 3,
     "sync psycopg2": 5,  # the driver sends BEGIN and COMMIT itself
-    "async asyncpg": 6,  # the same, and its first statement cannot be sent with others
+    "async asyncpg": 5,  # the same
 }
 
 
@@ -137,6 +138,47 @@ def test_an_event(bench: Bench, wire: Wire, kind: str) -> None:
         with running(app):
             until(lambda: app.counters.processed == EVENTS)
     assert wire.between(MARK) == HANDLERS[kind]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(("may_use_plpgsql", "round_trips"), [(True, 5), (False, 6)])
+def test_asyncpg_gets_the_settings_and_the_guard(
+    wire: Wire, database: Database, may_use_plpgsql: bool, round_trips: int
+) -> None:
+    """They are sent as one DO block, unless the role may not run one."""
+    role = f"role_{uuid7().hex}"
+    dsn = make_conninfo(wire.dsn, user=role, password="secret")
+    lock_timeouts = set()
+    refusals: list[str] = []
+
+    async def commits_once(session: AsyncSession, event: Event) -> None:
+        await session.execute(text(INSERT.format(":mark")), {"mark": MARK})
+        if not refusals:
+            lock_timeouts.add(await session.scalar(text("SHOW lock_timeout")))
+            pooled = await (await session.connection()).get_raw_connection()
+            assert pooled.driver_connection is not None
+            try:
+                await pooled.driver_connection.execute("COMMIT")
+            except Exception as error:
+                refusals.append(str(error))
+                raise
+
+    with ExitStack() as stack:
+        admin = stack.enter_context(database.connect())
+        admin.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'secret'".encode())
+        stack.callback(admin.execute, f"DROP OWNED BY {role}; DROP ROLE {role}".encode())
+        admin.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}".encode())
+        if not may_use_plpgsql:
+            admin.execute("REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+
+        sessions = stack.enter_context(opened("async asyncpg", dsn)).sessions
+        jobs = [Job("Work", key=str(number)) for number in range(EVENTS)]
+        work(wire, commits_once, jobs, dsn="", sessions=sessions, timeouts=Timeouts(lock=77))
+
+    assert lock_timeouts == {"77s"}
+    assert refusals == ['unrecognized configuration parameter "a handler must not commit"']
+    assert len(query(database.conninfo, "SELECT FROM written")) == EVENTS
+    assert wire.between(MARK) == round_trips
 
 
 def test_a_batch_of_events(bench: Bench, wire: Wire) -> None:

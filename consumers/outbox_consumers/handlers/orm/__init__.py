@@ -114,18 +114,22 @@ def handler_transactions(
         return
 
     with orm.prepare_run(executor):
-        closing = closing_in_role(_check(orm, own, executor))
+        role, may_use_plpgsql = _check(orm, own, executor)
         limit = ConnectionLimit(pool.size)
 
         @lru_cache(maxsize=1)
         def settings(label: str) -> TransactionSettings:
-            return TransactionSettings(local_settings(own.database), closing, own.database.idle_timeout)
+            opening = local_settings(own.database)
+            closing = closing_in_role(role)
+            return TransactionSettings(opening, closing, own.database.idle_timeout, may_use_plpgsql)
 
         yield lambda asynchronous: orm.transaction(settings(own.database.label), limit)
 
 
-def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
-    """Check the ORM's connection, and return its setting `role`, which is "none" unless a role was set.
+def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> tuple[str, bool]:
+    """Check the ORM's connection, and return its setting `role` and whether it may use PL/pgSQL.
+
+    That setting is "none" unless a role was set.
 
     Our connection takes an advisory lock, and the ORM's tries to take it too. Such a lock belongs to one
     database of one server, so the ORM's gets it only if it is connected elsewhere.
@@ -157,7 +161,7 @@ def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
                 remedy="check the ORM's connection settings",
             ) from error
 
-    ((elsewhere, name, isolation, role),) = rows
+    ((elsewhere, name, isolation, role, may_use_plpgsql),) = rows
     if elsewhere:
         raise UsageError(
             f"the sessions are bound to another database ({name}) than the inbox, or to another server",
@@ -168,4 +172,4 @@ def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> str:
             f"the sessions have the isolation level {isolation}, in which a claim could miss a parked event",
             remedy="give the consumer sessions with READ COMMITTED",
         )
-    return str(role)
+    return str(role), bool(may_use_plpgsql)

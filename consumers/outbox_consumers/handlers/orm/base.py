@@ -135,10 +135,14 @@ class OrmTransaction(HandlerTransaction):
         if not self._guarded:
             self._raw = self._connect()
             self._guarded = True
-            self._run_script([*self._settings.opening, OPEN_GUARD])
+            self._run_script(self._opening_statements())
         elif self._status() == Status.IDLE:
             raise self.ended_by_handler()
         self._note_activity()
+
+    def _opening_statements(self) -> tuple[str, ...]:
+        """Return the statements that apply the consumer's settings and open the guard."""
+        return *self._settings.opening, OPEN_GUARD
 
     def _run_script(self, statements: Sequence[str]) -> None:
         """Execute statements without parameters, unseen by the ORM."""

@@ -34,7 +34,7 @@ from outbox_consumers.handlers.orm.base import OrmTransaction, is_overridden, lo
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
 from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession, overrides
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.statements import TransactionSettings, writes
+from outbox_consumers.handlers.statements import TransactionSettings, as_one_statement, writes
 from outbox_consumers.handlers.transaction import OuterTransactionLost, no_connection, used_afterwards
 
 log = logging.getLogger("outbox_consumers")
@@ -357,6 +357,13 @@ class SqlalchemyTransaction(OrmTransaction):
 
     def _statements(self) -> UserTransaction:
         return self._adapter
+
+    def _opening_statements(self) -> tuple[str, ...]:
+        """On asyncpg, the request that begins the transaction has room for only one statement."""
+        statements = super()._opening_statements()
+        if self._connection.dialect.driver == "asyncpg" and self._settings.may_use_plpgsql:
+            return (as_one_statement(statements),)
+        return statements
 
     def _run_script_by_cursor(self, statements: Sequence[str]) -> None:
         pooled = self._connection.connection
