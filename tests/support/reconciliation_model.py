@@ -168,7 +168,7 @@ class ModelRows(Rows):
         *,
         only: PositionSet | None = None,
         before: float | None = None,
-        archived_before: float = 0.0,
+        as_of: float = 0.0,
     ) -> Iterator[RowGroup]:
         rows = [
             row

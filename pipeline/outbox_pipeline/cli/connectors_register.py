@@ -397,7 +397,7 @@ def _find_uncreated_topics(definition: Definition, facts: Facts) -> list[str]:
 
     needed = {topic for table in facts.postgres.listing.asked if not table.unknown for topic in table.topics}
     missing = sorted(needed - facts.kafka.totals().keys())
-    if not missing or preflight.brokers_create_topics(open_administrator(definition.kafka)):
+    if not missing or preflight.brokers_may_create_topics(open_administrator(definition.kafka)):
         return []
     return missing
 

@@ -115,13 +115,10 @@ def for_config(
     return choose(candidates, config, verify)
 
 
-def reaches(
+def is_shown_to_reach(
     login: Secret | None, config: Mapping[str, str], address: Mapping[str, str], client: ConnectClient | None
 ) -> bool:
-    """Return whether `login` reaches the server that `config` would reach at the host of `address`.
-
-    The result is also False if that cannot be told.
-    """
+    """Return whether a session proves that `login` reaches the server of `config` at `address`'s host."""
     if login is None:
         return False
 

@@ -6,7 +6,6 @@ The comparison is the reconciliation's, made anew over a chosen range. It can ru
 from __future__ import annotations
 
 import time
-from binascii import unhexlify
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -295,8 +294,9 @@ class _Records:
         """
 
         def packed(index: int) -> bytes:
-            text = records.ids[index]
-            return outbox_shape.packed(self.id_kind, text) or unhexlify(text.replace(b"-", b""))
+            id_bytes = outbox_shape.packed(self.id_kind, records.ids[index])
+            assert id_bytes is not None  # `records` holds only valid ids
+            return id_bytes
 
         def with_id(index: int) -> tuple[Message, bytes]:
             return records.messages[index], packed(index)

@@ -66,8 +66,7 @@ def compare(
 ) -> SampleComparison:
     """Check that the relay would write the same Kafka records as those in `sample`, from rows in `tables`.
 
-    Records without a row are skipped, but it is a problem if none has one. An empty sample passes. As a side
-    effect, this sets the session's time zone to UTC and its date style to ISO.
+    Records without a row are skipped, but it is a problem if none has one. An empty sample passes.
     """
     by_id = _read_rows_of(conn, row_format, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]
@@ -91,7 +90,7 @@ def _written_at(arrived: Arrival) -> datetime:
 def _read_rows_of(
     conn: Connection, row_format: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> dict[str, Row]:
-    """Read the rows that have the ids of the sampled records, by id. Sets the session's time formats."""
+    """Read the rows that have the ids of the sampled records, by id."""
     ids = []
     for arrived in sample:
         with suppress(UsageError):
@@ -106,8 +105,9 @@ def _read_rows_of(
         "by_time": False,
     }
     query = sql.SQL(statements.get("replay_read_rows"))
-    conn.execute(statements.get("replay_set_session"))
-    with conn.cursor(row_factory=args_row(Row)) as cursor:
+    # The rollback gives the session its own time formats back.
+    with conn.transaction(force_rollback=True), conn.cursor(row_factory=args_row(Row)) as cursor:
+        conn.execute(statements.get("replay_set_session"))
         return {
             row.id: row
             for table in tables

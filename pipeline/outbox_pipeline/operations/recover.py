@@ -197,7 +197,7 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
 
 def _with_missing_events(pipeline: Pipeline, recovery: RecoveryPlan) -> RecoveryPlan:
     """Name recorded losses as the cause, unless something is broken."""
-    if not recovery.broken and (cause := auxiliary.find_missing_events(pipeline)):
+    if not recovery.broken and (cause := auxiliary.describe_recorded_loss(pipeline)):
         return replace(recovery, code=EVENTS_MISSING, cause=cause)
     return recovery
 

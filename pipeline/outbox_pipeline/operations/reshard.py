@@ -157,7 +157,7 @@ def plan(pipeline: Pipeline, count: int) -> ReshardPlan:
 
 
 def _check_old(live: Pipeline) -> None:
-    lost = auxiliary.find_missing_events(live)
+    lost = auxiliary.describe_recorded_loss(live)
     for shard in live.shards:
         found, name = recover.diagnose(shard), shard.definition.postgres.publication
         if found.broken or lost:

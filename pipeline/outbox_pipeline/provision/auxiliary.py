@@ -269,11 +269,8 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
         trust.refuse_untrusted(conn, outbox)  # raises Refused if an untrusted role has created it meanwhile
 
 
-def find_missing_events(pipeline: Pipeline) -> str | None:
-    """Describe in one line the events that the checkpoint or a gap records as missing, or return None.
-
-    None does not prove delivery: a checkpoint or gap table that cannot be read counts as empty.
-    """
+def describe_recorded_loss(pipeline: Pipeline) -> str | None:
+    """Describe in one line the losses that this role can read in the checkpoint or the gaps, if any."""
     if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     gaps = gap_table.read_open_gaps(pipeline.conn, pipeline.definition)
@@ -289,7 +286,7 @@ def read_loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
     if pipeline.recovering:
         return ()
     try:
-        cause = find_missing_events(pipeline)
+        cause = describe_recorded_loss(pipeline)
     except UnknownFormat as error:
         return (str(error),)
     return (f"{cause}; then: {RECOVER}",) if cause else ()

@@ -115,7 +115,7 @@ def _review_update(
 
     is_readdressed = not source_server.is_same_server(live, config)
     # A new address counts as another server unless it is shown to be the same one, which takes a login.
-    is_other_server = is_readdressed and not source_login.reaches(plan.login, config, live, client)
+    is_other_server = is_readdressed and not source_login.is_shown_to_reach(plan.login, config, live, client)
     is_other_database = is_other_server or live.get("database.dbname") != config.get("database.dbname")
     live_login = source_login.for_config(live, client, target.definition) if is_other_database else login
 

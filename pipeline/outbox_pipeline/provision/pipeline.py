@@ -598,6 +598,6 @@ def _plan_slot(shard: Pipeline) -> ObjectPlan:
     live = catalog.read_slot(conn, shard.slot)
     published = catalog.read_publication(conn, definition.postgres.publication) is not None
     # The probe occupies an idle slot for a moment, and consumes nothing.
-    obstacle = slots.probe_decoding(conn, live, definition) if published else ""
+    obstacle = slots.find_decoding_error(conn, live, definition) if published else ""
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     return slots.plan(live, definition, rights, obstacle=obstacle)

@@ -144,7 +144,7 @@ def check_event_topics(definition: Definition, types: Iterable[str] = (), *, cre
     )
 
     missing = sorted(name for name in written if allowed[name] is None)
-    if missing and not (creates or brokers_create_topics(admin)):
+    if missing and not (creates or brokers_may_create_topics(admin)):
         raise Refused(
             f"topic {missing[0]} does not exist, and the broker does not create topics automatically",
             where=admin.servers,
@@ -200,8 +200,8 @@ def _read_allowed_operations(
     return operations
 
 
-def brokers_create_topics(admin: Administrator) -> bool:
-    """Return whether auto.create.topics.enable is on, assuming True if the setting cannot be read."""
+def brokers_may_create_topics(admin: Administrator) -> bool:
+    """Return True unless a broker reports that auto.create.topics.enable is off."""
     try:
         node = admin.wait(admin.client.describe_cluster(), ANSWER_SECONDS).nodes[0]
         resource = ConfigResource(ResourceType.BROKER, str(node.id))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from math import inf
 from typing import Any, Final, LiteralString, Self
 from uuid import UUID, uuid4
@@ -53,6 +54,14 @@ class Blocker:
     remedy: str
     repair: tuple[str, ...] = ()
     denied: bool = False  # the role lacks a privilege
+
+
+class _SaveResult(Enum):
+    """What has become of a checkpoint that was to be stored."""
+
+    STORED = auto()
+    CONFLICT = auto()  # another process has stored a checkpoint first
+    IN_MEMORY = auto()  # the table cannot be written
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,8 +293,9 @@ class Reconciler:
                 if self._blocker or not self._stores(rows.state):
                     return False
                 self._checkpoint.apply_comparison(compared, found, rows.state.at)
-                if self._save(rows):
-                    return self._stores(rows.state)
+                result = self._save(rows)
+                if result is not _SaveResult.CONFLICT:
+                    return result is _SaveResult.STORED
 
     def note_pruned(self, verified: PositionSet) -> None:
         """Store that a comparison had `verified` these positions, whose rows may be gone now.
@@ -295,7 +305,7 @@ class Reconciler:
         while True:  # again if another process has stored a checkpoint first
             with self._connect_and_load() as rows:
                 self._checkpoint.note_found(verified)
-                if self._blocker or self._save(rows):
+                if self._blocker or self._save(rows) is not _SaveResult.CONFLICT:
                     return
 
     def note_published(self, positions: PositionSet) -> None:
@@ -305,7 +315,7 @@ class Reconciler:
                 if self._blocker:
                     return
                 self._checkpoint.note_found(positions & self._checkpoint.positions(Outcome.MISSING))
-                if self._save(rows):
+                if self._save(rows) is not _SaveResult.CONFLICT:
                     return
 
     def read_losses(self, *outcomes: Outcome) -> list[OutcomeGroup]:
@@ -337,9 +347,10 @@ class Reconciler:
 
                 before = self._checkpoint
                 self._checkpoint = changed
-                if not self._save(rows):
+                result = self._save(rows)
+                if result is _SaveResult.CONFLICT:
                     continue
-                if self._stores(rows.state):  # `_save` also returns True when it cannot store anything
+                if result is _SaveResult.STORED:
                     return
 
                 self._checkpoint = before
@@ -472,29 +483,26 @@ class Reconciler:
         """
         return self._store and self._table_usable and "checkpoint" in state.writable
 
-    def _save(self, rows: Rows) -> bool:
-        """Store the checkpoint if it has changed. Returns False if another process has stored one first.
-
-        The write commits at once; a change of its times alone is not written. True does not mean that it is
-        stored: that also takes `_stores`, asked afterwards.
-        """
+    def _save(self, rows: Rows) -> _SaveResult:
+        """Store and commit the checkpoint, if more than its times have changed."""
         if not self._stores(rows.state):
-            return True
+            return _SaveResult.IN_MEMORY
         document = stored_form.document(self._checkpoint)
         if stored_form.without_times(document) == self._saved:
-            return True
+            return _SaveResult.STORED
 
         values = {"version": uuid4(), "expected": self._version, "state": Jsonb(document)}
         try:
             stored = self._execute(rows, "checkpoint_write", values)
         except psycopg.errors.LockNotAvailable:
             self._note_locked(rows)
-            return True
+            return _SaveResult.IN_MEMORY
+        if stored is None:
+            return _SaveResult.CONFLICT
 
-        if stored:
-            self._version = stored[0]
-            self._saved = stored_form.without_times(document)
-        return stored is not None
+        self._version = stored[0]
+        self._saved = stored_form.without_times(document)
+        return _SaveResult.STORED
 
     def _execute(self, rows: Rows, name: LiteralString, values: dict[str, Any]) -> tuple[Any, ...] | None:
         table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")

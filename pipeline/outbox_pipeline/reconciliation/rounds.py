@@ -586,10 +586,7 @@ class Round:
         """
         due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         gone = numbers
-        # `archived_before` leaves out no row; it only decides which groups are `archived`.
-        for group in self.rows.read_groups(
-            numbers.first, numbers.last, only=numbers, archived_before=target.at
-        ):
+        for group in self.rows.read_groups(numbers.first, numbers.last, only=numbers, as_of=target.at):
             if group.archived and not self.definition.has_kafka:
                 continue
 

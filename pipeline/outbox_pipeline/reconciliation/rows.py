@@ -301,12 +301,12 @@ class Rows:
         *,
         only: PositionSet | None = None,
         before: float | None = None,
-        archived_before: float = 0.0,
+        as_of: float = 0.0,
     ) -> Iterator[RowGroup]:
         """Yield the rows with numbers from `first` to `last`, in groups of bounded size.
 
         `before` selects the rows that occurred, or in the history were relayed, before that time.
-        `archived_before` selects nothing: a group is `archived` if its rows were relayed before that time.
+        Each group says whether its rows were `archived` at the time `as_of`.
         """
         values = {
             "first": first,
@@ -314,7 +314,7 @@ class Rows:
             "only": None if only is None else only.multirange(),
             "before": before,
             "shards": self._definition.postgres.shards,
-            "archived_before": archived_before,
+            "as_of": as_of,
         }
         with self._reading(), self.conn.cursor(binary=True) as cursor:
             query = self._statement("reconcile_read_groups")

@@ -92,7 +92,7 @@ WHERE number = %(number)s::bigint
 SELECT
     kind,
     (hashtext(coalesce(key, '')) & 2147483647) %% %(shards)s::integer,
-    coalesce(relayed_at < to_timestamp(%(archived_before)s), false),
+    coalesce(relayed_at < to_timestamp(%(as_of)s), false),
     array_agg(number),
     date_part('epoch', min(occurred_at))
 FROM ({rows}) AS o

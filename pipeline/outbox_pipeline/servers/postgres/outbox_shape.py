@@ -330,10 +330,11 @@ _ABSENT: Final[Mapping[str, LiteralString]] = {
 
 
 def packed(kind: IdKind, text: bytes) -> bytes | None:
-    """Convert a numeric or text event id, as read from a Kafka record, to 16 bytes.
+    """Convert an event id, as read from a Kafka record, to 16 bytes. Returns None if it is not valid."""
+    if kind is IdKind.UUID:
+        match = _UUID.fullmatch(text)
+        return unhexlify(match[1].replace(b"-", b"")) if match else None
 
-    Returns None if `text` is not a valid id. Do not call this for UUIDs: it always returns None for them.
-    """
     if kind is IdKind.NUMBER:
         if not _NUMBER.fullmatch(text):
             return None
@@ -341,7 +342,7 @@ def packed(kind: IdKind, text: bytes) -> bytes | None:
         fits_bigint = -(2**63) <= number < 2**63
         return bytes(8) + number.to_bytes(8, "big", signed=True) if fits_bigint else None
 
-    return sha256(text).digest()[:ID_BYTES] if kind is IdKind.TEXT and text else None
+    return sha256(text).digest()[:ID_BYTES] if text else None
 
 
 def packed_value(kind: IdKind, value: EventId) -> bytes:
@@ -395,14 +396,8 @@ def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
     """Return the event id in `headers` packed into 16 bytes, or None if there is no valid id header."""
     for wanted in names.id:
         for name, value in headers:
-            if name != wanted:
-                continue
-            if names.id_kind is not IdKind.UUID:
-                id_bytes = packed(names.id_kind, unwrapped(value))
-                if id_bytes is not None:
-                    return id_bytes
-            elif match := _UUID.fullmatch(unwrapped(value)):
-                return unhexlify(match[1].replace(b"-", b""))
+            if name == wanted and (id_bytes := packed(names.id_kind, unwrapped(value))):
+                return id_bytes
     return None
 
 

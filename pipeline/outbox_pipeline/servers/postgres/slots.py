@@ -60,14 +60,10 @@ def find_any(conn: Connection, definition: Definition) -> Slot | None:
     return None
 
 
-def probe_decoding(conn: Connection, live: Slot | None, definition: Definition) -> str:
-    """Check whether a replication slot is unreadable because it is older than its publication.
+def find_decoding_error(conn: Connection, live: Slot | None, definition: Definition) -> str:
+    """Return PostgreSQL's error message if a peek shows that a slot is older than its publication, or "".
 
-    Peeks at the slot's first transaction without consuming it.
-
-    Returns PostgreSQL's error message if the slot has the problem, and "" if the slot is readable. Also
-    returns "" if the test cannot be completed, for example because the slot is in use or the peek takes
-    longer than time_limits.PEEK_FIRST.
+    Only an idle slot is tried, for up to time_limits.PEEK_FIRST. The peek consumes nothing.
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN:
         return ""
@@ -94,7 +90,7 @@ def probe_decoding(conn: Connection, live: Slot | None, definition: Definition) 
 def plan(live: Slot | None, definition: Definition, rights: Rights, *, obstacle: str = "") -> ObjectPlan:
     """Compare a slot with the definition and return the plan for it. Pure.
 
-    `obstacle` is the decoding error returned by `probe_decoding`, if any.
+    `obstacle` is the decoding error returned by `find_decoding_error`, if any.
     """
     name = definition.postgres.slot
     if live is None:
