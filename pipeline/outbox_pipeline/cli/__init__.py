@@ -224,9 +224,9 @@ class Invocation:
         return click.confirm(escaped(question), err=True)
 
     def confirm(self, question: str, what: str, *, yes: bool) -> None:
-        """Ask for consent unless `yes` is set. A refusal raises click.Abort, just as Ctrl-C does."""
+        """Ask for consent unless `yes` is set. Raises Failed if the answer is no."""
         if not (yes or self.ask_consent(question, what)):
-            raise click.Abort
+            raise Failed(f"{what} was not confirmed, so nothing was changed")
 
     @property
     def observes(self) -> bool:

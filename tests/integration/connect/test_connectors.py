@@ -62,13 +62,15 @@ def test_the_life_of_a_connector(pipeline: Pipeline) -> None:
     nothing = pipeline.outboxctl("restart", "--failed", "--json")
     assert nothing.document["action"] == "none"
 
-    unsure = pipeline.outboxctl("delete", typed="n\n")
-    assert unsure.code == 2
-    assert "slot" in unsure.err
-    assert "add --yes" in unsure.err
+    without_terminal = pipeline.outboxctl("delete")
+    assert without_terminal.code == 2
+    assert "slot" in without_terminal.err
+    assert "add --yes" in without_terminal.err
+    declined = pipeline.outboxctl("delete", typed="n\n")
+    assert (declined.code, "was not confirmed" in declined.err) == (1, True), declined.text
     assert state_of(pipeline) == "RUNNING"
-    deleted = pipeline.outboxctl("delete", "--yes")
-    assert (deleted.code, deleted.out) == (0, f"{name}: deleted\n")
+    deleted = pipeline.outboxctl("delete", typed="y\n")
+    assert (deleted.code, deleted.out.strip()) == (0, f"{name}: deleted")
     assert state_of(pipeline) == "absent"
     slot = pipeline.definition.postgres.slot
     found = pipeline.conn.execute("SELECT slot_name FROM pg_replication_slots WHERE slot_name = %s", (slot,))

@@ -187,10 +187,10 @@ def test_without_a_terminal_the_option_is_named(pipeline: Pipeline) -> None:
     """A script is told --yes, and nothing is changed whatever it writes to stdin."""
     stored, _, _ = stopped_with_rows(pipeline)
     for arguments in (("set", lsn.text(stored)), ("reset",)):
-        refused = pipeline.outboxctl("offsets", *arguments, typed="y\n")
+        refused = pipeline.outboxctl("offsets", *arguments, piped="y\n")
         assert refused.code == 2, refused.text
         assert "add --yes" in refused.err
-    refused = pipeline.outboxctl("delete", typed="y\n")
+    refused = pipeline.outboxctl("delete", piped="y\n")
     assert (refused.code, "add --yes" in refused.err) == (2, True), refused.text
     kept = pipeline.client.offsets(pipeline.connector)
     assert kept is not None
