@@ -84,14 +84,22 @@ def test_a_restarted_process_may_find_a_server_unreachable(
 
 
 SLOW_START = """
-import random, threading, time
+import os, signal, threading, time
 from outbox_consumers.processes import fleet
 
 told = threading.Event()
-random.seed = lambda: time.sleep(1.0)  # the first thing that a child does: it has no handler yet
-
 stop = threading.Event()
-threading.Timer(0.3, stop.set).start()
+
+
+def await_signal():
+    # Hold the child before any code of the fleet, until the parent's request to stop has arrived.
+    deadline = time.monotonic() + 20.0
+    while not signal.sigpending() and time.monotonic() < deadline:
+        time.sleep(0.01)
+    os.write(1, b"pending\\n" if signal.sigpending() else b"no signal is pending\\n")
+
+
+os.register_at_fork(after_in_child=await_signal, after_in_parent=stop.set)
 started = time.monotonic()
 fleet.Fleet({"a": fleet.Role(lambda name: told.wait(), told.set, None)}, print, grace=60.0).run(stop)
 print("stopped" if time.monotonic() - started < 30.0 else "killed at the end of the grace")
@@ -103,4 +111,4 @@ def test_a_process_that_has_just_been_forked_stops_at_a_signal() -> None:
     done = subprocess.run(
         [sys.executable, "-c", SLOW_START], capture_output=True, text=True, timeout=120, check=False
     )
-    assert (done.returncode, done.stdout) == (0, "stopped\n"), done.stdout + done.stderr
+    assert (done.returncode, done.stdout) == (0, "pending\nstopped\n"), done.stdout + done.stderr
