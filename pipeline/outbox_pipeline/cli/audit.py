@@ -33,7 +33,7 @@ from outbox_pipeline.servers.postgres import outbox_shape, trust
 
 SHOWN = 20
 SHOWN_OF_STATE = 5
-_TOO_EARLY = "a transaction of that time is still open, or this role may not update table OUTBOX_gap"
+_TOO_EARLY = "it was recorded while the audit ran, so run outboxctl audit again"
 
 
 @click.command("audit")

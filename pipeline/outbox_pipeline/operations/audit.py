@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import chain
 from typing import Any, Final, Protocol
 
 import psycopg
@@ -38,6 +39,7 @@ POLL_SECONDS = 0.5
 _MAY_NOT_WRITE = (psycopg.errors.InsufficientPrivilege, psycopg.errors.ReadOnlySqlTransaction)
 INBOX_SKEW_SECONDS: Final = 1.0  # by which a writer's clock may be ahead of the inbox's
 MAX_LISTED: Final = 10_000
+MAX_IDS_OF_GAP: Final = 1_000_000  # they are stored in one array
 _LIMITS = (
     "the audit does not read {title}'s {holder}s: an event counts as delivered once {title} has confirmed "
     "and routed it, and duplicates are not detected; rows that the relay has deleted are not counted"
@@ -143,7 +145,8 @@ def audit(
     is counted as delivered, pruned or unexpected.
 
     An audit without `since` and `after` that finds nothing missing also closes gaps, with the reason `by`:
-    those that need no repair, and date from a time at which rows were kept. Raises Unreachable.
+    those that need no repair, and either date from a time at which rows were kept or name events that have
+    all been found. Raises Unreachable.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -159,7 +162,8 @@ def audit(
     holder, send_heartbeat = conn.info.backend_pid, delivery.heartbeat_sender(conn, definition)
     with ExitStack() as opened:
         rowless_ids, pruned_ids = (opened.enter_context(open_spool()) for _ in range(2))
-        records = _Records(pipeline, shape, deliveries, rowless_ids, pruned_ids)
+        of_audit = any(gap.code == EVENTS_MISSING for gap in checkable_gaps or ())
+        records = _Records(pipeline, shape, deliveries, rowless_ids, pruned_ids, all_topics=of_audit)
 
         if not publisher.outbox_is_empty(conn, definition):
             pipeline.on_progress("comparing the rows with the topics")
@@ -176,22 +180,28 @@ def audit(
         ) as comparison:
             report = _read_report(comparison)
             records.note_expired(comparison)
+            decided = [gap for gap in checkable_gaps or () if _is_decided(pipeline, gap, comparison, records)]
+            with suppress(*_MAY_NOT_WRITE):
+                _remember(pipeline, comparison, report, complete=complete)
 
-        with suppress(*_MAY_NOT_WRITE):
-            _remember(pipeline, comparison, report, complete=complete)
         records.count(report)
 
     if deliveries and shape.id_kind is IdKind.NUMBER and comparison.earliest is not None:
         # A serial id can be used again, so entries from before the oldest row do not count.
         deliveries.ids_valid_since = comparison.earliest - INBOX_SKEW_SECONDS
 
-    report.why_open = _why_gaps_stay_open(report, complete=complete)
-    if not report.why_open:
-        decided = [gap for gap in checkable_gaps if comparison.status.had_rows_at(gap.seen_at)]
-        with suppress(*_MAY_NOT_WRITE):
+    if report.missing:  # unknown events are named, and have a warning of their own
+        report.why_open = "not every event was found"
+    elif not complete:
+        report.why_open = "only a part of the rows was compared"
+    elif checkable_gaps is None:
+        report.why_open = "a transaction of that time is still open"
+    else:
+        report.why_open = _NOT_KEPT if len(decided) < len(checkable_gaps) else ""
+        try:
             gap_table.close(conn, definition, (gap for gap in decided if not gap.needs_repair), by)
-        if len(decided) < len(checkable_gaps):
-            report.why_open = _NOT_KEPT
+        except _MAY_NOT_WRITE:
+            report.why_open = f"this session may not update table {definition.outbox.table}_gap"
 
     with suppress(psycopg.errors.InsufficientPrivilege):
         report.dead_letters = dead_letters.count(conn, definition)
@@ -199,12 +209,17 @@ def audit(
     return report
 
 
-def _why_gaps_stay_open(report: AuditReport, *, complete: bool) -> str:
-    if report.missing:  # unknown events are named, and have a warning of their own
-        return "not every event was found"
-    if not complete:
-        return "only a part of the rows was compared"
-    return ""
+def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _Records) -> bool:
+    """Return whether a comparison of all rows covers every event that a gap may have lost."""
+    if comparison.status.had_rows_at(gap.seen_at):
+        return True
+
+    # Rows may have been deleted, so only the ids that were missing can tell.
+    event_ids = gap_table.read_event_ids(pipeline.conn, pipeline.definition, gap)
+    if event_ids is None:
+        return False
+    unresolved = chain.from_iterable(comparison.rows(Outcome.MISSING, Outcome.IN_FLIGHT, Outcome.UNKNOWN))
+    return set(event_ids).isdisjoint(str(row.id) for row in unresolved) and records.cover(event_ids)
 
 
 def _read_report(comparison: Comparison) -> AuditReport:
@@ -245,13 +260,17 @@ def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *
         report.reasons += (f"{rowless:,} missing events have no row any more: see outboxctl write-off",)
     if comparison.status.missing and not remembered:
         gap = Gap(EVENTS_MISSING, f"an audit found {comparison.status.missing:,} events missing")
-        gap_table.record(conn, definition.shards[0], gap)
+        event_ids = None
+        if comparison.status.missing <= MAX_IDS_OF_GAP:
+            event_ids = delivery.first_ids(comparison.rows(Outcome.MISSING), MAX_IDS_OF_GAP)
+        gap_table.record(conn, definition.shards[0], gap, event_ids)
 
 
 class _Records:
     """Collects the records that have no row, and passes the delivered events on.
 
-    Creating it queries PostgreSQL, and may list Kafka's topics.
+    Creating it queries PostgreSQL, and may list Kafka's topics. With `all_topics`, or if a relay deletes the
+    rows, the topics to which no row is routed are read too.
     """
 
     def __init__(
@@ -261,6 +280,8 @@ class _Records:
         deliveries: Deliveries | None,
         rowless: Spool,
         pruned: Spool,
+        *,
+        all_topics: bool,
     ) -> None:
         definition, names = pipeline.definition, relay_names(pipeline.definition)
         live = relay_objects.read(pipeline.conn, names)
@@ -283,7 +304,7 @@ class _Records:
         self.rows_stay = live.history or not live.settings  # False: a relay deletes what it has published
 
         self.topics = frozenset[str]()  # to be read although no row is routed to them
-        if not (self.rows_stay or definition.kafka.only_aggregates):
+        if (all_topics or not self.rows_stay) and not definition.kafka.only_aggregates:
             existing = preflight.list_existing_topics(open_administrator(definition.kafka), definition)
             self.topics = frozenset(existing) - internal_topics(definition)
 
@@ -333,6 +354,19 @@ class _Records:
                 packed_id = outbox_shape.packed_value(self.id_kind, row.id)
                 events.append(ExpiredEvent(str(row.id), packed_id, row.topic, types.get(row.id)))
             self.deliveries.add_expired(events)
+
+    def cover(self, event_ids: list[str]) -> bool:
+        """Return whether each of these events has a row, or a record that was read. Queries the outbox."""
+        texts = [event_id.encode() for event_id in event_ids]
+        remaining = {outbox_shape.packed(self.id_kind, text) for text in texts}
+        if None in remaining:
+            return False
+
+        remaining -= self._find_ids_with_rows(texts)
+        if self.id_kind is not IdKind.NUMBER:  # a record with a serial id may be that of an earlier event
+            for bucket in chain(self.rowless.buckets(), self.pruned.buckets()):
+                remaining.difference_update(bucket)
+        return not remaining
 
     def _is_old(self, records: RecordIds, index: int) -> bool:
         """Return whether a record's timestamp, or the time in its header, is beyond outbox.retention."""

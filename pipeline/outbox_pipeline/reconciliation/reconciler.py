@@ -538,6 +538,7 @@ class Reconciler:
         return replace(
             status,
             kept_since=kept_rows.kept_since(state.trigger, checkpoint.late_trigger),
+            before_recovery=_before_recovery(self._definition, rows.shape),
             missing_without_row=status.missing - with_row,
             missing_ids=self._missing.first_ids if missing else (),
             by_batch_numbers=not self._definition.has_kafka or unarchived,
@@ -546,6 +547,13 @@ class Reconciler:
             missing_scope=self._scope(LossKind.MISSING),
             unknown_scope=self._scope(LossKind.UNKNOWN),
         )
+
+
+def _before_recovery(definition: Definition, shape: OutboxShape) -> str:
+    """Return what must be done before a recovery, which adds a position only if the definition asks it to."""
+    if "position" in shape.columns or definition.outbox.add_position or definition.observed or not shape.live:
+        return ""
+    return "set outbox.add_position: true, with which recover rewrites the table to give its rows an order"
 
 
 def _needs_another_round(checkpoint: Checkpoint) -> bool:

@@ -132,6 +132,7 @@ class ReconciliationStatus:
     fault: str = ""  # why an outbox cannot be verified although it is set up for that
     remedy: str = ""  # for `unavailable`, or else for rows that are not kept
     repair: tuple[str, ...] = ()  # commands that end the fault
+    before_recovery: str = ""  # what must be done before `outboxctl recover` accepts this table
     delivered: int = 0
     in_flight: int = 0
     missing: int = 0

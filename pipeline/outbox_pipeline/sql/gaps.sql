@@ -18,6 +18,7 @@ CREATE TABLE IF NOT EXISTS {gap} (
     code text NOT NULL,
     cause text NOT NULL,
     position bigint,
+    event_ids text[],
     noted_at timestamptz NOT NULL DEFAULT now(),
     closed_at timestamptz,
     closed_by text
@@ -39,6 +40,10 @@ WHERE n.nspname = %(schema)s AND c.relname = %(gap)s
 -- name: gap_move
 -- Assign the open gaps of a slot to the slot that replaces it.
 UPDATE {gap} SET slot = %(successor)s, position = NULL WHERE slot = %(slot)s AND closed_at IS NULL
+
+-- name: gap_read_event_ids
+-- Read the ids of the events that a gap stands for, or NULL if they are not all known.
+SELECT event_ids FROM {gap} WHERE id = %(id)s::bigint
 
 -- name: gap_read_open
 -- Read the gaps of a slot that are not closed, oldest first, and the last closed ones of expired records. Times are epoch seconds.
@@ -70,12 +75,15 @@ SELECT
 -- name: gap_record
 -- Record a gap, or give a new id to the slot's open one of that code and offset. Two sessions at once may store it twice, which does no harm.
 WITH renewed AS (
-    UPDATE {gap} SET id = DEFAULT
+    UPDATE {gap} SET
+        id = DEFAULT,
+        event_ids = CASE WHEN event_ids IS NOT NULL AND %(event_ids)s::text[] IS NOT NULL
+            THEN ARRAY(SELECT DISTINCT unnest(event_ids || %(event_ids)s::text[])) END
     WHERE slot = %(slot)s AND code = %(code)s AND closed_at IS NULL AND position IS NOT DISTINCT FROM %(position)s::bigint
     RETURNING id
 ), added AS (
-    INSERT INTO {gap} (slot, code, cause, position)
-    SELECT %(slot)s, %(code)s, %(cause)s, %(position)s::bigint
+    INSERT INTO {gap} (slot, code, cause, position, event_ids)
+    SELECT %(slot)s, %(code)s, %(cause)s, %(position)s::bigint, %(event_ids)s::text[]
     WHERE NOT EXISTS (SELECT FROM renewed)
     ON CONFLICT DO NOTHING
     RETURNING id

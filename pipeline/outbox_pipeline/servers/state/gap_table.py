@@ -2,7 +2,8 @@
 
 A lost slot, for example, may have held events that were written with `keep=False` and have no row. Once the
 cause is repaired, the servers show no trace of it. So it is stored until an audit has compared every event,
-which takes rows that were kept at the time, or an operator writes it off.
+which takes rows that were kept at the time, or an operator writes it off. A gap that an audit has found has
+the ids of its events, and also ends when these are found.
 
 Records that a consumer group never read are a gap too, which only a write-off closes. Reading needs SELECT on
 the table, recording INSERT, closing UPDATE.
@@ -170,28 +171,36 @@ def read_diverged_offsets(conn: Connection, definition: Definition) -> frozenset
     return frozenset(gap.position for gap in read_open_gaps(conn, definition) if gap.position is not None)
 
 
-def record(conn: Connection, shard: Definition, gap: Gap) -> int | None:
+def record(conn: Connection, shard: Definition, gap: Gap, event_ids: list[str] | None = None) -> int | None:
     """Store a gap and return its id; None if the table cannot be used.
 
-    If an equal gap is open, that one gets a new id, so that whoever has read it earlier cannot close it. A
-    gap of expired records closes the earlier ones of its group and topic, which it includes. Raises psycopg
-    errors, and Failed if the table stays locked.
+    `event_ids` names all events of the gap, if they are known. If an equal gap is open, that one gets these
+    events and a new id, so that whoever has read it earlier cannot close it.
+
+    A gap of expired records closes the earlier ones of its group and topic, which it includes. Raises
+    psycopg errors, and Failed if the table stays locked.
     """
     if not usable(conn, shard):
         return None
     row = _execute(
-        conn, shard, "gap_record", code=gap.code, cause=gap.cause, position=gap.position
+        conn, shard, "gap_record", code=gap.code, cause=gap.cause, position=gap.position, event_ids=event_ids
     ).fetchone()
     if expired := ExpiredRecords.of(gap):
         _execute(conn, shard, "gap_close_earlier", prefix=expired.subject, code=gap.code)
     return row[0] if row else None
 
 
-def await_checkable(conn: Connection, definition: Definition, seconds: float) -> tuple[Gap, ...]:
+def read_event_ids(conn: Connection, definition: Definition, gap: Gap) -> list[str] | None:
+    """Return the ids of all events of a stored gap, or None if they are not known."""
+    row = _execute(conn, definition, "gap_read_event_ids", id=gap.id).fetchone()
+    return list(map(str, row[0])) if row and row[0] else None
+
+
+def await_checkable(conn: Connection, definition: Definition, seconds: float) -> tuple[Gap, ...] | None:
     """Read the open gaps, and return them once every transaction that is open now has ended.
 
-    A comparison that begins afterwards sees every row that was written during these gaps. The result is empty
-    if there is no gap, and also if a transaction is still open after `seconds`.
+    A comparison that begins afterwards sees every row that was written during these gaps. Returns None if a
+    transaction is still open after `seconds`.
     """
     gaps = read_open_gaps(conn, definition)
     if not gaps:
@@ -202,7 +211,7 @@ def await_checkable(conn: Connection, definition: Definition, seconds: float) ->
         oldest_open_xid, _ = next(iter(conn.execute(statements.get("gap_read_transactions"))))
         if oldest_open_xid >= first_later_xid:
             return gaps
-    return ()
+    return None
 
 
 def close(conn: Connection, definition: Definition, gaps: Iterable[Gap], by: str) -> None:

@@ -126,6 +126,12 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
 
     if status.missing > status.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
         return RECOVERY
+    if not status.missing and status.before_recovery:
+        return NextStep(
+            "list the missing events; the alarm ends if there are none. Publish each of them with outboxctl "
+            f"replay --id, and audit again. For outboxctl recover, first {status.before_recovery}",
+            AUDIT.commands,
+        )
     if not status.missing:
         return _close_gaps(facts, status)
     return NextStep(
