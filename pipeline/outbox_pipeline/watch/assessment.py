@@ -12,7 +12,9 @@ from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.formatting import duration, size
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
+from outbox_pipeline.connect.identity import NOT_CHECKED
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
+from outbox_pipeline.servers.postgres.positions import RECOVER
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import Bucket, History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint, extended
@@ -149,7 +151,7 @@ def verdict_of(facts: Facts) -> Verdict:
 
     # `address` names the pipeline in each command, and replaces the commands that cannot run for it.
     first, *others = (
-        replace(finding, next_step=facts.names.target.address(finding.next_step))
+        replace(finding, next_step=facts.names.target.address(_with_prerequisite(finding.next_step, facts)))
         for finding in _without_repeated_details(findings)
     )
     warnings, blind_spots = tuple(_warnings(facts)), tuple(_blind_spots(facts))
@@ -169,6 +171,14 @@ def verdict_of(facts: Facts) -> Verdict:
         is_precaution=first.is_precaution,
         caveats=warnings + blind_spots if is_untroubled else warnings,
     )
+
+
+def _with_prerequisite(step: NextStep, facts: Facts) -> NextStep:
+    """Begin a step that runs a recovery with what has to be done before the table can be recovered."""
+    status = facts.sample.reconciliation
+    if status is None or not status.before_recovery or RECOVER not in step.commands:
+        return step
+    return replace(step, advice=f"first {status.before_recovery}. Then {step.advice}")
 
 
 def _with_present_state(precaution: Finding, findings: list[Finding]) -> Finding:
@@ -215,6 +225,8 @@ def _warnings(facts: Facts) -> Iterator[str]:
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old
+    if sample.identity_problem and sample.other_database is None:
+        yield f"{NOT_CHECKED}: {sample.identity_problem}"
     if sample.disk.problem:
         yield sample.disk.problem
     if sample.reconciliation and sample.reconciliation.started_over:

@@ -422,6 +422,7 @@ class Sample:
     reconciliation: ReconciliationStatus | None = None  # of the whole pipeline; None: it was not asked
     drift_guarded: bool = False  # apply does not change the connector, as it could be somebody else's
     other_database: str | None = None  # the evidence that this is not the pipeline's database
+    identity_problem: str = ""  # why that could not be checked
     gaps: tuple[Gap, ...] | None = None  # the gaps that are known; None: those in the table
 
     @property

@@ -32,7 +32,7 @@ from outbox_pipeline.servers.postgres import shard_layout, slots
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.postgres.trust import TrustPolicy
 from outbox_pipeline.watch.sources.disk import SizedDisk, measure_path
-from outbox_pipeline.watch.sources.identity import IdentitySource
+from outbox_pipeline.watch.sources.identity import IdentityCheck, IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.own_topics import mark_foreign_topics
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource
@@ -348,16 +348,20 @@ class Sampler:
             kafka = await_answer("kafka", KafkaSample)
 
         self._postgres_seen = self._postgres_seen or isinstance(database, PostgresSample)
+        destination = await_answer("destination", DestinationSample)
+        disk = self._look_at_disk(database, deadline)
+        identity = self._check_identity(database, deadline)
         sample = Sample(
             at=at,
             names=self._names,
             postgres=database,
             connect=connect,
             kafka=kafka,
-            destination=await_answer("destination", DestinationSample),
-            disk=self._look_at_disk(database, deadline),
+            destination=destination,
+            disk=disk,
             canary_seconds=canary_seconds,
-            other_database=self._check_identity(database, deadline),
+            other_database=identity.evidence,
+            identity_problem=identity.problem,
         )
 
         sample = mark_foreign_topics(sample, self._definition)
@@ -428,12 +432,12 @@ class Sampler:
 
     def _check_identity(
         self, database: PostgresSample | UnreachableSource | None, deadline: float
-    ) -> str | None:
-        """Return the evidence that this is not the pipeline's database, or None. May wait for a check."""
+    ) -> IdentityCheck:
+        """Find out whether this is the pipeline's database. May wait for a check."""
         if not isinstance(database, PostgresSample):
-            return None
+            return IdentityCheck()
         if database.other_origin is not None or self.identity is None:
-            return database.other_origin
+            return IdentityCheck(database.other_origin)
         return self.identity.look(database, deadline - time.monotonic())
 
     def _offset_seems_behind(
