@@ -186,14 +186,14 @@ def _init(
             found = relay_objects.init(conn, definition, options, on_progress=output.print_progress)
             if moved:
                 origin.record(conn, definition)
-    return CommandResult(
-        found.document(), _set_up_lines(found, dry_run), found.exit_code if dry_run else ExitCode.OK
-    )
+
+    if dry_run:
+        return CommandResult(found.document(), _plan_lines(found), found.exit_code)
+    return CommandResult(found.document(), [f"outbox {definition.outbox.table} is set up for the relay"])
 
 
-def _set_up_lines(found: Plan, dry_run: bool) -> Lines:
+def _plan_lines(found: Plan) -> Lines:
     for planned in found.objects:
-        state = planned.state if dry_run else "present"
-        yield f"{planned.kind} {planned.name}: {state}{': ' + planned.why if planned.why else ''}"
-        if dry_run and planned.state is not State.PRESENT and planned.statement:
+        yield f"{planned.kind} {planned.name}: {planned.state}{': ' + planned.why if planned.why else ''}"
+        if planned.state is not State.PRESENT and planned.statement:
             yield from (f"  {line}" for line in planned.statement.split("\n"))

@@ -27,6 +27,7 @@ from outbox_pipeline.watch.rules import (
     slot_title,
 )
 from outbox_pipeline.watch.rules.figures import wal_figures
+from outbox_pipeline.watch.rules.next_steps import look_at_slot
 from outbox_pipeline.watch.rules.slot_and_offset import (
     fails_before_first_offset,
     seen_before,
@@ -134,6 +135,8 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
 
     cause = f"{slot_title(facts.slot)} {problem}"
     step = NextStep(advice, (show_slot(facts.slot.name),))
+    if facts.slot.kind == "physical":
+        step = look_at_slot(facts.slot)
     return replace(finding, cause=cause, next_step=step, details=wal_figures(facts))
 
 
