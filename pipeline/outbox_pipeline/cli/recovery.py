@@ -10,7 +10,7 @@ from itertools import chain
 import click
 
 from outbox_connectors.definition import Definition, RowPolicy
-from outbox_connectors.errors import Failed, UsageError
+from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.audit import audit_lines, id_lines
@@ -156,7 +156,8 @@ def write_off_(
 
     The command that outboxctl status prints has a --scope. It gives up only what that status has shown, and
     is refused (exit code 7) if that has changed. Without --scope or --id, the command lists every event that
-    is missing or unknown, and every gap, and asks before it writes them off.
+    is missing or unknown, and every gap, and asks before it writes them off. Exits 4 if a gap stays open,
+    because its cause has come back while the command ran.
 
     With --connector or --slot nothing is written to the database: only the gaps that status and watch have
     stored on this machine are written off.
@@ -229,7 +230,8 @@ def _write_off(
 
     done = write_off_in_database(dry_run=dry_run, shown=shown)
     if not dry_run:
-        _write_off_here(gaps_by_folder, table_parts, reason)
+        newer_here = _write_off_here(gaps_by_folder, table_parts, reason)
+        done = replace(done, newer_gaps=(*done.newer_gaps, *newer_here))
 
     document = replace(done, gaps=(*done.gaps, *local_gaps)).document()
     lines = _write_off_lines(invocation, done, local_gaps, dry_run=dry_run)
@@ -238,7 +240,8 @@ def _write_off(
             f"and the changes without a record that were shown for {count(len(table_parts), 'table')}, "
             "unless more have been counted since"
         )
-    return CommandResult({**document, "dry_run": dry_run}, lines)
+    code = ExitCode.WARNING if done.newer_gaps else ExitCode.OK
+    return CommandResult({**document, "dry_run": dry_run}, lines, code)
 
 
 def _write_off_lines(
@@ -257,6 +260,9 @@ def _write_off_lines(
     if dry_run and done.rows:
         have = count(len(done.rows), "still has its row", "still have their rows")
         lines.append(f"of these events, {have}: outboxctl recover --include-unknown can publish them instead")
+    for gap in done.newer_gaps:
+        why = "a gap stays open, because its cause has come back since it was shown"
+        lines.append(output.warning_line(f"{why}: {gap}; see outboxctl status"))
     return lines
 
 
@@ -278,16 +284,19 @@ def _read_local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict
 
 def _write_off_here(
     gaps_by_folder: Mapping[GapFiles, tuple[Gap, ...]], tables: Sequence[ScopePart], reason: str
-) -> None:
+) -> list[Gap]:
     """Log the write-off in each folder on this machine, and remove its gaps. Raises Failed if it cannot.
 
-    `tables` name the changes without a record that were shown with the gaps.
+    `tables` name the changes without a record that were shown with the gaps. Returns the gaps that stay open,
+    because they were recorded again after they had been read.
     """
+    newer_gaps: list[Gap] = []
     for files, gaps in gaps_by_folder.items():
         try:
-            files.write_off(gaps, reason, tables)
+            newer_gaps += files.write_off(gaps, reason, tables)
         except OSError as error:
             remedy = "run it as the user of the watch, with the same XDG_STATE_HOME"
             raise Failed(
                 f"cannot be written: {error.strerror}", where=str(files.folder), remedy=remedy
             ) from error
+    return newer_gaps

@@ -225,9 +225,15 @@ class WriteOff:
     gaps: tuple[Gap, ...] = ()
     rows: PositionSet = field(default_factory=PositionSet)  # the numbers of the events that have a row
     alarms: tuple[OutcomeGroup, ...] = ()  # what the checkpoint reports of the events
+    newer_gaps: tuple[Gap, ...] = ()  # stay open, because their cause came back during the write-off
 
     def document(self) -> dict[str, Any]:
-        return {"events": self.events, "ids": list(self.ids), "gaps": [gap.document() for gap in self.gaps]}
+        return {
+            "events": self.events,
+            "ids": list(self.ids),
+            "gaps": [gap.document() for gap in self.gaps],
+            "newer_gaps": [gap.document() for gap in self.newer_gaps],
+        }
 
 
 def write_off(
@@ -301,7 +307,14 @@ def write_off(
         opened.close()  # stores the comparison's result in the checkpoint
         reconciler.write_off(reason, losses.alarms)
         gap_table.close(conn, definition, losses.gaps, f"written off: {reason}")
-    return losses
+    return replace(losses, newer_gaps=_read_newer_gaps(pipeline, losses.gaps, gaps))
+
+
+def _read_newer_gaps(pipeline: Pipeline, closed: Sequence[Gap], before: Sequence[Gap]) -> tuple[Gap, ...]:
+    """Return the gaps with the code of a `closed` one that have been recorded since `before` was read."""
+    codes, ids = {gap.code for gap in closed}, {gap.id for gap in before}
+    now = gap_table.read_open_gaps(pipeline.conn, pipeline.definition, of_groups=True)
+    return tuple(gap for gap in now if gap.code in codes and gap.id not in ids)
 
 
 def out_of_date() -> Refused:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,11 +14,16 @@ from confluent_kafka import Producer
 
 from fixtures.provision import Answer, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
+from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.relay import Mode
 from outbox_pipeline.servers.kafka.topic_reader import arrival
+from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state.gap_table import Gap
+from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.sources.kafka import KafkaSource
+from support.erasing import DISABLE_TRIGGER
 from support.group_offsets import commit, ends, expire
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -125,10 +134,72 @@ def test_an_expired_marker_is_no_loss_and_a_write_off_covers_no_later_one(watche
 
 
 @pytest.mark.slow
+def test_expired_records_stay_written_off_without_a_gap_table(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with watched.relayed.connect() as conn:
+        conn.execute("DROP TABLE outbox_gap")
+    watched.publish(20)
+    expire(watched.kafka, watched.topic)
+
+    found = watched.status(lag=0)["records_expired"]
+    assert watched.run(*words_of(found["next_step"]["commands"][-1])).code == ExitCode.OK
+    assert "records_expired" not in watched.status(lag=0)  # though the group has not moved
+
+    watched.publish(1)
+    expire(watched.kafka, watched.topic)
+    assert "records_expired" in watched.status(lag=0)
+
+
+def files_of(watched: Watched) -> GapFiles:
+    return GapFiles.of(os.environ, loading.load(watched.relayed.path, os.environ))
+
+
+def test_a_write_off_of_a_stored_gap_does_not_cover_a_later_loss_on_this_machine(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with watched.relayed.site.admin() as conn:
+        gap_table.record(conn, watched.relayed.definition, Gap("slot_lost", "slot s was lost"))
+        conn.execute("UPDATE outbox_gap SET noted_at = now() - interval '1 hour'")
+        conn.execute(DISABLE_TRIGGER)  # so that no comparison ends the gap
+        (shown,) = gap_table.read_open_gaps(conn, watched.relayed.definition)
+    now = time.time()
+    files_of(watched).record(Gap("slot_lost", "slot s was lost", now, id=int(now * 1000)))
+
+    assert len(watched.status(lag=0)["events_missing"]["evidence"]["gaps"]) == 1
+    assert files_of(watched).read() == ()
+    assert watched.run("write-off", "--scope", str(shown.scope), "--reason", "late").code == ExitCode.REFUSED
+
+
+def test_a_write_off_says_which_gaps_came_back_while_it_ran(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    definition, stored = watched.relayed.definition, Gap("slot_lost", "slot s was lost")
+    files_of(watched).record(Gap("slot_missing", "slot s was missing", 60.0, id=1))
+    is_blocking = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+
+    with watched.relayed.site.admin() as conn, ThreadPoolExecutor(1) as pool:
+        gap_table.record(conn, definition, stored)
+        with conn.transaction():
+            gap_table.record(conn, definition, stored)
+            running = pool.submit(watched.run, "--json", "write-off", "--reason", "accepted", "--yes")
+            until(lambda: conn.execute(is_blocking).fetchall(), "the write-off has read the gaps")
+            files_of(watched).record(Gap("slot_missing", "slot s was missing", 60.0, id=2))
+        done = running.result(PATIENCE_SECONDS)
+
+    assert done.code == ExitCode.WARNING
+    assert [gap["code"] for gap in done.document()["newer_gaps"]] == ["slot_lost", "slot_missing"]
+
+
+@pytest.mark.slow
 def test_setting_up_a_relay_again_restores_its_gap_table(watched: Watched) -> None:
     with watched.relayed.connect() as conn:
         conn.execute("DROP TABLE outbox_gap, outbox_write_off")
-        assert watched.run("relay", "--init", "--archive").code == 0
+        done = watched.run("relay", "--init", "--archive")
+        assert (done.code, (done.out + done.err).count("table public.outbox: present")) == (0, 1)
         assert conn.execute("SELECT to_regclass('outbox_gap') IS NOT NULL").fetchone() == (True,)
 
 

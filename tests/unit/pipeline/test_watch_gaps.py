@@ -20,12 +20,13 @@ from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
 from outbox_pipeline.servers.postgres.positions import LogMark, contradicts
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.format_number import UnknownFormat
+from outbox_pipeline.servers.state.gap_table import Gap
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.rules.slot import history_diverged
 from outbox_pipeline.watch.run.gap_memory import GapMemory, present_gaps
-from outbox_pipeline.watch.sources.sample import Sample
+from outbox_pipeline.watch.sources.sample import GapTable, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import Verdict
 from support.watch_samples import (
@@ -35,6 +36,7 @@ from support.watch_samples import (
     NOW,
     POSTGRES_GONE,
     WAL,
+    down,
     history_of,
     later,
     relayed,
@@ -165,6 +167,39 @@ def test_a_loss_that_is_recorded_during_a_write_off_stays_open() -> None:
     files.write_off(shown, "rebuilt")
 
     assert remembering(later(TABLES, 40), definition=OF_TABLES).key == "events_missing"
+
+
+def test_removing_a_gap_leaves_a_newer_one_with_its_code() -> None:
+    files = GapFiles.of(os.environ, OF_TABLES)
+    no_slot = with_postgres(TABLES, slots=())
+    remembering(no_slot, definition=OF_TABLES)
+    (earlier,) = files.read()
+    remembering(later(no_slot, 20), definition=OF_TABLES)
+
+    newer = files.remove(earlier)
+
+    assert files.read() == (newer,)
+
+
+def test_an_observer_reports_a_later_loss_beside_the_gap_in_the_table() -> None:
+    def with_stored(seen_at: float) -> Sample:
+        stored = Gap("publication_missing", "it was missing", seen_at, id=7)
+        return later(with_postgres(NOT_COMPARED, gap_table=GapTable(open=(stored,))), 20)
+
+    files = GapFiles.of(os.environ, DEFINITION)
+    remembering(with_postgres(NOT_COMPARED, publication=None))
+
+    assert "and 1 more such gap" in remembering(with_stored(NOW - 60)).cause
+    assert len(files.read()) == 1
+    assert "more such gap" not in remembering(with_stored(NOW + 10)).cause
+    assert files.read() == ()
+
+
+def test_an_unread_physical_slot_gets_the_advice_for_a_standby() -> None:
+    names = replace(TABLES.names, target=CommandTarget(("--slot", "standby"), capture=Capture.UNKNOWN))
+    unread = with_slot(down(TABLES), kind="physical", plugin=None, database=None)
+    step = remembering(replace(unread, names=names, connect=None), definition=OF_TABLES).next_step
+    assert "a standby may then have to be rebuilt" in step.advice
 
 
 def test_a_write_off_without_a_scope_needs_consent() -> None:

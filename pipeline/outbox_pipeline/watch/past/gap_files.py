@@ -67,12 +67,19 @@ class GapFiles:
         }
         local_state.write(self._path(gap), json.dumps(document))
 
-    def remove(self, gap: Gap) -> None:
-        """Forget a gap. Raises OSError or UnknownFormat."""
-        self.check_format(gap)
-        self._path(gap).unlink(missing_ok=True)
+    def remove(self, gap: Gap) -> Gap | None:
+        """Remove a gap's file, unless it holds a newer gap by now, which is then returned.
 
-    def write_off(self, gaps: tuple[Gap, ...], reason: str, tables: Sequence[ScopePart] = ()) -> None:
+        Raises OSError or UnknownFormat.
+        """
+        self.check_format(gap)
+        stored = _read(self._path(gap))
+        if stored is not None and stored.id != gap.id:
+            return stored
+        self._path(gap).unlink(missing_ok=True)
+        return None
+
+    def write_off(self, gaps: tuple[Gap, ...], reason: str, tables: Sequence[ScopePart] = ()) -> list[Gap]:
         """Append the gaps and the reason to a log in the folder, and forget them. Raises OSError.
 
         `tables` name the changes without a record that were shown with the gaps. The watch reads the log
@@ -80,31 +87,42 @@ class GapFiles:
         after the log has been written.
 
         A gap that has been recorded again since it was read stays open, because nobody has seen that loss.
+        Such gaps are returned.
         """
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         entry = {
             "at": datetime.now(UTC).isoformat(),
             "reason": reason,
             "gaps": [str(gap) for gap in gaps],
+            "codes": [gap.code for gap in gaps],
             "scope": ",".join(map(str, (*(gap.scope for gap in gaps), *tables))),
         }
         with (self.folder / _WRITE_OFFS).open("a", encoding="utf-8") as log:
             log.write(json.dumps(entry) + "\n")
 
-        for gap in gaps:
-            self.check_format(gap)
-            stored = _read(self._path(gap))
-            if stored is not None and stored.id == gap.id:
-                self._path(gap).unlink(missing_ok=True)
+        return list(filter(None, map(self.remove, gaps)))
 
     def read_written_off(self) -> list[ScopePart]:
         """Return what has been written off here. A line of the log that cannot be read accepts nothing."""
         parts: list[ScopePart] = []
-        with suppress(OSError):
-            for line in (self.folder / _WRITE_OFFS).read_bytes().splitlines():
-                with suppress(ValueError, TypeError, KeyError, UsageError):
-                    parts += scope.parse(str(json.loads(line)["scope"]))
+        for line in self._read_log():
+            with suppress(ValueError, TypeError, KeyError, UsageError):
+                parts += scope.parse(str(json.loads(line)["scope"]))
         return parts
+
+    def read_closed(self) -> list[Gap]:
+        """Return the gaps that have been written off here, with only their codes."""
+        gaps: list[Gap] = []
+        for line in self._read_log():
+            with suppress(ValueError, TypeError, KeyError):
+                gaps += [Gap(str(code), cause="") for code in json.loads(line)["codes"]]
+        return gaps
+
+    def _read_log(self) -> list[bytes]:
+        try:
+            return (self.folder / _WRITE_OFFS).read_bytes().splitlines()
+        except OSError:
+            return []
 
     def _path(self, gap: Gap) -> Path:
         return self.folder / f"{gap.code}.json"

@@ -141,11 +141,20 @@ class GapMemory:
 
         # Forget the local gaps that are now in the gap table, and the gaps that no longer apply.
         for gap in [*on_machine.values(), *self._unstored.values()]:
-            is_settled = gap.code in in_table or _is_decided(facts, gap)
+            is_settled = _is_covered(gap, in_table.get(gap.code)) or _is_decided(facts, gap)
             if is_settled or self._check_servers_discarded(facts, gap):
                 self._unstored.pop(gap.code, None)
                 if self._remove_file(gap):
                     on_machine.pop(gap.code, None)
+
+        # A local gap that is later than the table's gap with its code is a loss of its own. It renews the
+        # table's gap, or else is reported beside it, so that an earlier write-off command cannot accept it.
+        later = []
+        for gap in [gap for gap in on_machine.values() if gap.code in in_table]:
+            if self._may_write_table(facts) and self._hand_over(gap):
+                del on_machine[gap.code]
+            else:
+                later.append(gap)
 
         known = on_machine | in_table
         accepted = self._files.read_written_off()
@@ -164,17 +173,29 @@ class GapMemory:
             remedy = "Set XDG_STATE_HOME to a writable directory"
             notes += (f"{problem}, so the loss of events will be forgotten when this process ends. {remedy}",)
 
-        gaps = tuple(known.values())
+        gaps = (*known.values(), *(gap for gap in later if known.get(gap.code) == in_table[gap.code]))
         return replace(facts, notes=notes, sample=replace(facts.sample, gaps=gaps))
 
     def _remove_file(self, gap: Gap) -> bool:
-        """Try to remove a gap's file. Return False if the file has an unknown format and is left alone."""
+        """Try to remove a gap's file. Return False if it has an unknown format, or holds a newer gap."""
         try:
-            with suppress(OSError):
-                self._files.remove(gap)
+            return self._files.remove(gap) is None
+        except OSError:
+            return True
         except UnknownFormat:
             return False
-        return True
+
+    def _hand_over(self, gap: Gap) -> bool:
+        """Move a gap from its file to `_unstored`, and return whether that was possible."""
+        with suppress(OSError, UnknownFormat):
+            if self._files.remove(gap) is None:
+                self._unstored[gap.code] = gap
+                return True
+        return False
+
+    def _may_write_table(self, facts: Facts) -> bool:
+        table = facts.postgres.gap_table if facts.postgres else None
+        return table is not None and table.writable and self._store and not facts.sample.why_foreign
 
     def _check_servers_discarded(self, facts: Facts, gap: Gap) -> bool:
         """Return whether both the database and the topics in which a gap occurred have since been replaced.
@@ -233,8 +254,7 @@ class GapMemory:
         """Add a gap to `_unstored` whenever Kafka has deleted records that a consumer group had not read.
 
         The new gap replaces an earlier gap of the same group and topic, which is removed from `known` and
-        the local files. Only the gap table remembers that such a loss was written off. After a write-off on
-        this machine, the loss is reported again until the group has moved past the deleted records.
+        the local files. A loss that has been written off gets no new gap.
         """
         shard = self._definition.shard
         if facts.read_elsewhere or (shard and shard.number > 1):  # all shards see the same groups
@@ -242,7 +262,7 @@ class GapMemory:
 
         table = facts.postgres.gap_table if facts.postgres else None
         open_gaps = (known | self._unstored).values()
-        closed_gaps = table.closed if table else ()
+        closed_gaps = (*(table.closed if table else ()), *self._files.read_closed())
         for gap in self._expiry.new_gaps(facts.sample, open_gaps, closed_gaps):
             for earlier in [*known.values(), *self._unstored.values()]:
                 if _have_one_subject(earlier, gap):
@@ -262,8 +282,7 @@ class GapMemory:
         for expired records also closes the table's earlier gaps of the same consumer group and topic.
         """
         in_table = {}
-        table = facts.postgres.gap_table if facts.postgres else None
-        if self._unstored and table and table.writable and self._store and not facts.sample.why_foreign:
+        if self._unstored and self._may_write_table(facts):
             with (
                 suppress(OutboxError, psycopg.Error),
                 postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,
@@ -303,6 +322,15 @@ def _have_one_subject(gap: Gap, other: Gap) -> bool:
     """Return whether both gaps are about expired records of the same consumer group and topic."""
     first, second = ExpiredRecords.of(gap), ExpiredRecords.of(other)
     return first is not None and second is not None and first.subject == second.subject
+
+
+def _is_covered(local: Gap, stored: Gap | None) -> bool:
+    """Return whether the gap table's gap with the same code stands for the loss of a local gap too."""
+    if stored is None:
+        return False
+    if local.needs_repair or ExpiredRecords.of(local):  # the offset or the code identifies the loss
+        return True
+    return (local.id or 0) / 1000 <= (stored.seen_at or 0.0)
 
 
 def _is_decided(facts: Facts, gap: Gap) -> bool:
