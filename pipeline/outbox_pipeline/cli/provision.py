@@ -350,6 +350,10 @@ def destroy(
             planned, removals = removals, destruction.destroy(pipeline, data=data, skip=skip)
             lines = list(_destroyed_lines(planned, removals))
 
+    if data:
+        lines.append(
+            "the inbox, groups and dead-letter topics of consumers are kept: see docs/how-to/uninstall.md"
+        )
     return CommandResult(
         {"objects": [removal.document() for removal in removals], "done": not dry_run}, lines
     )

@@ -201,6 +201,10 @@ class Destination(ABC):
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterable[tuple[str, str, RemovalStep]]:
         """Return kind, name and step of each object for `destroy`. Only with `data` may events be removed."""
 
+    def find_further_removals(self, shards: Sequence[Definition]) -> Iterable[tuple[str, str, RemovalStep]]:
+        """Ask the broker for the objects that `destroy --data` concerns and `removals` does not name."""
+        return ()
+
     def check_definition(self) -> None:
         """Raise Refused if the relay cannot produce what the definition asks for. Contacts no server."""
         return

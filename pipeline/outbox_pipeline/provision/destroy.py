@@ -6,7 +6,7 @@ includes other tables, and a role that other objects depend on.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -50,6 +50,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 
 CONNECT = "connect"
 SKIPPABLE = (CONNECT, *DESTINATIONS)
+_RELAY_RUNS = "a relay runs on the outbox: stop it first"
 # The tables beside the outbox, by suffix. A column tells each from an application's table of the same name.
 _AUXILIARY = {
     "dedup": "key_hash",
@@ -77,7 +78,8 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
         raise Refused(
             "destroy removes only what apply has created, and this pipeline was adopted",
             where=f"connector {pipeline.connector}",
-            remedy="to stop managing it, delete the definition file",
+            remedy="to stop managing it, drop the triggers and tables that docs/how-to/uninstall.md lists, "
+            "and delete the definition file",
         )
     return tuple(step.plan() for step in _steps(pipeline, data, skip))
 
@@ -206,9 +208,32 @@ def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[Re
             partial(monitoring.drop_role, conn, definition, name),
         )
 
-    for kind, name, step in destination_of(definition).removals(shards, data=data):
-        yield _unless_skipped(step, skip, definition.destination.name, kind, name)
+    yield from _destination_steps(pipeline, shards, data, skip)
     yield from _table_steps(conn, definition, data)
+
+
+def _destination_steps(
+    pipeline: Pipeline, shards: Sequence[Definition], data: bool, skip: Collection[str]
+) -> Iterator[RemovalStep]:
+    definition = pipeline.definition
+    destination, system = destination_of(definition), definition.destination.name
+    relay_runs = data and publisher.relay_runs(pipeline.conn, definition)
+
+    for kind, name, step in destination.removals(shards, data=data):
+        yield _unless_skipped(_kept_for_relay(step) if relay_runs else step, skip, system, kind, name)
+    if data and system not in skip:
+        for _, _, step in destination.find_further_removals(shards):
+            yield _kept_for_relay(step) if relay_runs else step
+
+
+def _kept_for_relay(step: RemovalStep) -> RemovalStep:
+    """Keep an object that a running relay publishes to, as its tables are kept."""
+
+    def plan() -> Removal:
+        planned = step.plan()
+        return replace(planned, action="keep", why=_RELAY_RUNS) if planned.removes else planned
+
+    return RemovalStep(plan, step.remove)
 
 
 def _read_all_shards(conn: Connection, definition: Definition) -> list[Definition]:
@@ -350,9 +375,14 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
     if not definition.ownership.our_table and tables.read(conn, outbox) is not None:
         keep = "apply did not create the outbox"
 
-    for name in names:
+    reasons = dict.fromkeys(names, keep)
+    legacy = TableName(outbox.schema, relay_names(definition).legacy)
+    if tables.read(conn, legacy) is not None:
+        reasons[legacy] = "it holds rows from before this pipeline"
+
+    for name, why in reasons.items():
         yield RemovalStep(
-            partial(_plan_table, conn, definition, name, keep), partial(_remove_table, conn, definition, name)
+            partial(_plan_table, conn, definition, name, why), partial(_remove_table, conn, definition, name)
         )
 
 
@@ -365,7 +395,7 @@ def _find_other_publisher(conn: Connection, definition: Definition, our_tables: 
         return f"publication {row[0]} publishes the outbox too"
 
     if publisher.relay_runs(conn, definition):
-        return "a relay runs on the outbox: stop it first"
+        return _RELAY_RUNS
     return (
         publisher.find_other_relay(conn, definition) if relay_names(definition).settings in our_tables else ""
     )

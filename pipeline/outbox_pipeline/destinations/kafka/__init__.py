@@ -36,6 +36,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 
 # The progress topic is compacted, because only the newest number is needed.
 _PROGRESS_CONFIG = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
+_UNDECLARED = "kafka.aggregates does not list it, so it may belong to another pipeline"
 
 
 class KafkaDestination(Destination):
@@ -59,13 +60,24 @@ class KafkaDestination(Destination):
             yield ProvisioningStep(event_topics.KIND, spec.name, partial(plan, spec), change)
 
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterator[tuple[str, str, RemovalStep]]:
-        def plan(name: str) -> Removal:
-            live = topics.inspect(self.definition.kafka, [name])[name]
-            return removal_of(event_topics.KIND, name, live is not None, "" if data else HOLDS_EVENTS)
+        for name in _declared_topics(shards):
+            yield self._removal(name, keep="" if data else HOLDS_EVENTS)
 
-        for name in dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)):
-            remove = partial(event_topics.remove, self.definition, name)
-            yield event_topics.KIND, name, RemovalStep(partial(plan, name), remove)
+    def find_further_removals(self, shards: Sequence[Definition]) -> Iterator[tuple[str, str, RemovalStep]]:
+        """Remove the relay's progress topic, and name the topics that their first event has created."""
+        declared, progress_topic = _declared_topics(shards), relay_names(self.definition).progress_topic
+        for name in event_topics.list_existing(self.definition):
+            if name == progress_topic:
+                yield self._removal(name, keep="")
+            elif name not in declared:
+                yield self._removal(name, keep=_UNDECLARED)
+
+    def _removal(self, name: str, *, keep: str) -> tuple[str, str, RemovalStep]:
+        def plan() -> Removal:
+            live = topics.inspect(self.definition.kafka, [name])[name]
+            return removal_of(event_topics.KIND, name, live is not None, keep)
+
+        return event_topics.KIND, name, RemovalStep(plan, partial(event_topics.remove, self.definition, name))
 
     def check_definition(self) -> None:
         from outbox_pipeline.connect import registration
@@ -105,6 +117,10 @@ class KafkaDestination(Destination):
 
     def names(self) -> DestinationNames:
         return DestinationNames()
+
+
+def _declared_topics(shards: Sequence[Definition]) -> list[str]:
+    return list(dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)))
 
 
 def _check_rights(definition: Definition, topic: str) -> None:

@@ -205,6 +205,15 @@ def read_retentions(definition: Definition) -> list[TopicSpec]:
     return [replace(kafka.defaults, name=state.name, config=state.config) for state in states]
 
 
+def list_existing(definition: Definition) -> list[str]:
+    """List the existing topics that the definition names or that `kafka.topic` matches. Raises Unreachable.
+
+    Kafka hides the topics on which the user has no right.
+    """
+    with Reader(definition.kafka) as reader:
+        return _own_names(definition, reader.list_topics(re.compile(".+")))
+
+
 def _own_names(definition: Definition, names: Sequence[str]) -> list[str]:
     kafka, table = definition.kafka, definition.outbox.table
     named = {spec.name for spec in specs(definition)}
