@@ -16,6 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fixtures.provision import PROGRAM, NewSite, Site
 from fixtures.stack import Stack
+from support import pages
 
 CONSUMER = """
 from django.contrib.contenttypes.models import ContentType
@@ -113,6 +114,31 @@ def test_a_later_migrate_adds_what_a_changed_setting_needs(project: Project) -> 
     project.configure({"DEFINITION": "outbox.yaml"})
     assert "No migrations to apply" in project.manage("migrate")
     assert project.one(tables) == ("outbox", "inbox")
+
+
+@pytest.mark.slow
+def test_the_guide_s_backward_migration_does_not_create_dropped_tables_again(project: Project) -> None:
+    ours = "SELECT count(*) FROM pg_tables WHERE tablename ~ '^(inbox|outbox)'"
+    project.manage("migrate")
+    assert (
+        project.run(PROGRAM, "destroy", "--data", "--yes", "--skip=connect", "--skip=kafka").returncode == 0
+    )
+    with project.site.database.connect() as conn:
+        conn.execute(pages.code("how-to/uninstall", "sql")[0].encode())
+
+    project.manage("migrate", "contenttypes", "0001")
+    assert project.one(ours) == (0,)
+    backwards = pages.code("how-to/uninstall", "sh")[-1].removeprefix("python manage.py ")
+    for _ in range(2):  # the second time, its plan is empty
+        project.manage(*backwards.split())
+        assert project.one(ours) == (0,)
+
+
+def test_tables_are_created_while_migrations_are_turned_off(project: Project) -> None:
+    with (project.folder / "settings.py").open("a") as settings:
+        settings.write("MIGRATION_MODULES = {'outbox_pipeline': None}\n")
+    project.manage("migrate", "--run-syncdb")
+    assert project.one("SELECT count(*) FROM outbox, inbox") == (0,)
 
 
 @pytest.mark.slow

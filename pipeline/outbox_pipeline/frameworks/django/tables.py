@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+import django.conf
+from django.apps import AppConfig
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from psycopg import sql
 
@@ -40,15 +44,23 @@ class CreateTables(Operation):
         pass
 
 
-def after_migrate(using: str, **signal: object) -> None:
+def after_migrate(
+    sender: AppConfig, using: str, plan: Sequence[tuple[Migration, bool]] | None = None, **_: object
+) -> None:
     """Receive post_migrate: add the tables that a new release or a changed setting needs.
+
+    Nothing is created by a backward migration, or while the app's own migrations are not applied, so tables
+    that were dropped on purpose stay away.
 
     `flush` sends the signal too, without a plan. In a test database our tables are then emptied like the
     others. Elsewhere they are kept: undelivered events would be lost, and handled ones handled again.
     """
     connection, setting = connections[using], settings.read()
+    if any(backwards for _, backwards in plan or ()) or _is_unapplied(sender.label, connection):
+        return
+
     todo = list(_scripts(connection))
-    if todo and "plan" not in signal and _is_for_tests(connection):
+    if todo and plan is None and _is_for_tests(connection):
         names = sql.SQL(", ").join(ddl.table_names(setting.load_definition(), setting.inbox))
         todo.append(statements.compose("empty_tables", tables=names).as_string(None))
     for statement in todo:
@@ -82,6 +94,14 @@ def _scripts(connection: BaseDatabaseWrapper) -> Iterator[str]:
         yield ddl.outbox_script(definition)
     if setting.inbox is not None:
         yield inbox_script(setting.inbox, webhooks=setting.webhooks)
+
+
+def _is_unapplied(label: str, connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the app has migrations, and none is applied. Test runners can turn migrations off."""
+    modules = django.conf.settings.MIGRATION_MODULES
+    if label in modules and modules[label] is None:
+        return False
+    return not any(app == label for app, _ in MigrationRecorder(connection).applied_migrations())
 
 
 def _is_for_tests(connection: BaseDatabaseWrapper) -> bool:
