@@ -252,6 +252,17 @@ def check_start(pipeline: Pipeline) -> None:
         return
 
     restart_guard.protect_slot(client, name, "apply")  # refuses if the task drops its slot when it stops
+    _check_positions(pipeline)
+
+
+def check_restart(pipeline: Pipeline) -> None:
+    """Raise Refused if it is unsafe for `apply` to restart a working connector that it does not change."""
+    connect = partial(_connect_as_admin, pipeline.definition)
+    restart_guard.protect(pipeline.client, pipeline.connector, "apply", connect)
+    _check_positions(pipeline)
+
+
+def _check_positions(pipeline: Pipeline) -> None:
     positions = _read_positions_before_update(pipeline)
     if not never_started(offsets.state_of(positions)):
         offsets.refuse_unsafe_start("apply", positions, may_force=False)
@@ -356,11 +367,16 @@ def _changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> tuple[FieldC
     return tuple(changes)
 
 
+def rejects_password(complaint: FieldError) -> bool:
+    """Return whether a complaint of Connect's validation says that PostgreSQL rejects its password."""
+    return "password authentication failed" in complaint.message
+
+
 def refuse_wrong_password(definition: Definition, complaints: Sequence[FieldError]) -> None:
     """Raise Failed, with the step, if Connect's validation says that PostgreSQL rejects its password."""
     login = definition.postgres.connector
     for complaint in complaints:
-        if "password authentication failed" in complaint.message:
+        if rejects_password(complaint):
             raise Failed(
                 f"Kafka Connect cannot log in as {login.user}, so the task fails when it next connects: "
                 f"{complaint.message}",

@@ -45,7 +45,7 @@ def has_changed_password(definition: Definition, done: Plan) -> bool:
     """Return whether applying `done` has replaced the password of the connector's role."""
     for planned in done.objects:
         if (planned.kind, planned.name) == (roles.KIND, definition.postgres.connector.user):
-            return any(change.field == "password" for change in planned.changes)
+            return roles.replaces_password(planned)
     return False
 
 

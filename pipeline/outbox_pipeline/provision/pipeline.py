@@ -22,6 +22,7 @@ from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline, silent
 from outbox_pipeline.provision import (
     auxiliary,
+    connector_password,
     debezium_connector,
     dotted_types,
     indexes,
@@ -287,13 +288,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         for shard in pipeline.shards:
             debezium_connector.check_start(shard)
 
-        objects = []
-        for step in steps(pipeline, add_partitions=add_partitions):
-            if debezium_connector.is_left_to_operator(definition, step.kind):
-                objects.append(step.plan())
-            else:
-                objects.append(_apply_step(step, pipeline))
-        done = Plan(tuple(objects))
+        done = _apply_all(pipeline, add_partitions)
 
         # Until the operator has corrected it, an adopted connector might capture the gap table too. An
         # external one is adopted only if it does not.
@@ -308,6 +303,30 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         for step in monitoring_steps(pipeline):
             _apply_step(step, replace(pipeline, on_progress=silent))
         return done
+
+
+def _apply_all(pipeline: Pipeline, add_partitions: bool) -> Plan:
+    """Apply the step of every object, and restart the working tasks whose password was replaced."""
+    definition = pipeline.definition
+    with_former_password = connector_password.find_affected(pipeline)
+    to_restart = connector_password.find_unchanged(with_former_password)
+    for shard in to_restart:
+        debezium_connector.check_restart(shard)
+
+    objects = []
+    for step in steps(pipeline, add_partitions=add_partitions):
+        is_connector_role = (step.kind, step.name) == (roles.KIND, definition.postgres.connector.user)
+        if debezium_connector.is_left_to_operator(definition, step.kind):
+            objects.append(step.plan())
+        elif is_connector_role and with_former_password:
+            change = partial(connector_password.change_role, with_former_password[0], step.apply)
+            objects.append(_apply_step(replace(step, apply=change), pipeline))
+        else:
+            objects.append(_apply_step(step, pipeline))
+
+    for shard in to_restart:
+        connector_password.restart(shard)
+    return Plan(tuple(objects))
 
 
 def awaits_operator(definition: Definition, done: Plan) -> bool:

@@ -164,6 +164,11 @@ def plan_role(
     return planned
 
 
+def replaces_password(planned: ObjectPlan) -> bool:
+    """Return whether the plan for a role replaces its password."""
+    return any(change.field == "password" for change in planned.changes)
+
+
 def new_password(role: sql.Identifier, password: Secret) -> tuple[sql.Composed, str]:
     """Return the statement that sets a role's password, and the line that a plan shows in its place."""
     statement = statements.compose("alter_role_password", role=role, verifier=scram_verifier(password))

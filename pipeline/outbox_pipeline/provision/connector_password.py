@@ -1,0 +1,82 @@
+"""Replace the password of the connector's role without failing a task that is working.
+
+A task keeps its sessions when the password changes. But Kafka Connect resolves the reference to the password
+only when it starts a task, so the task would log in with the former one after the next broken connection,
+and fail (measured on Debezium 3.7).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from psycopg import sql
+
+from outbox_connectors.errors import AccessDenied, Failed
+from outbox_pipeline import sql as statements
+from outbox_pipeline.connect.registration import is_working
+from outbox_pipeline.connect.transport import ReadOnlyConnect
+from outbox_pipeline.handle import Pipeline
+from outbox_pipeline.provision import debezium_connector, roles
+from outbox_pipeline.servers.plan import ObjectPlan, State
+
+
+def find_affected(pipeline: Pipeline) -> list[Pipeline]:
+    """Return the shards whose task is working with a password that `apply` is about to replace."""
+    definition = pipeline.definition
+    planned = roles.read_and_plan_role(pipeline.conn, definition)
+    if not definition.connect.has_api or not roles.replaces_password(planned):
+        return []
+
+    affected = []
+    for shard in pipeline.shards:
+        status = shard.client.status(shard.connector)
+        if status is not None and is_working(status):
+            affected.append(shard)
+    return affected
+
+
+def change_role(shard: Pipeline, execute: Callable[[ObjectPlan], None], planned: ObjectPlan) -> None:
+    """Execute the plan for the connector's role, and have Kafka Connect log in with the new password.
+
+    If PostgreSQL rejects the password that the workers have, the role gets its former one back, and Failed
+    is raised. Requires a superuser connection.
+    """
+    user, client = shard.definition.postgres.connector.user, shard.client
+    config = client.to_store(shard.connector, debezium_connector.fetch_wanted_config(shard))
+    former = roles.read_verifier(shard.conn, user)
+    execute(planned)
+
+    try:
+        complaints = client.validate(config)
+    except (ReadOnlyConnect, AccessDenied):
+        return  # delivery_check.check_login reports this, with the step
+    if not any(map(debezium_connector.rejects_password, complaints)):
+        return
+
+    role = sql.Identifier(user)
+    shard.conn.execute(statements.compose("alter_role_password", role=role, verifier=former or None))
+    raise Failed(
+        "Kafka Connect cannot log in with role_password, so the role keeps its former password",
+        where=f"role {user}",
+        remedy="set postgres.connector.role_password to the workers' password, or first give the workers the "
+        "new one as docs/how-to/rotate-the-password.md describes",
+    )
+
+
+def find_unchanged(shards: Sequence[Pipeline]) -> list[Pipeline]:
+    """Return the shards whose configuration stays as it is. An update restarts the tasks of the others."""
+    return [shard for shard in shards if debezium_connector.compare(shard).state is State.PRESENT]
+
+
+def restart(shard: Pipeline) -> None:
+    """Restart the connector, so that its task reads the password again. Does not wait for the task."""
+    try:
+        shard.client.restart(shard.connector)
+    except (ReadOnlyConnect, AccessDenied) as error:
+        raise Failed(
+            f"role {shard.definition.postgres.connector.user} has a new password, and Kafka Connect refuses "
+            "to restart the task, which still has the former one",
+            where=f"connector {shard.connector}",
+            remedy="give the connector that password and restart it, then run outboxctl apply again",
+        ) from error
+    shard.on_progress(f"connector {shard.connector}: restarted, so that it uses the new password")
