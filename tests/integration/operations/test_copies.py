@@ -7,14 +7,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import psycopg
 import pytest
 
-from fixtures.provision import Pipeline
-from fixtures.relay import Relayed
+from fixtures.provision import Pipeline, Site
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import outbox
 from outbox_pipeline.connect.registration import is_working
-from outbox_pipeline.servers.kafka.topic_reader import arrival
+from outbox_pipeline.frameworks.ddl import outbox_script
+from support.chores import deliver, execute, follow, on_kafka, write
 from support.database_copies import at, from_template, physical_copy
 from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until
@@ -38,25 +38,6 @@ OF_A_CONNECTOR = (
     ("connectors", "offsets", "reset", "--yes", "--accept-loss"),
     ("connectors", "offsets", "set", "0/1", "--yes", "--accept-loss"),
 )
-
-
-def write(pipeline: Pipeline, count: int = 3) -> list[str]:
-    with pipeline.site.database.connect() as conn, conn.transaction():
-        return [
-            str(outbox.add(conn, {}, aggregate_type="order", aggregate_id=str(number), event_type="Placed"))
-            for number in range(count)
-        ]
-
-
-def on_kafka(pipeline: Pipeline) -> Counter[str]:
-    reader = Relayed(pipeline.site, pipeline.folder / "none.yaml")
-    return Counter(filter(None, (arrival(message).header("id") for message in reader.read())))
-
-
-def deliver(pipeline: Pipeline) -> list[str]:
-    ids = write(pipeline)
-    until(lambda: set(ids) <= set(on_kafka(pipeline)), "the events arrive")
-    return ids
 
 
 def refuses(copy: Pipeline, *commands: tuple[str, ...], because: str) -> None:
@@ -130,24 +111,55 @@ def test_a_copy_changes_nothing_of_the_original(production: Pipeline, staging: P
 
 
 @pytest.mark.slow
-def test_the_guide_gives_a_copy_a_pipeline_of_its_own(production: Pipeline, staging: Pipeline) -> None:
-    name = f"{production.site.definition.pipeline}_staging"
-    own = staging.changed(kafka={"topic": f"{name}.{{aggregate_type}}"})
-    own = Pipeline(type(own.site)(own.site.database, {**own.site.document, "pipeline": name}), own.folder)
-    [statements] = code("how-to/copy-a-database", "sql")
-    with own.site.database.connect() as conn:
-        conn.execute(
-            statements.replace("shop_outbox", production.site.definition.postgres.publication).encode()
-        )
-    [commands] = code("how-to/copy-a-database", "sh")
-    try:
-        for command in commands.splitlines():
-            done = own.run(*command.split()[1:])
-            assert done.code == 0, done.err
-        deliver(own)
-    finally:
-        own.run("destroy", "--yes", "--data")
-    assert sorted(deliver(production)) == sorted(on_kafka(production))
+@pytest.mark.usefixtures("quick_apply")
+def test_the_guide_gives_a_copy_a_pipeline_of_its_own_and_refreshes_it(production: Pipeline) -> None:
+    original, copy = production.site.definition, f"{production.site.database.name}_copy"
+    name = f"{original.pipeline}_staging"
+    staging = at(production, copy).changed(
+        postgres={"connector": {"user": f"{name}_cdc"}}, kafka={"topic": f"{name}.{{aggregate_type}}"}
+    )
+    staging = Pipeline(
+        Site(staging.site.database, {**staging.site.document, "pipeline": name}), staging.folder
+    )
+    [remove_past] = code("how-to/copy-a-database", "sql")
+    remove_past = remove_past.replace("shop_outbox", original.postgres.publication)
+    create, destroy = code("how-to/copy-a-database", "sh")
+
+    def works_alone() -> None:
+        follow(staging, create)
+        assert Counter(deliver(staging)) == on_kafka(staging)
+        follow(staging, "outboxctl audit")
+
+    delivered = deliver(production)
+    for is_last in (False, True):
+        follow(production, "outboxctl connectors stop")
+        with from_template(production, copy):
+            follow(production, "outboxctl connectors resume --wait 0")
+            execute(staging, remove_past)
+            works_alone()
+            if is_last:
+                restore_over(staging, production)
+                refuses(staging, ("destroy", "--data", "--yes"), because="set up on another database")
+                execute(staging, remove_past)
+                follow(staging, destroy)
+                works_alone()
+            else:
+                with pytest.raises(psycopg.errors.ObjectInUse, match="active logical replication slot"):
+                    execute(production, f"DROP DATABASE {copy}")
+
+            follow(staging, destroy)
+            execute(production, f"DROP DATABASE {copy} WITH (FORCE)")
+
+    assert Counter(delivered + deliver(production)) == on_kafka(production)
+
+
+def restore_over(staging: Pipeline, production: Pipeline) -> None:
+    """Do what `pg_restore --clean` does to staging: its slot stays, its tables become production's."""
+    [(note,)] = production.sql("SELECT obj_description('outbox_checkpoint'::regclass)")
+    execute(staging, "DROP TABLE outbox, outbox_heartbeat, outbox_checkpoint")
+    execute(staging, outbox_script(production.site.definition))
+    execute(staging, f"COMMENT ON TABLE outbox_checkpoint IS '{note}'")
+    write(staging)
 
 
 @pytest.mark.slow
