@@ -123,6 +123,11 @@ def test_no_page_for_users_needs_a_clone() -> None:
         ("README.md", ["docker compose up", "register", "claim", "idempotent consumer", "deduplicate"]),
         ("README.md", ["CDC", "Outbox Event Router", "slot lag", "max_slot_wal_keep_size"]),
         ("docs/how-to/consume-in-your-own-loop.md", ["idempotent", "deduplicate"]),
+        ("docs/how-to/index.md", ["Erase", "personal data", "GDPR", "Rotate", "password", "refresh staging"]),
+        ("docs/how-to/index.md", ["Remove", "uninstall", "Choose between Debezium and the relay"]),
+        ("README.md", ["choose-a-publisher.md"]),
+        ("docs/how-to/django.md", ["choose-a-publisher.md"]),
+        ("docs/how-to/fastapi.md", ["choose-a-publisher.md"]),
         ("docs/how-to/handle-failures.md", ["backoff", "DLQ"]),
         ("docs/how-to/register-connectors.md", ["Register and update connectors"]),
     ],
@@ -130,6 +135,10 @@ def test_no_page_for_users_needs_a_clone() -> None:
 def test_pages_have_the_terms_that_readers_search_for(page: str, terms: list[str]) -> None:
     text = " ".join(TEXTS[Path(page)].split())
     assert [term for term in terms if term not in text] == []
+
+
+def test_both_guides_delete_rows_with_the_statement_that_is_tested() -> None:
+    assert pages.code("how-to/erase-personal-data", "sql")[0] in pages.code("how-to/write-events", "sql")
 
 
 def test_every_guide_is_in_one_group() -> None:

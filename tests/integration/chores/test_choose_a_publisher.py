@@ -1,0 +1,28 @@
+"""docs/how-to/choose-a-publisher.md: begin with the relay, and change to Debezium."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from fixtures.provision import Pipeline
+from support import pages
+from support.chores import deliver, follow, on_kafka, write
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
+
+
+def test_each_event_is_published_once_by_one_or_the_other(own_pipeline: Pipeline) -> None:
+    with_relay, to_debezium = pages.code("how-to/choose-a-publisher", "sh")
+    set_up, publish = with_relay.splitlines()
+
+    follow(own_pipeline, set_up)
+    relayed = write(own_pipeline)
+    follow(own_pipeline, publish)
+    assert on_kafka(own_pipeline) == Counter(relayed)
+
+    waiting = write(own_pipeline)
+    follow(own_pipeline, to_debezium)
+    captured = deliver(own_pipeline)
+    assert on_kafka(own_pipeline) == Counter(relayed + waiting + captured)
