@@ -20,6 +20,8 @@ from outbox_connectors.errors import AccessDenied, OutboxError, Refused, Unreach
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision.tables import identifier
+from outbox_pipeline.reconciliation import Reconciler
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka import Administrator, open_administrator, topic_reader
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
@@ -44,13 +46,17 @@ def check_before_cutover(
     """Check what a recovery or a switch needs, and raise the first error with the others in its message.
 
     `rights` is as for `check_table_rights`. `new_tables` are the suffixes of tables that the command may
-    create; it is refused if one of them would stop a subscriber. The check of the topics scans the outbox.
+    create; it is refused if one of them would stop a subscriber.
+    The check of the topics scans the rows that the stored checkpoint has not seen.
     """
     conn, definition, outbox = pipeline.conn, pipeline.definition, pipeline.definition.outbox
 
     def check_topics() -> None:
-        types = read_aggregate_types(conn, outbox_shape.read(conn, outbox), identifier(outbox.table))
-        check_event_topics(definition, types, creates=creates_topics)
+        with Reconciler(definition, store=False) as reconciler:
+            checkpoint = reconciler.load_checkpoint() or Checkpoint()
+        shape = outbox_shape.read(conn, outbox)
+        types = read_aggregate_types(conn, shape, identifier(outbox.table), after=checkpoint.decided or None)
+        check_event_topics(definition, types, known_topics=checkpoint.topics_in_use, creates=creates_topics)
 
     def check_slots() -> None:
         if changes_slots:
@@ -119,16 +125,22 @@ def check_table_rights(conn: Connection, schema: str, wanted: Mapping[str, Seque
 def read_aggregate_types(
     conn: Connection, shape: OutboxShape, table: sql.Identifier, **selection: object
 ) -> set[str]:
-    """Return the aggregate types of the rows that match the fields of a replay's selection, by one scan."""
-    values = dict.fromkeys(("ids", "since", "until", "aggregate_type", "aggregate_id")) | selection
+    """Return the aggregate types of the rows that match a replay's selection, or lie `after` a position."""
+    values = dict.fromkeys(("ids", "since", "until", "aggregate_type", "aggregate_id", "after")) | selection
     return {row[0] for row in conn.execute(shape.statement("preflight_read_types", table=table), values)}
 
 
 # -- Kafka ---------------------------------------------------------------------------------------------
 
 
-def check_event_topics(definition: Definition, types: Iterable[str] = (), *, creates: bool = False) -> None:
-    """Check that all event topics are readable and that the topics for the aggregate `types` are writable.
+def check_event_topics(
+    definition: Definition,
+    types: Iterable[str] = (),
+    *,
+    known_topics: Iterable[str] = (),
+    creates: bool = False,
+) -> None:
+    """Check that all event topics are readable, and that `known_topics` and those of `types` are writable.
 
     A missing topic is accepted only if the caller `creates` it or the broker does, or if it cannot exist: the
     rows of such a type are refused one by one. Raises Refused for any other missing topic, AccessDenied for
@@ -137,7 +149,7 @@ def check_event_topics(definition: Definition, types: Iterable[str] = (), *, cre
     admin = open_administrator(definition.kafka)
     names = TopicNames(admin)
     topics = sorted(definition.kafka.topic_of(aggregate_type) for aggregate_type in types if aggregate_type)
-    written = {topic for topic in topics if not names.why_impossible(topic)}
+    written = {topic for topic in (*topics, *known_topics) if not names.why_impossible(topic)}
     named = {spec.name for spec in definition.kafka.aggregates.values()}  # Kafka hides forbidden topics
     allowed = _read_allowed_operations(
         admin, sorted(list_existing_topics(admin, definition) | written | named)

@@ -180,6 +180,13 @@ class Checkpoint:
     def former_topics(self) -> list[str]:
         return [name for name, topic in self.topics.items() if topic.former_template and topic.id]
 
+    @property
+    def topics_in_use(self) -> set[str]:
+        """The topics in which a row's record has been found, or from which one is missing."""
+        found_in = {name for name, topic in self.topics.items() if topic.routed and topic.id}
+        missing = (group for group in self.groups if group.outcome is Outcome.MISSING and group.positions)
+        return found_in.difference(self.former_topics) | {group.topic for group in missing}
+
     def start_over(self, why: str) -> None:
         """Forget the progress, so that everything is compared again. See `survives_start_over`."""
         self.groups = [

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import LiteralString
+from typing import Final, LiteralString
 
 import psycopg
 from psycopg import sql
@@ -32,6 +32,8 @@ from outbox_pipeline.servers.postgres.outbox_shape import (
 )
 from outbox_pipeline.servers.postgres.row_format import RowFormat
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names, stripe_of
+
+RECENT_POSITIONS: Final = 1000  # among which the highest position is looked for first
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,8 +227,20 @@ class RelaySession:
 
 def read_highest_position(conn: Connection, shape: OutboxShape) -> int:
     """Return the highest position of the committed rows in the outbox, or 0 if there is none."""
-    ((position,),) = conn.execute(shape.statement("cutover_read_highest_position"), {})
-    return int(position)
+
+    def read_highest(after: int | None) -> int:
+        query = shape.statement("cutover_read_highest_position")
+        ((position,),) = conn.execute(query, {"after": after}, prepare=False)
+        return int(position or 0)
+
+    table = sql.Identifier(shape.table.schema, shape.table.name).as_string(conn)
+    names = {"table": table, "column": shape.columns.get("position")}
+    row = conn.execute(statements.get("cutover_read_last_sequence_value"), names).fetchone()
+
+    # A BRIN index cannot find the highest value, but it can find the rows near the end of the sequence.
+    if row and row[0] and (highest := read_highest(row[0] - RECENT_POSITIONS)):
+        return highest
+    return read_highest(None)
 
 
 def identifiers(

@@ -33,8 +33,14 @@ WHERE get_byte(m.data, 0) IN (ascii('R'), ascii('I'))
     AND substring(m.data FROM 2 FOR 4) = ANY (ARRAY(SELECT oidsend(oid) FROM tree))
 
 -- name: cutover_read_highest_position
--- Read the highest position in the outbox. Reads the whole table unless the position is its key.
-SELECT coalesce(max({position}), 0) FROM {table}
+-- Read the highest position in the outbox, or NULL if none is above a limit. Without a limit, it reads the whole table unless the position is its key.
+SELECT max({position}) FROM {table} WHERE %(after)s::bigint IS NULL OR {position} > %(after)s::bigint
+
+-- name: cutover_read_last_sequence_value
+-- Read the last value of a column's sequence. Returns no row if it has none, or if this role may not read it.
+SELECT pg_sequence_last_value(sequence)
+FROM to_regclass(pg_get_serial_sequence(%(table)s, %(column)s)) AS sequence
+WHERE has_sequence_privilege(sequence, 'SELECT, USAGE')
 
 -- name: cutover_read_log_end
 -- Read the end of the write-ahead log.

@@ -203,6 +203,7 @@ WHERE (%(ids)s::{id_type}[] IS NULL OR {id} = ANY (%(ids)s::{id_type}[]))
     AND (%(until)s::timestamptz IS NULL OR {occurred_at} < %(until)s::timestamptz)
     AND (%(aggregate_type)s::text IS NULL OR {aggregate_type} = %(aggregate_type)s)
     AND (%(aggregate_id)s::text IS NULL OR {aggregate_id} = %(aggregate_id)s)
+    AND (%(after)s::bigint IS NULL OR {position} > %(after)s::bigint)
 
 -- name: read_column_types
 -- Read the columns of a table with their types; a domain is reported as its base type. Returns no rows if the table does not exist.
