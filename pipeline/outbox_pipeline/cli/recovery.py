@@ -74,8 +74,8 @@ def recover_(
 
     If the connector cannot resume, stops it and recreates the slot. Publishes the missing rows in their
     original order, but none that a compacted topic has superseded. A row that Kafka refuses becomes a dead
-    letter. Ends with an audit, which counts the events that could not be decided, and with its exit code. If
-    the command is interrupted, run it again.
+    letter. Delivery then resumes, and an audit of all rows follows, which counts the events that could not be
+    decided and gives the exit code. If the command is interrupted, run it again.
 
     An external connector is left to you: the command says how to start it, and exits 3. Then run it again.
     """

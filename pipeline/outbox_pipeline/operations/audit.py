@@ -177,6 +177,7 @@ def audit(
             messages=deliveries is not None,
             other_topics=records.topics,
             lock_holder=holder,
+            on_progress=pipeline.on_progress,
         ) as comparison:
             report = _read_report(comparison)
             records.note_expired(comparison)

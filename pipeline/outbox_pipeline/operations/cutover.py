@@ -6,7 +6,7 @@ relay or `recover` those before it. Finding it blocks no writer, and needs no mo
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -56,12 +56,14 @@ def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
     )
 
 
-def establish(pipeline: Pipeline, *, check: Callable[[], None] | None = None) -> int:
+def establish(
+    pipeline: Pipeline, *, check: Callable[[], None] | None = None, shards: Sequence[Definition] = ()
+) -> int:
     """Make the idle slots skip what has been committed, and return a `position` that no skipped row exceeds.
 
     Every skipped row is visible then. Rows up to that position may also commit later, and those the slots
     keep: see `slot_events.read_held_ids`. `check` is called while the slots still hold what would be skipped,
-    and they are advanced only if it returns.
+    and they are advanced only if it returns. If `shards` are given, only their slots are advanced.
 
     Raises TransactionStaysOpen before a slot is advanced, Refused if a slot is in use, and Unreachable.
     """
@@ -79,7 +81,8 @@ def establish(pipeline: Pipeline, *, check: Callable[[], None] | None = None) ->
 
     if check is not None:
         check()
-    advance_slots(conn, definition, end)
+    for shard in shards or definition.shards:
+        advance_slots(conn, shard, end)
     return until
 
 

@@ -16,7 +16,15 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, prune, replay, switch
 from outbox_pipeline.operations.audit import MAX_LISTED
 from outbox_pipeline.provision import preflight, tables
-from outbox_pipeline.reconciliation import Comparison, OutboxRow, Outcome, Reconciler, compaction, compare
+from outbox_pipeline.reconciliation import (
+    Comparison,
+    OutboxRow,
+    Outcome,
+    Reconciler,
+    ResumePoint,
+    compaction,
+    compare,
+)
 from outbox_pipeline.reconciliation.checkpoint import OutcomeGroup
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import UNRESOLVED
@@ -44,6 +52,7 @@ def find(
     until: int | None = None,
     wait: float | None = None,
     include_unknown: bool = False,
+    resume_at: ResumePoint | None = None,
 ) -> list[OutboxRow]:
     """Return the missing rows of a pipeline or shard, above position `after` and up to `until`, in order.
 
@@ -51,7 +60,8 @@ def find(
     has stopped it, and every row that is not on Kafka now is missing. `include_unknown` adds the rows that
     may have been delivered, except those that could take a key of a compacted topic back. Raises Unreachable.
 
-    While it waits, it writes heartbeats, without which an idle slot confirms nothing.
+    While it waits, it writes heartbeats, without which an idle slot confirms nothing. With `resume_at`, it
+    leaves out the rows that the checkpoint counts as delivered, so a comparison of all rows must follow.
     """
     definition = pipeline.definition
     with compare(
@@ -63,6 +73,8 @@ def find(
         wait=wait or 0.0,
         send_heartbeat=None if wait is None else delivery.heartbeat_sender(pipeline.conn, definition),
         lock_holder=pipeline.conn.info.backend_pid,  # under another session's lock, slots prove nothing
+        resume_at=resume_at,
+        on_progress=pipeline.on_progress,
     ) as comparison:
         rows = find_publishable(pipeline, comparison, include_unknown=include_unknown)
     return [row for row in rows if until is None or (row.position or 0) <= until]

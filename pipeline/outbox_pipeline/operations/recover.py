@@ -5,8 +5,9 @@ Typical causes are a lost or dropped slot, a failover and a database restore. Th
 1. Stop the connector.
 2. Advance its slot past all committed outbox rows. No writer waits for that.
 3. Publish those rows that the reconciliation finds missing, in order. A row that can never be published
-   becomes a dead letter.
+   becomes a dead letter. With a usable checkpoint, only the rows that it has not found are compared.
 4. Start the connector, which publishes the rows committed since step 2.
+5. Audit all rows, and publish those that the checkpoint was wrong about. The result rests on this step alone.
 
 In a sharded pipeline, only the broken shards go through these steps. The others keep delivering, and so does
 a publisher that has merely skipped rows: those are published beside it. A working publisher is interrupted,
@@ -39,7 +40,7 @@ from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.operations.identity import refuse_copy
 from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
-from outbox_pipeline.reconciliation import OutboxRow, compare
+from outbox_pipeline.reconciliation import NoResumePoint, OutboxRow, ResumePoint, compare, read_resume_point
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan
@@ -365,6 +366,7 @@ class _MissingRowPublisher:
     include_unknown: bool
     rate: float
     relayed: bool  # a row that cannot be published then fails the recovery, and does not become a dead letter
+    resume_at: ResumePoint | None  # None: all rows are compared
     published: int = 0
     dead_letters: dict[str, str] = field(default_factory=dict)
 
@@ -383,6 +385,7 @@ class _MissingRowPublisher:
             until=until,
             wait=wait,
             include_unknown=self.include_unknown,
+            resume_at=self.resume_at,
         )
 
     def publish(self, pipeline: Pipeline, cause: str, rows: list[OutboxRow]) -> int:
@@ -406,12 +409,12 @@ def recover(
     """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
     It is safe to call this function again after an interruption. Events of the same aggregate are
-    published in order. Each missing event takes about 400 bytes of memory.
+    published in order, except those that a wrong checkpoint has delayed. Each missing event takes about 400
+    bytes of memory.
 
     `since` leaves out the events before that time, and `delivered_until` the rows up to that position. With
     `moved`, this database becomes the pipeline's. Raises Failed, Refused or Unreachable. After
-    TransactionStaysOpen, the connectors and their offsets are as they were, except that a shard whose slot
-    was already advanced stays stopped.
+    TransactionStaysOpen, the connectors and their offsets are as they were.
 
     It holds the pipeline's lock, for which it waits up to two minutes. It publishes up to `rate` events per
     second, and gives a running publisher `settle_seconds` to confirm its rows. `include_unknown` also
@@ -421,6 +424,7 @@ def recover(
     pipeline = replace(pipeline, recovering=True)
     with pipeline.hold_lock():
         recovery = plan(pipeline, moved=moved)
+        resume_at = _find_resume_point(pipeline, include_unknown=include_unknown)
         if recovery.broken_shards:
             cutover.await_writers(pipeline, new_slot=bool(recovery.lost_shards))
 
@@ -433,15 +437,18 @@ def recover(
         has_gap_table = gap_table.exists(conn, definition)
         _record_unread_slots(pipeline, recovery)
 
-        missing = _MissingRowPublisher(since, delivered_until, include_unknown, rate, relayed)
+        missing = _MissingRowPublisher(since, delivered_until, include_unknown, rate, relayed, resume_at)
         if recovery.broken_shards and not definition.connect.has_api:
             publish = partial(missing.publish, pipeline, recovery.cause)
             recover_external.repair(pipeline, partial(missing.find, pipeline), publish)
             return RecoveryResult(recovery, missing.published, None, missing.dead_letters)
 
-        _repair(pipeline, recovery, missing)
+        if recovery.broken_shards:
+            _repair(pipeline, recovery, missing)
         if not relayed:
             _start(pipeline, recovery)
+        if recovery.broken_shards:
+            pipeline.on_progress("delivery has resumed; events flow while all rows are compared")
         if recovery.broken_shards and not has_gap_table:
             # The gap table is created only now, so the first `_record_unread_slots` stored nothing. Until the
             # repair corrected it, an adopted connector might have captured that table.
@@ -450,16 +457,48 @@ def recover(
 
         if len(recovery.broken_shards) < len(definition.shards):
             _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
-        # The audit also writes: it stores what is still missing, and may close the gaps.
-        report = audit.audit(
-            pipeline, since=since, after=delivered_until, settle_seconds=settle_seconds, by="recover"
-        )
+        report = _verify(pipeline, recovery, missing, settle_seconds)
     return RecoveryResult(recovery, missing.published, report, missing.dead_letters)
+
+
+def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePoint | None:
+    """Return the checkpoint from which the missing rows are looked for, or say why all rows are compared."""
+    point = read_resume_point(pipeline.definition, include_unknown=include_unknown)
+    if isinstance(point, NoResumePoint):
+        pipeline.on_progress(f"all rows are compared before any is published, because {point.cause}")
+        return None
+
+    pipeline.on_progress("the rows that the checkpoint has not found on Kafka are compared first")
+    return point
+
+
+def _verify(
+    pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
+) -> AuditReport:
+    """Audit all rows. If the checkpoint has kept some from being published, publish them and audit again.
+
+    An audit also writes: it stores what is still missing, and may close the gaps.
+    """
+    audit_all = partial(
+        audit.audit, pipeline, since=missing.since, after=missing.after, settle_seconds=settle_seconds
+    )
+    report = audit_all(by="recover")
+
+    has_missing_rows = bool(report.missing_ids) and report.missing > report.in_flight
+    has_wanted_unknown_rows = missing.include_unknown and bool(report.unknown_ids)
+    if missing.resume_at is None or not (has_missing_rows or has_wanted_unknown_rows):
+        return report
+
+    pipeline.on_progress("the audit has found further rows that are not on Kafka")
+    missing.resume_at = None
+    _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
+    return audit_all(by="recover")
 
 
 def _repair(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher) -> None:
     """Stop the broken shards, advance their slots, and publish the missing rows that these have passed."""
-    for shard, last_position in _skip_slots(pipeline, recovery):
+    last_position = _skip_slots(pipeline, recovery)
+    for shard in map(pipeline.of, recovery.broken_shards):
         rows = missing.find(shard, until=last_position)
         in_slot = slot_events.read_held_ids(shard.conn, shard.definition)  # they committed after the cutover
         missing.publish(shard, recovery.cause, [row for row in rows if row.id not in in_slot])
@@ -495,7 +534,8 @@ def preview(
 ) -> list[EventId]:
     """Return the ids that a recovery would publish, as far as that is known now. Changes nothing.
 
-    It waits up to PREVIEW_SECONDS for the rows in flight of each shard that is not broken.
+    It waits up to PREVIEW_SECONDS for the rows in flight of each shard that is not broken. While a shard is
+    broken, delivery waits for the preview too, so only the rows that a recovery compares first are compared.
     """
     definition = pipeline.definition
     if tables.read(pipeline.conn, definition.outbox.table) is None:
@@ -503,33 +543,58 @@ def preview(
     if "position" not in outbox_shape.read(pipeline.conn, definition.outbox).columns:
         after = None  # the recovery adds the column
 
+    resume_at = _find_resume_point(pipeline, include_unknown=include_unknown) if recovery.broken else None
+    if resume_at:
+        pipeline.on_progress("a dry run leaves out the other rows; outboxctl audit compares them all")
+
     ids: list[EventId] = []
     for shard in definition.shards:
         broken = shard in recovery.broken_shards
         wait = 0.0 if broken else PREVIEW_SECONDS
         with compare(
-            definition, since=since, after=after, shard=shard.shard, final=broken, wait=wait
+            definition,
+            since=since,
+            after=after,
+            shard=shard.shard,
+            final=broken,
+            wait=wait,
+            resume_at=resume_at,
+            on_progress=pipeline.on_progress,
         ) as comparison:
             rows = missing_rows.find_publishable(pipeline, comparison, include_unknown=include_unknown)
         ids += (row.id for row in rows)
     return ids
 
 
-def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> list[tuple[Pipeline, int]]:
-    """Stop the broken shards and advance their slots. Return each with the position from `_skip_slot`."""
-    shards = [pipeline.of(shard) for shard in recovery.broken_shards]
-    before = [_stop(shard) for shard in shards]
+def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> int:
+    """Stop the broken shards, advance their slots, and return a position that no skipped row exceeds.
 
-    skipped: list[tuple[Pipeline, int]] = []
-    for shard in shards:
-        try:
-            skipped.append((shard, _skip_slot(shard, recovery)))
-        except TransactionStaysOpen:
-            # Only the shards whose slots have not been advanced can be put back as they were.
-            for unchanged, state in list(zip(shards, before, strict=True))[len(skipped) :]:
-                _restore(unchanged, state, drop_slot=unchanged.definition in recovery.lost_shards)
-            raise
-    return skipped
+    It first replaces the lost or missing slots, updates the connectors' configurations if necessary, and
+    waits for open transactions. It raises Refused if a readable slot may hold an event without a row. That
+    error and TransactionStaysOpen come before any slot is advanced, and put all shards back as they were.
+    """
+    to_restore = {shard.slot: (shard, _stop(shard)) for shard in map(pipeline.of, recovery.broken_shards)}
+
+    def check() -> None:
+        for shard in map(pipeline.of, recovery.readable_shards):
+            # An event without a row may have been written since the plan looked at the slot.
+            if risk := cutover.why_slot_has_more(shard.conn, shard.definition):
+                # It resumes from its slot, since its former offset may be that of an unfinished recovery.
+                del to_restore[shard.slot]
+                cutover.resume(shard, _is_unfinished)
+                raise _refusal_to_skip_slot(shard.definition, recovery.cause, risk)
+        to_restore.clear()  # once its slot is advanced, a connector must wait for the skipped rows
+
+    try:
+        for shard in map(pipeline.of, recovery.broken_shards):
+            _create_slot(shard)
+            if _needs_new_config(shard.definition, shard.client.config(shard.connector)):
+                apply_while_stopped(shard)
+        return cutover.establish(pipeline, check=check, shards=recovery.broken_shards)
+    except (Refused, TransactionStaysOpen):
+        for shard, before in to_restore.values():
+            _restore(shard, before, drop_slot=shard.definition in recovery.lost_shards)
+        raise
 
 
 def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool) -> None:
@@ -552,26 +617,6 @@ def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool
         client.pause(name)
     elif before.state != "STOPPED":
         client.resume(name)
-
-
-def _skip_slot(shard: Pipeline, recovery: RecoveryPlan) -> int:
-    """Advance the slot of a stopped connector, and return a position that no skipped row exceeds.
-
-    It first replaces a lost or missing slot, updates the connector's configuration if necessary, and waits
-    for open transactions. If a readable slot may hold an event without a row, it resumes the connector
-    instead of advancing the slot, and raises Refused.
-    """
-
-    def check() -> None:
-        # An event without a row may have been written since the plan looked at the slot.
-        if risk := cutover.why_slot_has_more(shard.conn, shard.definition):
-            cutover.resume(shard, _is_unfinished)  # from the slot's position, since `_stop` took its offset
-            raise _refusal_to_skip_slot(shard.definition, recovery.cause, risk)
-
-    _create_slot(shard)
-    if _needs_new_config(shard.definition, shard.client.config(shard.connector)):
-        apply_while_stopped(shard)
-    return cutover.establish(shard, check=check if shard.definition in recovery.readable_shards else None)
 
 
 def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:

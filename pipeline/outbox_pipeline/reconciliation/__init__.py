@@ -5,6 +5,7 @@
 
 from outbox_pipeline.reconciliation.comparison import Comparison, compare
 from outbox_pipeline.reconciliation.reconciler import Reconciler
+from outbox_pipeline.reconciliation.resume_point import NoResumePoint, ResumePoint, read_resume_point
 from outbox_pipeline.reconciliation.rows import find_in_outbox
 from outbox_pipeline.reconciliation.status import (
     OutboxRow,
@@ -16,12 +17,15 @@ from outbox_pipeline.reconciliation.status import (
 
 __all__ = [
     "Comparison",
+    "NoResumePoint",
     "OutboxRow",
     "Outcome",
     "OutcomeCount",
     "ReasonCode",
     "Reconciler",
     "ReconciliationStatus",
+    "ResumePoint",
     "compare",
     "find_in_outbox",
+    "read_resume_point",
 ]

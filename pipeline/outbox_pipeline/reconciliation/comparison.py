@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import datetime
 from math import inf
@@ -26,6 +27,7 @@ from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, Ma
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import APPLICATION, Reconciler
 from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
+from outbox_pipeline.reconciliation.resume_point import ResumePoint, look_back
 from outbox_pipeline.reconciliation.rounds import Round, Routing, kafka_lender, poll_until
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.reconciliation.status import (
@@ -35,7 +37,7 @@ from outbox_pipeline.reconciliation.status import (
     ReasonCode,
     ReconciliationStatus,
 )
-from outbox_pipeline.servers import Connection, postgres
+from outbox_pipeline.servers import Connection, OnProgress, postgres
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 from outbox_pipeline.servers.postgres import shard_layout, snapshots
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters
@@ -121,6 +123,8 @@ def compare(
     messages: bool = False,
     other_topics: Iterable[str] = (),
     lock_holder: int | None = None,
+    resume_at: ResumePoint | None = None,
+    on_progress: OnProgress | None = None,
 ) -> Iterator[Comparison]:
     """Compare the rows of the outbox and its history with their topics. Stores nothing.
 
@@ -128,6 +132,9 @@ def compare(
     position `after`, and belong to one `shard`. They are read from one snapshot, held until the block ends.
     The tables are locked only during each query. If one is rewritten in between, the next query raises
     TableRewritten, also inside the block: see `snapshots.repeated_after_rewrite`.
+
+    With `resume_at`, the rows that its checkpoint has decided are left out, and so are the records that it
+    has read. `on_progress` is told how far a long reading has come.
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
     row is in flight. With `on_records` the whole topics are read, also `other_topics`, and it gets the
@@ -138,11 +145,7 @@ def compare(
     nothing, because a command may have moved them past rows that it has yet to publish. Raises OutboxError.
     """
     whole = definition.whole
-    with Reconciler(whole, store=False) as reconciler:
-        stored = reconciler.load_checkpoint()
-        if stored and stored.former_topics:  # only a step finds the last rows that were sent there
-            reconciler.step()
-            stored = reconciler.load_checkpoint()
+    stored = resume_at.checkpoint if resume_at else _load_checkpoint(whole)
 
     with (
         postgres.connect_as_admin(whole, APPLICATION) as conn,
@@ -151,7 +154,8 @@ def compare(
         try:
             shape = open_session(conn, whole, 0)
             shape.require("comparing rows with Kafka", "id")
-            rows = _take_snapshot(keeper, conn, whole, shape, _condition(shape, since, after, shard))
+            condition = _condition(shape, since, after, shard, resume_at)
+            rows = _take_snapshot(keeper, conn, whole, shape, condition)
 
             routing = Routing.of(whole, shape)
             form = replace(routing.form, dated=on_records is not None)
@@ -159,10 +163,10 @@ def compare(
                 form = replace(form, since=time_text(since).encode())
             routing = replace(routing, form=form)
 
-            run = ComparisonRun(whole, rows, routing, stored)
+            run = ComparisonRun(whole, rows, routing, stored, on_progress)
             renumbered = rows.detect_renumbering(share_positions=run.shares_positions)
             if renumbered is not rows:  # the stored checkpoint knows rows only by their positions
-                run = ComparisonRun(whole, renumbered, routing, None)
+                run = ComparisonRun(whole, renumbered, routing, None, on_progress)
 
             if before:
                 run.select_older(before.timestamp())
@@ -170,10 +174,22 @@ def compare(
                 run.observe(on_records, other_topics, messages=messages)
 
             with kafka_lender(whole)() as kafka:
+                if resume_at:
+                    run.resume_reading(kafka)
                 comparison = run.compare(kafka, wait, send_heartbeat, lock_holder, final=final)
         except psycopg.Error as error:
             raise postgres.failure(error) from error
         yield comparison
+
+
+def _load_checkpoint(definition: Definition) -> Checkpoint | None:
+    """Return the stored checkpoint, or None if it says nothing about the present rows."""
+    with Reconciler(definition, store=False) as reconciler:
+        stored = reconciler.load_checkpoint()
+        if stored and stored.former_topics:  # only a step finds the last rows that were sent there
+            reconciler.step()
+            stored = reconciler.load_checkpoint()
+    return stored
 
 
 def _take_snapshot(
@@ -195,19 +211,32 @@ def _take_snapshot(
 
 
 def _condition(
-    shape: OutboxShape, since: datetime | None, after: int | None, shard: CaptureShard | None
+    shape: OutboxShape,
+    since: datetime | None,
+    after: int | None,
+    shard: CaptureShard | None,
+    resume_at: ResumePoint | None,
 ) -> sql.Composable:
     of_shard = beside_parameters(shard_layout.condition(shard, shape.columns.get("aggregate_id", "")))
     limits = {"since": sql.Literal(since), "after": sql.Literal(after)}
-    return shape.statement("reconcile_range", of_shard=of_shard, **limits)
+    in_range = shape.statement("reconcile_range", of_shard=of_shard, **limits)
+    if resume_at is None:
+        return in_range
+    return sql.SQL(" AND ").join([in_range, resume_at.condition(shape)])
 
 
 class ComparisonRun:
     """One comparison. All rows take part, since a record may be that of another row with the same id."""
 
     def __init__(
-        self, definition: Definition, rows: Rows, routing: Routing, stored: Checkpoint | None
+        self,
+        definition: Definition,
+        rows: Rows,
+        routing: Routing,
+        stored: Checkpoint | None,
+        on_progress: OnProgress | None = None,
     ) -> None:
+        self._on_progress = on_progress
         self._definition = definition
         self._rows = rows
         self._routing = routing
@@ -230,6 +259,7 @@ class ComparisonRun:
         self._checkpoint.add_rows(self._by_topic, self._all.last if self._all else 0)
         self._on_records: OnRecords | None = None
         self._messages = False
+        self._resumed = False
         self._matched = 0
         self._delivered_earlier = PositionSet()
 
@@ -249,6 +279,18 @@ class ComparisonRun:
         self._messages = messages
         for name in other_topics:
             self._checkpoint.topics.setdefault(name, TopicProgress())
+
+    def resume_reading(self, kafka: Topics) -> None:
+        """Read the topics from about the offsets of the stored checkpoint, which must have found no row."""
+        topics = self._checkpoint.topics
+        for name, topic in deepcopy(self._stored.topics).items():
+            if name in self._by_topic:
+                topics[name] = replace(topic, former_template="")
+            elif topic.former_template:  # a row may have been sent there before `kafka.topic` was changed
+                topics[name] = topic
+
+        look_back(kafka, topics, self._by_topic, min(self._earliest or 0.0, self._rows.state.at))
+        self._resumed = True
 
     def compare(
         self,
@@ -277,6 +319,7 @@ class ComparisonRun:
             with_messages=self._messages,
             wanted=self._wanted,
             stored=self._stored,
+            on_progress=self._on_progress,
         )
         checkpoint.relayed = not final and round_.is_relayed()
 
@@ -325,7 +368,7 @@ class ComparisonRun:
     def _take_round(self, round_: Round, mark: Mark, *, first: bool) -> None:
         """Read and judge up to `mark`. Raises Failed if a partition was truncated during the comparison."""
         checkpoint = self._checkpoint
-        if first and not self._on_records:
+        if first and not (self._on_records or self._resumed):
             self._read_recent_first(round_, mark)
         round_.read(mark)
         if checkpoint.unresolved & self._wanted:  # otherwise the reading may have ended early

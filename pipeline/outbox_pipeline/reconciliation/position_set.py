@@ -10,6 +10,8 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from heapq import nlargest
+from itertools import pairwise
 from typing import Final
 
 _SHIFT: Final = 12  # `position >> _SHIFT` is the index of its block
@@ -110,6 +112,21 @@ class PositionSet:
         indexes, step = sorted(self.blocks), max(1, size // _BITS)
         for start in range(0, len(indexes), step):
             yield PositionSet({index: self.blocks[index] for index in indexes[start : start + step]})
+
+    def spans(self, most: int) -> list[tuple[int, int]]:
+        """Return at most `most` ascending ranges that cover the set, each as its first and last position.
+
+        The set is cut at its widest gaps. The ends of a range are those of blocks, not of the set.
+        """
+        indexes = sorted(self.blocks)
+        gaps = [(later - earlier, later) for earlier, later in pairwise(indexes) if later - earlier > 1]
+        cuts = {later for _, later in nlargest(most - 1, gaps)}
+
+        spans: list[tuple[int, int]] = []
+        for index in indexes:
+            first = spans.pop()[0] if spans and index not in cuts else index * _BITS
+            spans.append((first, (index + 1) * _BITS - 1))
+        return spans
 
     def multirange(self) -> str:
         """Return the set as the text of a PostgreSQL int8multirange."""

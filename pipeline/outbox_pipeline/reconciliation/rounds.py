@@ -18,6 +18,7 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import why_topics_unknown
 from outbox_connectors.definition import Definition, Encoding, Kafka, RowPolicy
 from outbox_connectors.errors import Unreachable
+from outbox_connectors.shared.text.formatting import RunningTotal, duration
 from outbox_pipeline.reconciliation import doubt, expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import (
     MAX_BIGINT,
@@ -40,7 +41,7 @@ from outbox_pipeline.reconciliation.records import (
 )
 from outbox_pipeline.reconciliation.rows import Rows, confirmed, own_slots
 from outbox_pipeline.reconciliation.status import UNRESOLVED, Outcome, ReasonCode
-from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers import OnProgress, time_limits
 from outbox_pipeline.servers.kafka import ClientPool, PerCluster
 from outbox_pipeline.servers.kafka.offset_reader import GONE, Partition
 from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames, IdKind, OutboxShape
@@ -147,6 +148,14 @@ def poll_until(
         yield
 
 
+def describe_reading(done: int, total: int, seconds: float) -> RunningTotal:
+    """Return the line of progress for `done` of `total` records, which have taken `seconds`. Pure."""
+    left = duration(seconds * (total - done) / done)
+    return RunningTotal(
+        f"compared {done:,} of {total:,} records ({100 * done // total} %), about {left} left"
+    )
+
+
 def _read_ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
     """Read the next records in a thread, while PostgreSQL looks for the rows of the last ones."""
     with ThreadPoolExecutor(1) as thread:
@@ -173,6 +182,7 @@ class Round:
     with_messages: bool = False
     wanted: PositionSet | None = None  # if set, reading ends once these rows are found
     stored: Checkpoint | None = None  # of the same rows, if this is a comparison
+    on_progress: OnProgress | None = None  # is told how far a long reading has come
     _lowest_found: dict[str, int] = field(default_factory=dict)  # a position for each topic
     _present_ends: dict[str, list[int]] = field(default_factory=dict)  # a target's ends may be older
 
@@ -324,12 +334,24 @@ class Round:
         if not unread:
             return
 
+        began = time.monotonic()
         reading = self.kafka.read(unread, self.routing.form, self.deadline, messages=self.with_messages)
         with closing(reading), closing(_read_ahead(reading) if self.on_batch else reading) as arriving:
             for batches in arriving:
                 self._match(batches)
                 if not self._needs_records():
                     break
+                self._report_reading(unread, time.monotonic() - began)
+
+    def _report_reading(self, unread: Mapping[Partition, range], seconds: float) -> None:
+        """Report how far the reading of `unread` has come in `seconds`, once it has taken a while."""
+        if self.on_progress is None or seconds < time_limits.FIRST_LINE:
+            return
+
+        total = sum(map(len, unread.values()))
+        done = sum(self._progress(partition).offset - offsets.start for partition, offsets in unread.items())
+        if 0 < done < total:
+            self.on_progress(describe_reading(done, total, seconds))
 
     def _unread(self, target: Mark) -> dict[Partition, range]:
         """Return the offsets of each partition that are still to be read up to the target."""

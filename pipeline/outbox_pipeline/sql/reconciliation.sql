@@ -248,6 +248,10 @@ SELECT
         FROM numbered
     ) AS numbering
 
+-- name: reconcile_resumed
+-- Select the rows beyond a position, and those at some positions that lie within the spans.
+({position} > {after} OR (({spans}) AND {position}::bigint <@ {only}::int8multirange))
+
 -- name: reconcile_rows
 -- Present the outbox or its history under the names that the other statements of the reconciliation use.
 SELECT
@@ -272,6 +276,10 @@ SELECT
     set_config('synchronous_commit', 'local', false),
     set_config('jit', 'off', false),
     set_config('row_security', 'off', false)
+
+-- name: reconcile_span
+-- Select the rows of a range of positions.
+{position} BETWEEN {first} AND {last}
 
 -- name: reconcile_unchanged
 -- Select the rows that a snapshot has seen. VACUUM FULL moves rows to a new file without changing their xmin.

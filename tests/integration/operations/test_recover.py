@@ -19,6 +19,7 @@ from outbox_pipeline.operations import audit, cutover, missing_rows, recover
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
+from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
 from support import aged
 from support.erasing import DISABLE_TRIGGER, on_purpose
 from support.lost_slot import lose_slot
@@ -206,6 +207,34 @@ def test_nor_is_it_skipped_if_the_table_has_custom_columns(pipeline: Pipeline) -
     custom = pipeline.changed(outbox={"columns": {name: name for name in names}}).site.definition
     with pipeline.site.admin() as conn:
         assert cutover.why_slot_has_more(conn, custom)
+
+
+def test_the_refusal_of_one_shard_leaves_no_other_one_stopped(own_pipeline: Pipeline) -> None:
+    """The first shard needs a repair too, and the second has been left by an interrupted recovery."""
+    pipeline = own_pipeline.changed(postgres={"shards": 2}, outbox={"rows": "deleted"})
+    assert pipeline.run("apply", "--no-wait").code == ExitCode.OK
+    first, second = (shard.connect.connector for shard in pipeline.site.definition.shards)
+    with pipeline.client() as client:
+
+        def runs(name: str) -> bool:
+            return (status := client.status(name)) is not None and is_working(status)
+
+        until(lambda: runs(first) and runs(second), "both run")
+        assert pipeline.run("connectors", "stop").code == ExitCode.OK
+        client.set_offset(first, 2**60)
+        client.set_offset(second, UNFINISHED_OFFSET)
+        client.resume(first)
+        until(lambda: runs(first), "the first one runs")
+        with psycopg.connect(pipeline.site.database.conninfo) as conn:
+            for key in range(20):
+                outbox.add(conn, {}, aggregate_type="order", aggregate_id=key, event_type="E", keep=False)
+
+        refused = pipeline.run("recover")
+        assert (refused.code, "nothing was changed" in refused.err) == (ExitCode.REFUSED, True), refused.err
+        until(lambda: runs(first) and runs(second), "both run again")
+        stored = client.offsets(first)
+        assert stored is not None
+        assert stored.resume_at == 2**60
 
 
 def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:

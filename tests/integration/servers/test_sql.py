@@ -25,7 +25,8 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.outbox_table import OutboxTable, insertion
 from outbox_pipeline.provision import tables
-from outbox_pipeline.reconciliation import OutboxRow, Reconciler
+from outbox_pipeline.reconciliation import OutboxRow, Reconciler, ResumePoint
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
 from outbox_pipeline.relay import Mode, relay_objects
@@ -229,6 +230,8 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
                 )
             )
             assert rows.read_log_end() > 0
+            resumed = ResumePoint(Checkpoint(position=9), one).condition(found)
+            assert not Rows(conn, definition, found, state, resumed).read_by_topic(1, 9)
             assert not any(
                 (
                     rows.read_fingerprint(1),

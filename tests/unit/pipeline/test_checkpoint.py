@@ -23,6 +23,7 @@ from outbox_pipeline.reconciliation.checkpoint import (
 )
 from outbox_pipeline.reconciliation.expiry import PartitionProgress, RecordDigest
 from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.rounds import describe_reading
 from outbox_pipeline.reconciliation.rows import confirmed
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers.state.format_number import UnknownFormat
@@ -43,6 +44,22 @@ def test_a_position_set_behaves_like_a_set(one: set[int], other: set[int], limit
     assert [n for part in ours.parts(1) for n in part] == sorted(one)
     assert PositionSet.decoded(ours.encoded()) == ours
     assert not one or (ours.first, ours.last) == (min(one), max(one))
+
+
+@given(SETS, st.integers(1, 4))
+def test_a_few_spans_cover_a_position_set(positions: set[int], most: int) -> None:
+    spans = PositionSet.of(positions).spans(most)
+    assert len(spans) <= most
+    assert all(sum(first <= n <= last for first, last in spans) == 1 for n in positions)
+
+
+def test_spans_leave_out_the_widest_gaps() -> None:
+    assert PositionSet.of([1, 9000, 4_096_000]).spans(2) == [(0, 12_287), (4_096_000, 4_100_095)]
+
+
+def test_a_long_reading_says_how_much_time_is_left() -> None:
+    line = describe_reading(1_000_000, 4_000_000, seconds=30.0)
+    assert line == "compared 1,000,000 of 4,000,000 records (25 %), about 1 min 30 s left"
 
 
 def test_a_million_missing_rows_take_little_room() -> None:

@@ -18,6 +18,7 @@ from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
 from outbox_pipeline.reconciliation.comparison import ComparisonRun
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm
+from outbox_pipeline.reconciliation.resume_point import not_found_by
 from outbox_pipeline.reconciliation.rounds import SKEW_SECONDS, Round, Routing
 from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames
 from support.reconciliation_model import (
@@ -311,10 +312,33 @@ class Life:
 
     def recover(self, pick: int) -> None:
         outcomes = (Outcome.MISSING, Outcome.UNKNOWN) if pick % 2 else (Outcome.MISSING,)
+        self._check_comparison_from_checkpoint()
         for position in self._compare().numbers(*outcomes):
             self.servers.now += 1
             self.servers.publish(self.servers.rows[position])
         self.audit(pick)
+
+    def _check_comparison_from_checkpoint(self) -> None:
+        """It finds only rows without a record and, unless the checkpoint is wrong, all that never had one."""
+        checkpoint, kafka = self.killed_step(1), ModelTopics(self.servers)
+        if checkpoint.started_over:
+            return
+
+        not_found = not_found_by(checkpoint, include_unknown=False)
+        rows = {
+            at: row for at, row in self.servers.rows.items() if at > checkpoint.position or at in not_found
+        }
+        run = ComparisonRun(
+            DEFINITION, ModelRows(replace(self.servers, rows=rows)), self._routing(), checkpoint
+        )
+        run.resume_reading(kafka)
+        missing = run.compare(kafka, 0.0, None, None, final=True).numbers(Outcome.MISSING)
+        assert not any(self.servers.has_record(self.servers.rows[position]) for position in missing)
+
+        whole = ComparisonRun(DEFINITION, ModelRows(self.servers), self._routing(), checkpoint)
+        delayed = whole.compare(kafka, 0.0, None, None, final=True).numbers(Outcome.MISSING) - missing
+        delayed -= checkpoint.positions(Outcome.UNKNOWN)
+        assert self.forged or all(self.servers.rows[position].reached_kafka for position in delayed)
 
     def write_off(self, pick: int) -> None:
         for position in self._compare().numbers(Outcome.MISSING, Outcome.UNKNOWN):

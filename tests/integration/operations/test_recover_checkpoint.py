@@ -1,0 +1,207 @@
+"""`recover` resumes delivery from the checkpoint, and its result does not depend on what that says.
+
+A ledger of ids and numbers judges what has arrived.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from fixtures.provision import Answer, Pipeline
+from fixtures.relay import Relayed
+from outbox_connectors.errors import ExitCode
+from outbox_pipeline.operations import cutover, delivery
+from outbox_pipeline.reconciliation import Outcome, ReasonCode, Reconciler, resume_point, stored_form
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from programs.recover_killed_at import POINTS
+from programs.switch_killed_at import after_call
+from support import aged
+from support.erasing import on_purpose
+from support.read_counts import count_reads
+from support.waiting import PATIENCE_SECONDS, until
+
+pytestmark = pytest.mark.slow
+
+FROM_CHECKPOINT = "the rows that the checkpoint has not found on Kafka are compared first"
+FROM_THE_START = "all rows are compared before any is published, because "
+RESUMED = "delivery has resumed"
+CORRECTED = "the audit has found further rows"
+
+
+@pytest.fixture
+def ledger(own_pipeline: Pipeline) -> Relayed:
+    """An aged pipeline that has delivered 20 events, all of which its checkpoint has found."""
+    assert own_pipeline.run("apply", "--no-wait").code == ExitCode.OK
+    aged.age(own_pipeline.site.definition, own_pipeline.site.database.conninfo)
+    found = Relayed(own_pipeline.site, own_pipeline.folder / "none.yaml")
+    found.write(20, keys=3)
+    catch_up(found)
+    return found
+
+
+def catch_up(ledger: Relayed) -> None:
+    """Move the stored checkpoint to the present, as the watch does."""
+    with Reconciler(ledger.definition) as reconciler, ledger.site.admin() as conn:
+        send_heartbeat = delivery.heartbeat_sender(conn, ledger.definition)
+        status = delivery.catch_up(reconciler, PATIENCE_SECONDS, print, send_heartbeat)
+    assert (status.waiting_for, status.stored) == ("", True)
+
+
+def lose_slot(pipeline: Pipeline) -> None:
+    assert pipeline.run("connectors", "stop").code == ExitCode.OK
+    until(lambda: pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE NOT active AND slot_name = {slot}"))
+    pipeline.sql("SELECT pg_drop_replication_slot({slot})")
+
+
+def forge(ledger: Relayed, change: Callable[[Checkpoint], object]) -> None:
+    with ledger.connect() as conn:
+        ((stored,),) = conn.execute("SELECT state::text FROM outbox_checkpoint")
+        checkpoint = stored_form.parse(stored)
+        change(checkpoint)
+        state = json.dumps(stored_form.document(checkpoint))
+        conn.execute("UPDATE outbox_checkpoint SET version = gen_random_uuid(), state = %s::jsonb", (state,))
+
+
+def claim_delivery_of_next(count: int) -> Callable[[Checkpoint], None]:
+    def change(checkpoint: Checkpoint) -> None:
+        checkpoint.position += count
+
+    return change
+
+
+def recovered(pipeline: Pipeline, published: int) -> Answer:
+    done = pipeline.run("--json", "recover")
+    assert done.code == ExitCode.OK, done.out + done.err
+    assert done.document()["published"] == published
+    return done
+
+
+def test_a_checkpoint_that_is_current_stale_or_missing(own_pipeline: Pipeline, ledger: Relayed) -> None:
+    lose_slot(own_pipeline)
+    ledger.write(10, keys=3)
+    assert own_pipeline.run("--json", "recover", "--dry-run").document()["missing"] == [*ledger.written][20:]
+    said = recovered(own_pipeline, 10).err
+    assert (
+        said.index(FROM_CHECKPOINT) < said.index(RESUMED) < said.index("comparing the rows with the topics")
+    )
+    assert CORRECTED not in said
+
+    ledger.write(10, keys=3)  # no step has seen these, nor the recovered ones
+    until(lambda: not ledger.ledger().missing, "the new events")
+    lose_slot(own_pipeline)
+    ledger.write(10, keys=3)
+    said = recovered(own_pipeline, 10).err
+    assert (FROM_CHECKPOINT in said, CORRECTED in said) == (True, False)
+
+    lose_slot(own_pipeline)
+    ledger.write(10, keys=3)
+    own_pipeline.sql("DELETE FROM outbox_checkpoint")
+    assert f"{FROM_THE_START}there is no checkpoint" in recovered(own_pipeline, 10).err
+    assert ledger.ledger().clean
+
+
+def test_a_forged_checkpoint_delays_events_and_hides_none(own_pipeline: Pipeline, ledger: Relayed) -> None:
+    """It calls four lost events delivered, and five delivered ones missing."""
+    lose_slot(own_pipeline)
+    ledger.write(10, keys=3)
+    forge(ledger, claim_delivery_of_next(4))
+    delivered = PositionSet.of(range(aged.PAST_EVENTS + 1, aged.PAST_EVENTS + 6))
+    topic = ledger.definition.kafka.topic_of("order")
+    forge(ledger, lambda forged: forged.set_outcome(Outcome.MISSING, topic, ReasonCode.NONE, delivered, 1.0))
+
+    done = recovered(own_pipeline, 10)
+    steps = ("6 rows are not in any topic", RESUMED, CORRECTED, "4 rows are not in any topic")
+    assert sorted(steps, key=done.err.index) == list(steps)
+    arrived = ledger.ledger()
+    assert (done.document()["audit"]["delivered"], arrived.delivered) == (30, 30)
+    assert (arrived.missing, arrived.duplicated) == (0, 0)
+
+
+def test_a_checkpoint_that_is_ahead_of_a_restored_database(own_pipeline: Pipeline, ledger: Relayed) -> None:
+    """The last ten rows are undone, and new rows take their positions and further ones."""
+    lose_slot(own_pipeline)
+    with ledger.connect() as conn:
+        conn.execute(on_purpose("DELETE FROM outbox WHERE position > %s"), (aged.PAST_EVENTS + 10,))
+        conn.execute("SELECT setval('outbox_position_seq', %s)", (aged.PAST_EVENTS + 10,))
+    ledger.write(15, keys=3)
+
+    done = recovered(own_pipeline, 15)
+    assert f"{FROM_THE_START}the checkpoint cannot be used" in done.err
+    report = done.document()["audit"]
+    assert (report["delivered"], report["unexpected"]) == (25, 10)
+    assert ledger.ledger().clean
+
+
+def test_a_compacted_topic_is_compared_whole_first(own_pipeline: Pipeline, ledger: Relayed) -> None:
+    pipeline = own_pipeline.changed(
+        kafka={"aggregates": {"price": {"config": {"cleanup.policy": "compact"}}}}
+    )
+    assert pipeline.run("apply", "--no-wait").code == ExitCode.OK
+    lose_slot(pipeline)
+    ledger.write(3, aggregate_type="price")
+    topic = ledger.definition.kafka.topic_of("price")
+    assert f"{FROM_THE_START}topic {topic} may be compacted" in recovered(pipeline, 3).err
+
+
+def test_a_recovery_that_is_killed_after_each_step(own_pipeline: Pipeline, ledger: Relayed) -> None:
+    """The checkpoint hides the only event of one aggregate, and the application goes on writing."""
+    lose_slot(own_pipeline)
+    ledger.write(1, keys=1, aggregate_type="invoice")
+    forge(ledger, claim_delivery_of_next(1))
+
+    file = own_pipeline.folder / "killed.yaml"
+    file.write_text(json.dumps(own_pipeline.site.document))
+    for point in POINTS:
+        ledger.write(5, keys=3)
+        command = [sys.executable, "-m", "programs.recover_killed_at", str(file), point]
+        killed = subprocess.run(command, cwd=Path(__file__).parents[2], timeout=PATIENCE_SECONDS, check=False)
+        assert killed.returncode == -signal.SIGKILL, point
+        if point == "connector resumed":  # events flow, but nothing has looked for the hidden one
+            assert own_pipeline.run("status", "--no-history").code == ExitCode.CRITICAL
+
+    assert recovered(own_pipeline, 0).document()["audit"]["delivered"] == len(ledger.written)
+    assert ledger.ledger().clean
+
+
+def test_the_pause_does_not_grow_with_the_rows_that_are_kept(
+    own_pipeline: Pipeline, ledger: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One of the lost events is older than all these rows."""
+    kept = 30_000
+    own_pipeline.sql("ALTER TABLE outbox SET (autovacuum_enabled = off)")
+    own_pipeline.sql("ALTER PUBLICATION {publication} DROP TABLE outbox")
+    ledger.write(1)
+    own_pipeline.sql("ALTER PUBLICATION {publication} ADD TABLE outbox")
+    with ledger.connect() as conn:
+        conn.execute(
+            "INSERT INTO outbox SELECT gen_random_uuid(), 'order', n::text, 'Kept', 1,"
+            " to_jsonb(repeat('x', 1500)), now() FROM generate_series(1, %s) AS n",
+            (kept,),
+        )
+        conn.execute("VACUUM ANALYZE outbox")
+        ((table_blocks,),) = conn.execute("SELECT pg_relation_size('outbox') / 8192")
+    catch_up(ledger)
+    lose_slot(own_pipeline)
+    ledger.write(10)
+
+    def end() -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(resume_point, "LOOK_BACK_RECORDS", 100)  # so that few rows make a long history
+    with count_reads(ledger.site.database.conninfo, tables="outbox") as reads:
+        with after_call(cutover, "wait_for_canary", 1, end):
+            interrupted = own_pipeline.run("recover")
+        own_pipeline.run("connectors", "stop")  # its session would keep the count from ending
+
+    assert "11 rows are not in any topic" in interrupted.err
+    print(f"{reads} of {table_blocks:,} blocks and {kept:,} records")
+    assert reads.blocks < table_blocks
+    assert reads.records < kept / 10
