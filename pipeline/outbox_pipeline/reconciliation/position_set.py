@@ -116,7 +116,7 @@ class PositionSet:
     def spans(self, most: int) -> list[tuple[int, int]]:
         """Return at most `most` ascending ranges that cover the set, each as its first and last position.
 
-        The set is cut at its widest gaps. The ends of a range are those of blocks, not of the set.
+        The set is cut at the widest gaps between its blocks.
         """
         indexes = sorted(self.blocks)
         gaps = [(later - earlier, later) for earlier, later in pairwise(indexes) if later - earlier > 1]
@@ -124,8 +124,9 @@ class PositionSet:
 
         spans: list[tuple[int, int]] = []
         for index in indexes:
-            first = spans.pop()[0] if spans and index not in cuts else index * _BITS
-            spans.append((first, (index + 1) * _BITS - 1))
+            block = PositionSet({index: self.blocks[index]})
+            first = spans.pop()[0] if spans and index not in cuts else block.first
+            spans.append((first, block.last))
         return spans
 
     def multirange(self) -> str:

@@ -15,12 +15,13 @@ from pathlib import Path
 import pytest
 
 from fixtures.provision import Answer, Pipeline
-from fixtures.relay import Relayed
+from fixtures.relay import Ledger, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.reconciliation import Outcome, ReasonCode, Reconciler, resume_point, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from programs.recover_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support import aged
@@ -53,6 +54,11 @@ def catch_up(ledger: Relayed) -> None:
         send_heartbeat = delivery.heartbeat_sender(conn, ledger.definition)
         status = delivery.catch_up(reconciler, PATIENCE_SECONDS, print, send_heartbeat)
     assert (status.waiting_for, status.stored) == ("", True)
+
+
+def arrived(ledger: Relayed) -> Ledger:
+    """Compare what was written with the records on Kafka, leaving out the heartbeats, which have no id."""
+    return ledger.ledger_of(filter(None, (arrival(message).header("id") for message in ledger.read())))
 
 
 def lose_slot(pipeline: Pipeline) -> None:
@@ -95,7 +101,7 @@ def test_a_checkpoint_that_is_current_stale_or_missing(own_pipeline: Pipeline, l
     assert CORRECTED not in said
 
     ledger.write(10, keys=3)  # no step has seen these, nor the recovered ones
-    until(lambda: not ledger.ledger().missing, "the new events")
+    until(lambda: not arrived(ledger).missing, "the new events")
     lose_slot(own_pipeline)
     ledger.write(10, keys=3)
     said = recovered(own_pipeline, 10).err
@@ -105,7 +111,7 @@ def test_a_checkpoint_that_is_current_stale_or_missing(own_pipeline: Pipeline, l
     ledger.write(10, keys=3)
     own_pipeline.sql("DELETE FROM outbox_checkpoint")
     assert f"{FROM_THE_START}there is no checkpoint" in recovered(own_pipeline, 10).err
-    assert ledger.ledger().clean
+    assert arrived(ledger).clean
 
 
 def test_a_forged_checkpoint_delays_events_and_hides_none(own_pipeline: Pipeline, ledger: Relayed) -> None:
@@ -120,9 +126,9 @@ def test_a_forged_checkpoint_delays_events_and_hides_none(own_pipeline: Pipeline
     done = recovered(own_pipeline, 10)
     steps = ("6 rows are not in any topic", RESUMED, CORRECTED, "4 rows are not in any topic")
     assert sorted(steps, key=done.err.index) == list(steps)
-    arrived = ledger.ledger()
-    assert (done.document()["audit"]["delivered"], arrived.delivered) == (30, 30)
-    assert (arrived.missing, arrived.duplicated) == (0, 0)
+    counts = arrived(ledger)
+    assert (done.document()["audit"]["delivered"], counts.delivered) == (30, 30)
+    assert (counts.missing, counts.duplicated) == (0, 0)
 
 
 def test_a_checkpoint_that_is_ahead_of_a_restored_database(own_pipeline: Pipeline, ledger: Relayed) -> None:
@@ -137,7 +143,7 @@ def test_a_checkpoint_that_is_ahead_of_a_restored_database(own_pipeline: Pipelin
     assert f"{FROM_THE_START}the checkpoint cannot be used" in done.err
     report = done.document()["audit"]
     assert (report["delivered"], report["unexpected"]) == (25, 10)
-    assert ledger.ledger().clean
+    assert arrived(ledger).clean
 
 
 def test_a_compacted_topic_is_compared_whole_first(own_pipeline: Pipeline, ledger: Relayed) -> None:
@@ -168,7 +174,7 @@ def test_a_recovery_that_is_killed_after_each_step(own_pipeline: Pipeline, ledge
             assert own_pipeline.run("status", "--no-history").code == ExitCode.CRITICAL
 
     assert recovered(own_pipeline, 0).document()["audit"]["delivered"] == len(ledger.written)
-    assert ledger.ledger().clean
+    assert arrived(ledger).clean
 
 
 def test_the_pause_does_not_grow_with_the_rows_that_are_kept(

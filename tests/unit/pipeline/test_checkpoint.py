@@ -54,7 +54,7 @@ def test_a_few_spans_cover_a_position_set(positions: set[int], most: int) -> Non
 
 
 def test_spans_leave_out_the_widest_gaps() -> None:
-    assert PositionSet.of([1, 9000, 4_096_000]).spans(2) == [(0, 12_287), (4_096_000, 4_100_095)]
+    assert PositionSet.of([1, 9000, 4_096_000]).spans(2) == [(1, 9000), (4_096_000, 4_096_000)]
 
 
 def test_a_long_reading_says_how_much_time_is_left() -> None:
