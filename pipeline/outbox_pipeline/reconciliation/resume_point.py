@@ -35,7 +35,7 @@ class ResumePoint:
     def condition(self, shape: OutboxShape) -> sql.Composable:
         """Return the condition that selects these rows, and all rows beyond the checkpoint."""
         # No index can search for a multirange, so the ranges around its clusters are named too.
-        spans = [
+        spans: list[sql.Composable] = [
             shape.statement("reconcile_span", first=sql.Literal(first), last=sql.Literal(last))
             for first, last in self.not_found.spans(MAX_SPANS)
         ]
