@@ -26,7 +26,7 @@ from programs.recover_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support import aged
 from support.erasing import on_purpose
-from support.read_counts import count_reads
+from support.read_counts import ReadCounts, count_reads
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
@@ -177,37 +177,49 @@ def test_a_recovery_that_is_killed_after_each_step(own_pipeline: Pipeline, ledge
     assert arrived(ledger).clean
 
 
-def test_the_pause_does_not_grow_with_the_rows_that_are_kept(
-    own_pipeline: Pipeline, ledger: Relayed, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One of the lost events is older than all these rows."""
-    kept = 30_000
-    own_pipeline.sql("ALTER TABLE outbox SET (autovacuum_enabled = off)")
-    own_pipeline.sql("ALTER PUBLICATION {publication} DROP TABLE outbox")
-    ledger.write(1)
-    own_pipeline.sql("ALTER PUBLICATION {publication} ADD TABLE outbox")
+def keep_delivered_rows(ledger: Relayed, count: int) -> int:
+    """Write rows of which five fill a block, let the checkpoint find them, and return the table's blocks."""
     with ledger.connect() as conn:
         conn.execute(
             "INSERT INTO outbox SELECT gen_random_uuid(), 'order', n::text, 'Kept', 1,"
             " to_jsonb(repeat('x', 1500)), now() FROM generate_series(1, %s) AS n",
-            (kept,),
+            (count,),
         )
         conn.execute("VACUUM ANALYZE outbox")
-        ((table_blocks,),) = conn.execute("SELECT pg_relation_size('outbox') / 8192")
+        ((blocks,),) = conn.execute("SELECT pg_relation_size('outbox') / 8192")
     catch_up(ledger)
-    lose_slot(own_pipeline)
+    return int(blocks)
+
+
+def count_reads_until_delivery_resumes(pipeline: Pipeline, ledger: Relayed) -> ReadCounts:
+    """Recover ten new events and one that is older than the kept rows, up to the start of the connector."""
+    lose_slot(pipeline)
     ledger.write(10)
 
-    def end() -> None:
+    def interrupt() -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(resume_point, "LOOK_BACK_RECORDS", 100)  # so that few rows make a long history
     with count_reads(ledger.site.database.conninfo, tables="outbox") as reads:
-        with after_call(cutover, "wait_for_canary", 1, end):
-            interrupted = own_pipeline.run("recover")
-        own_pipeline.run("connectors", "stop")  # its session would keep the count from ending
+        with after_call(cutover, "wait_for_canary", 1, interrupt):
+            assert "11 rows are not in any topic" in pipeline.run("recover").err
+        pipeline.run("connectors", "stop")  # the count ends with the sessions that were opened meanwhile
+    assert pipeline.run("connectors", "resume").code == ExitCode.OK
+    return reads
 
-    assert "11 rows are not in any topic" in interrupted.err
-    print(f"{reads} of {table_blocks:,} blocks and {kept:,} records")
-    assert reads.blocks < table_blocks
-    assert reads.records < kept / 10
+
+def test_the_pause_does_not_grow_with_the_rows_that_are_kept(
+    own_pipeline: Pipeline, ledger: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resume_point, "LOOK_BACK_RECORDS", 100)  # so that few rows make a long history
+    own_pipeline.sql("ALTER TABLE outbox SET (autovacuum_enabled = off)")
+    blocks, reads = [], []
+    for rows in (6400, 25_600):  # each fills whole ranges of the BRIN index
+        own_pipeline.sql("ALTER PUBLICATION {publication} DROP TABLE outbox")
+        ledger.write(1)
+        own_pipeline.sql("ALTER PUBLICATION {publication} ADD TABLE outbox")
+        blocks.append(keep_delivered_rows(ledger, rows))
+        reads.append(count_reads_until_delivery_resumes(own_pipeline, ledger))
+
+    print(reads, blocks)
+    assert reads[1].blocks - reads[0].blocks < (blocks[1] - blocks[0]) / 2
+    assert reads[1].records < 1000
