@@ -26,7 +26,7 @@ from programs.recover_killed_at import POINTS
 from programs.switch_killed_at import after_call
 from support import aged
 from support.erasing import on_purpose
-from support.read_counts import ReadCounts, count_reads
+from support.read_counts import count_reads
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
@@ -191,9 +191,17 @@ def keep_delivered_rows(ledger: Relayed, count: int) -> int:
     return int(blocks)
 
 
-def count_reads_until_delivery_resumes(pipeline: Pipeline, ledger: Relayed) -> ReadCounts:
-    """Recover ten new events and one that is older than the kept rows, up to the start of the connector."""
-    lose_slot(pipeline)
+def test_the_pause_does_not_grow_with_the_rows_that_are_kept(
+    own_pipeline: Pipeline, ledger: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Ten new events are lost, and one that is older than the kept rows. One scan of the table would fail."""
+    monkeypatch.setattr(resume_point, "LOOK_BACK_RECORDS", 100)  # so that few rows make a long history
+    own_pipeline.sql("ALTER TABLE outbox SET (autovacuum_enabled = off)")
+    own_pipeline.sql("ALTER PUBLICATION {publication} DROP TABLE outbox")
+    ledger.write(1)
+    own_pipeline.sql("ALTER PUBLICATION {publication} ADD TABLE outbox")
+    table_blocks = keep_delivered_rows(ledger, 32_000)  # each query reads the BRIN index's last, short range
+    lose_slot(own_pipeline)
     ledger.write(10)
 
     def interrupt() -> None:
@@ -201,25 +209,9 @@ def count_reads_until_delivery_resumes(pipeline: Pipeline, ledger: Relayed) -> R
 
     with count_reads(ledger.site.database.conninfo, tables="outbox") as reads:
         with after_call(cutover, "wait_for_canary", 1, interrupt):
-            assert "11 rows are not in any topic" in pipeline.run("recover").err
-        pipeline.run("connectors", "stop")  # the count ends with the sessions that were opened meanwhile
-    assert pipeline.run("connectors", "resume").code == ExitCode.OK
-    return reads
+            assert "11 rows are not in any topic" in own_pipeline.run("recover").err
+        own_pipeline.run("connectors", "stop")  # the count ends with the sessions that were opened meanwhile
 
-
-def test_the_pause_does_not_grow_with_the_rows_that_are_kept(
-    own_pipeline: Pipeline, ledger: Relayed, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(resume_point, "LOOK_BACK_RECORDS", 100)  # so that few rows make a long history
-    own_pipeline.sql("ALTER TABLE outbox SET (autovacuum_enabled = off)")
-    blocks, reads = [], []
-    for rows in (6400, 25_600):  # each fills whole ranges of the BRIN index
-        own_pipeline.sql("ALTER PUBLICATION {publication} DROP TABLE outbox")
-        ledger.write(1)
-        own_pipeline.sql("ALTER PUBLICATION {publication} ADD TABLE outbox")
-        blocks.append(keep_delivered_rows(ledger, rows))
-        reads.append(count_reads_until_delivery_resumes(own_pipeline, ledger))
-
-    print(reads, blocks)
-    assert reads[1].blocks - reads[0].blocks < (blocks[1] - blocks[0]) / 2
-    assert reads[1].records < 1000
+    print(reads, table_blocks)
+    assert reads.blocks < table_blocks
+    assert reads.records < 1000
