@@ -198,16 +198,22 @@ def audit(
     elif checkable_gaps is None:
         report.why_open = "a transaction of that time is still open"
     else:
-        report.why_open = _NOT_KEPT if len(decided) < len(checkable_gaps) else ""
-        try:
-            gap_table.close(conn, definition, (gap for gap in decided if not gap.needs_repair), by)
-        except _MAY_NOT_WRITE:
-            report.why_open = f"this session may not update table {definition.outbox.table}_gap"
+        report.why_open = _close_gaps(pipeline, checkable_gaps, decided, by)
 
     with suppress(psycopg.errors.InsufficientPrivilege):
         report.dead_letters = dead_letters.count(conn, definition)
     report.gaps = gap_table.read_open_gaps(conn, definition)
     return report
+
+
+def _close_gaps(pipeline: Pipeline, checked: Sequence[Gap], decided: Sequence[Gap], by: str) -> str:
+    """Close the `decided` gaps that need no repair, and return why any of the `checked` stays open, or ""."""
+    definition = pipeline.definition
+    try:
+        gap_table.close(pipeline.conn, definition, (gap for gap in decided if not gap.needs_repair), by)
+    except _MAY_NOT_WRITE:
+        return f"this session may not update table {definition.outbox.table}_gap"
+    return _NOT_KEPT if len(decided) < len(checked) else ""
 
 
 def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _Records) -> bool:
