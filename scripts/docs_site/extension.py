@@ -29,9 +29,15 @@ def setup(app: Sphinx) -> None:
     """Register the extension."""
     app.connect("builder-inited", lambda app: runbook_pages.write(Path(app.srcdir, "runbooks")))
     app.connect("source-read", _expand_comments)
+    app.connect("source-read", _highlight_as_postgresql)
     app.connect("autodoc-process-docstring", _mark_examples)
     app.connect("builder-inited", _hide_overloads_of_add)
     app.connect("object-description-transform", _mark_coroutines)
+
+
+def _highlight_as_postgresql(_app: Sphinx, _page: str, source: list[str]) -> None:
+    """Highlight `sql` blocks in PostgreSQL's dialect. The lexer for standard SQL fails on dollar quotes."""
+    source[0] = source[0].replace("```sql\n", "```postgresql\n")
 
 
 def _hide_overloads_of_add(app: Sphinx) -> None:
