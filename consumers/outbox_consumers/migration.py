@@ -15,11 +15,13 @@ def inbox_script(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> str:
     nothing to do, it needs no privilege and no lock that writers would wait for. Tables of another role are
     left as they are.
 
-    A new inbox is a plain table. An existing one keeps its daily partitions, if it has them.
+    A new inbox is a plain table. An existing one keeps its daily partitions, if it has them. If it lacks the
+    index of discarded ids and is large, that is left to `outboxctl inbox init`, which stops no claim for it.
     """
-    parts = [_guarded(table, step) for step in inbox_steps(table, webhooks=webhooks)]
+    parts = []
     for step, is_needed in schema.column_steps(table):
         parts.append(when(f"({is_needed.strip()})", f"{step.statement.strip()};"))
+    parts += [_guarded(table, step) for step in inbox_steps(table, webhooks=webhooks)]
     return script(sql.table(table), parts)
 
 

@@ -15,13 +15,14 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import psycopg
-from psycopg.sql import SQL
+from psycopg.sql import SQL, Identifier
 
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.clients.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.inbox.sampling import BlockSample
 from outbox_consumers.loop.group_member import Partition
 from outbox_consumers.records.subscription import Interest, Subscription
 
@@ -294,13 +295,19 @@ def sees_all_entries(conn: psycopg.Connection[Any], table: str) -> bool:
     return cursor_of(conn).execute(sql.get("account_find_restriction"), values).fetchone() is None
 
 
-def count_entries(conn: psycopg.Connection[Any], table: str) -> list[EntryCount]:
-    """Count the entries of all consumers. Reads the whole inbox."""
-    entries = SQL(sql.get("account_read")).format(**sql.tables(table))
-    values = {"consumers": None, "ids": None, "suffix": sql.PARKED_SUFFIX, "webhooks": sql.WEBHOOKS_CONSUMER}
-    rows = cursor_of(conn).execute(
-        sql.compose("account_count", table, entries=entries), values, prepare=False
+def count_entries(conn: psycopg.Connection[Any], table: str, sample: BlockSample) -> list[EntryCount]:
+    """Count the entries of all consumers. Only the applied ones are estimated from the sample."""
+    entries = SQL(sql.get("account_read")).format(
+        **sql.tables(table) | {"inbox": Identifier("counted_claims")}
     )
-    return [
-        EntryCount(consumer, StateReason(reason), *numbers) for consumer, reason, *numbers in sorted(rows)
-    ]
+    statement = sql.compose("account_count", table, entries=entries, sample=sample.clause)
+    values = {"consumers": None, "ids": None, "suffix": sql.PARKED_SUFFIX, "webhooks": sql.WEBHOOKS_CONSUMER}
+
+    counts = []
+    for consumer, state, rows, oldest_seconds in sorted(
+        cursor_of(conn).execute(statement, values, prepare=False)
+    ):
+        reason = StateReason(state)
+        events = sample.extrapolate(rows) if reason is StateReason.APPLIED else rows
+        counts.append(EntryCount(consumer, reason, events, oldest_seconds))
+    return counts

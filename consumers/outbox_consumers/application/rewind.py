@@ -30,6 +30,7 @@ from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
 from outbox_consumers.inbox.key_order import queue_of
+from outbox_consumers.inbox.sampling import WHOLE_TABLE
 from outbox_consumers.loop import unknown_types
 from outbox_consumers.loop.consumer_topics import ConsumerTopics
 from outbox_consumers.loop.group_member import Partition
@@ -335,7 +336,7 @@ class _EventTally:
 
     @cached_property
     def _first_received(self) -> datetime:
-        for row in retention.count_by_consumer(self._conn, self._consumer.table):
+        for row in retention.read_receipt_times(self._conn, self._consumer.table, WHOLE_TABLE):
             if row["consumer"] == self._consumer.name:
                 first: datetime = row["first_received"]
                 return first

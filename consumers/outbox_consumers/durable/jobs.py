@@ -32,6 +32,7 @@ from outbox_consumers.failures.dead_letter import NO_FAILURES, event_of, row
 from outbox_consumers.inbox import job_tables
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.key_order import queue_of
+from outbox_consumers.inbox.sampling import WHOLE_TABLE, BlockSample
 from outbox_consumers.records.record_layout import RecordLayout
 
 PRIORITIES: Final = range(-32768, 32768)  # smallint
@@ -228,18 +229,23 @@ class Count:
 
 
 def states(
-    conn: psycopg.Connection[Any], table: str, consumer: str | None = None
+    conn: psycopg.Connection[Any], table: str, consumer: str | None = None, sample: BlockSample = WHOLE_TABLE
 ) -> dict[str, dict[str, Count]]:
-    """Count jobs by consumer and state. Reads the whole table. Raises InboxUnusable if it is missing."""
+    """Count jobs by consumer and state. Done jobs are estimated from `sample`, by default the whole table.
+
+    Raises InboxUnusable if the table is missing.
+    """
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     try:
-        cursor.execute(sql.of(table)["durable_status"], {"consumer": consumer})
+        cursor.execute(sql.compose("durable_status", table, sample=sample.clause), {"consumer": consumer})
     except errors.UndefinedTable:
         raise missing(table) from None
 
     by_consumer: dict[str, dict[str, Count]] = {}
     for name, state, jobs, oldest in cursor:
-        by_consumer.setdefault(name, {})[state] = Count(jobs, oldest)
+        by_consumer.setdefault(name, {})[state] = Count(
+            sample.extrapolate(jobs) if state == "done" else jobs, oldest
+        )
     return by_consumer
 
 

@@ -11,7 +11,7 @@ random UUIDs, normally land in the default partition, as do the rows of a droppe
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
 from functools import partial
@@ -25,10 +25,12 @@ from psycopg.rows import dict_row, tuple_row
 from outbox_connectors.shared.clients import table_locks
 from outbox_consumers import sql
 from outbox_consumers.errors import RefusedWindow
+from outbox_consumers.inbox.sampling import WHOLE_TABLE, BlockSample
 
 AHEAD: Final = timedelta(days=7)
 MARGIN: Final = timedelta(days=1)  # for clock differences and segments that Kafka has not deleted yet
 MOST_MOVED: Final = 10_000  # a day with more rows that must stay is not dropped
+RANGE_BLOCKS: Final = 128  # are pruned in one transaction: a megabyte, with at most 20,000 ids
 _FIRST_UUID7: Final = (1_640_995_200_000).to_bytes(6)  # the year 2022, when the format was drafted
 _BOUND: Final = re.compile(r"FROM \('([0-9a-f-]{36})'\) TO \('([0-9a-f-]{36})'\)")
 
@@ -155,10 +157,12 @@ def read_window_start(conn: psycopg.Connection[Any], table: str, consumer: str |
     return bytes(row[0]) if row and row[0] else b""
 
 
-def count_by_consumer(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:
-    """Count the inbox rows of each consumer. Scans the whole table."""
+def read_receipt_times(
+    conn: psycopg.Connection[Any], table: str, sample: BlockSample
+) -> list[dict[str, Any]]:
+    """Return `consumer`, `first_received` and `last_received` for each consumer with ids in the sample."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
-    return cursor.execute(sql.of(table)["count_inbox"]).fetchall()
+    return cursor.execute(sql.compose("read_receipt_times", table, sample=sample.clause)).fetchall()
 
 
 def create_day_statement(table: str, day: date) -> bytes:
@@ -189,7 +193,7 @@ def _ids_of(day: date) -> tuple[UUID, UUID]:
 def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> int:
     """Carry out the plan, each step in its own transaction, and return how many rows were deleted.
 
-    The rows of dropped partitions are not counted.
+    The inbox is searched at most once for each consumer. The rows of dropped partitions are not counted.
 
     Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Raises
     TableBusy if a step has tried for a minute to get its locks. It is then safe to run the maintenance again.
@@ -204,11 +208,10 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     for partition in todo.drop:
         table_locks.run(conn, locked, partial(drop_day, conn, table, partition, todo))
 
-    total = 0
-    for consumer in todo.consumers:
-        while deleted := table_locks.run(conn, locked, partial(prune, conn, table, consumer, todo.before)):
-            total += deleted
-    return total
+    run_step = partial(table_locks.run, conn, locked)
+    return sum(
+        prune(conn, table, consumer, todo.before, WHOLE_TABLE, run_step) for consumer in todo.consumers
+    )
 
 
 def renew_claims(conn: psycopg.Connection[Any], table: str, consumer: str) -> None:
@@ -270,22 +273,48 @@ def _record_dropped(
     conn.execute(sql.of(table)["add_journal"], note)
 
 
-def prune(conn: psycopg.Connection[Any], table: str, consumer: str, before: datetime) -> int:
-    """Delete some of a consumer's ids that were received earlier than `before`, and return their number.
+def prune(
+    conn: psycopg.Connection[Any],
+    table: str,
+    consumer: str,
+    before: datetime,
+    sample: BlockSample,
+    run_step: Callable[[Callable[[], int]], int],
+) -> int:
+    """Delete a consumer's ids that were received earlier than `before`, and return their number.
 
-    Runs in the caller's transaction, and needs no more rights than a consumer has. Repeat it until it returns
-    0. UUIDv7 ids from the day of `before` on stay, so that the rows of those days need not be read.
+    Ids that were received together lie together, also in reused space. So this looks for expired ids in the
+    sample, and deletes all that share a range of RANGE_BLOCKS blocks with one of them. The more blocks of a
+    range have expired ids, the likelier it is found. What one sample misses is left for a later one.
+
+    `run_step` must call its argument in a transaction of its own. This needs no more rights than a consumer
+    has. UUIDv7 ids from the day of `before` on stay, so that a daily partition can be dropped instead.
 
     The journal records the newest expired UUIDv7, so that it and all older ones count as stale.
     """
     first = _ids_of(before.date())[0]
     behind = _ids_of(datetime.now(UTC).date())[1]
-    values = {"consumer": consumer, "before": before, "first": first, "behind": behind}
+    expired = {"consumer": consumer, "before": before, "first": first, "behind": behind}
+
+    statement = sql.compose("find_expired_ranges", table, sample=sample.clause)
+    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
+    ranges = cursor.execute(statement, {**expired, "blocks": RANGE_BLOCKS}, prepare=False).fetchall()
+    return sum(
+        run_step(partial(_prune_range, conn, table, expired, first_block)) for (first_block,) in ranges
+    )
+
+
+def _prune_range(
+    conn: psycopg.Connection[Any], table: str, expired: Mapping[str, Any], first_block: int
+) -> int:
+    """Delete the expired ids of one range of blocks, in the caller's transaction."""
+    values = {**expired, "first_tid": f"({first_block},0)", "behind_tid": f"({first_block + RANGE_BLOCKS},0)"}
+    conn.execute(sql.get("prefer_block_ranges"))
 
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     ((deleted, newest),) = cursor.execute(sql.of(table)["prune_inbox"], values, prepare=False)
     if newest is not None:
-        _record_dropped(conn, table, consumer, UUID(int=newest.int + 1), f"{deleted} rows")
+        _record_dropped(conn, table, expired["consumer"], UUID(int=newest.int + 1), f"{deleted} rows")
     return int(deleted)
 
 

@@ -15,6 +15,7 @@ from psycopg.sql import SQL, Composable, Identifier, Literal
 
 from outbox_consumers import sql
 from outbox_consumers.errors import InboxUnusable
+from outbox_consumers.inbox import discard_index
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, cursor_of
 from outbox_consumers.inbox.retention import AHEAD, create_day_statement
 
@@ -62,6 +63,7 @@ def steps(
     """
     return (
         *_inbox_steps(table, daily_from),
+        Step("partial index", f"of {table}", discard_index.statement_for_small_inbox(table)),
         Step("table", f"{table}_dead_letter", _filled("create_dead_letter", table)),
         *_job_steps(table),
         Step("table", f"{table}_journal", _filled("create_journal", table)),

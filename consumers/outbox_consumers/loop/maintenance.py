@@ -3,8 +3,9 @@
 Each process does it on a thread and a connection of its own, soon after its start and then about hourly. Each
 step is a transaction with an advisory lock, so one process works at a time, also behind a pooler.
 
-Ids are deleted in small batches, for which no handler waits. If the inbox has daily partitions, these are
-created and dropped instead, provided that the role owns the inbox and gets its lock at once.
+Expired ids are looked for in a sample of the inbox, and deleted in small batches, for which no handler waits.
+If the inbox has daily partitions, these are created and dropped instead, provided that the role owns the
+inbox and gets its lock at once.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import logging
 import random
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -31,6 +33,7 @@ from outbox_consumers.handlers.database import Database
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.retention import MARGIN, Partition, RetentionPlan
+from outbox_consumers.inbox.sampling import BlockSample, choose_sample
 from outbox_consumers.loop.kafka_settings import connection_settings
 from outbox_consumers.loop.offsets import read_offsets_at
 from outbox_consumers.loop.topic_listing import RETENTION_SECONDS, TopicListing, read_retentions
@@ -43,6 +46,7 @@ T = TypeVar("T")
 
 FIRST_RUN_SECONDS = 2.0
 PAUSE_SECONDS = 3600.0
+MIN_SAMPLE_BLOCKS = 1024  # 8 MB, or about 140,000 ids
 TURN_SECONDS: Final = 1.0  # between two tries to get the advisory lock
 STOP_SECONDS: Final = 1.0
 LOCK_TIMEOUT: Final = "50ms"  # claims queue behind a statement that waits for the inbox's lock
@@ -126,9 +130,11 @@ class InboxMaintenance:
         """
         conn = steps.conn
         table = steps.table
+        # All processes read the same blocks within one hour, so only the first has to fetch them from disk.
+        sample = choose_sample(conn, table, MIN_SAMPLE_BLOCKS, seed=int(time.time() / PAUSE_SECONDS))
         values = {"inbox": sql.table(table).as_string(None), "consumer": self.consumer, "age": MARGIN}
         ((seconds, owner, has_old_rows),) = cursor_of(conn).execute(
-            sql.of(table)["read_maintenance_facts"], values
+            sql.compose("read_maintenance_facts", table, sample=sample.clause), values
         )
         now = datetime.fromtimestamp(seconds, UTC)
         partitions = retention.read_partitions(conn, table) if owner else ()
@@ -146,9 +152,9 @@ class InboxMaintenance:
         with suppress(*_BUSY):
             for day in days:
                 steps.run(partial(conn.execute, retention.create_day_statement(table, day)))
-        self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]))
+        self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]), sample)
 
-    def _remove_expired(self, steps: _Steps, todo: RetentionPlan) -> None:
+    def _remove_expired(self, steps: _Steps, todo: RetentionPlan, sample: BlockSample) -> None:
         """Renew the ids that are still needed, drop expired partitions, and delete the other expired ids.
 
         If a lock for dropping a partition is not granted, its expired ids are deleted like the others.
@@ -163,9 +169,7 @@ class InboxMaintenance:
                 steps.run(partial(retention.drop_day, conn, table, partition, todo))
                 log.info("%s: dropped the expired partition %s", self.consumer, partition.name)
 
-        total = 0
-        while deleted := steps.run(partial(retention.prune, conn, table, self.consumer, todo.before)):
-            total += deleted
+        total = retention.prune(conn, table, self.consumer, todo.before, sample, steps.run)
         if total:
             log.info("%s: deleted %d expired ids from the inbox", self.consumer, total)
 

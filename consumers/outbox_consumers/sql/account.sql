@@ -1,16 +1,23 @@
 -- What became of a consumer's events, and the types that it has skipped without declaring them as ignored.
 
 -- name: account_count
--- Count the entries of account_read by consumer and state. Reads the whole inbox.
+-- Count the entries of account_read by consumer and state. They come from counted_claims, so the applied ones are those of a sample.
 -- An event that a consumer has queued as webhooks is not applied while a delivery is unfinished or discarded.
+WITH counted_claims AS (
+    SELECT consumer, event_id, received_at, discarded_at FROM {inbox} {sample} WHERE discarded_at IS NULL
+    UNION ALL
+    SELECT consumer, event_id, received_at, discarded_at FROM {inbox} WHERE discarded_at IS NOT NULL
+)
 SELECT consumer, state, count(*), extract(epoch FROM now() - min(since))::float8
 FROM ({entries}) AS entries
 WHERE NOT EXISTS (
     SELECT
     FROM {group} AS sender, (
-        SELECT event_id FROM {job} WHERE consumer = %(webhooks)s AND state <> 'done'
+        SELECT event_id FROM {job}
+        WHERE consumer = %(webhooks)s
+          AND (state IN ('new', 'waiting') OR state = 'ready' OR state = 'later' OR state = 'leased' OR state = 'dead')
         UNION ALL
-        SELECT event_id FROM {inbox} WHERE consumer = %(webhooks)s
+        SELECT event_id FROM {inbox} WHERE consumer = %(webhooks)s AND discarded_at IS NOT NULL
     ) AS undelivered
     WHERE sender.handlers -> '*' ->> 'path' = %(webhooks)s AND sender.consumer = entries.consumer
       AND uuid_send(undelivered.event_id) = entries.event_id AND entries.state = 'applied'
@@ -29,7 +36,7 @@ LIMIT 1
 -- Read the state of each event that the tables know. A filter that is NULL matches all.
 -- A dead letter, a parked event and a job have a claim too, so only a claim without any of them is applied.
 -- Events move between these tables, which must therefore be read in one statement.
--- The subqueries hide the ids from the planner, as in seen_events.
+-- The subqueries hide the ids from the planner, as in seen_events. Each condition on a job's state matches an index.
 WITH claims AS (
     SELECT consumer, event_id, received_at, discarded_at
     FROM {inbox}
@@ -46,7 +53,7 @@ WITH claims AS (
                created_at, ended_at, attempts, error
         FROM {job}
         CROSS JOIN LATERAL (SELECT right(consumer, length(%(suffix)s)) = %(suffix)s AS parked) AS kind
-        WHERE state <> 'done'
+        WHERE state IN ('new', 'waiting') OR state = 'ready' OR state = 'later' OR state = 'leased' OR state = 'dead'
     ) AS stored
     WHERE (%(consumers)s::text[] IS NULL OR consumer = ANY(%(consumers)s))
       AND (%(ids)b::uuid[] IS NULL OR event_id = ANY(%(ids)b::uuid[]))

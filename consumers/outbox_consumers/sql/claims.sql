@@ -20,10 +20,10 @@ ORDER BY event_id
 -- As claim_new, for one event. It is sent with the COMMIT, as text.
 INSERT INTO {inbox} (event_id, consumer) VALUES (%(id)s::uuid, %(consumer)s)
 
--- name: count_inbox
--- Count the rows of each consumer. Reads the whole inbox.
-SELECT consumer, count(*) AS events, min(received_at) AS first_received, max(received_at) AS last_received
-FROM {inbox}
+-- name: read_receipt_times
+-- Read when each consumer has received the first and the last of its ids in a sample.
+SELECT consumer, min(received_at) AS first_received, max(received_at) AS last_received
+FROM {inbox} {sample}
 GROUP BY consumer
 ORDER BY consumer
 

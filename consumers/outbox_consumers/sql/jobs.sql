@@ -296,9 +296,15 @@ WHERE position = ANY(ARRAY(
 UPDATE {job} SET state = 'waiting' WHERE position = ANY(%(positions)b::bigint[])
 
 -- name: durable_status
--- Count the jobs of one consumer, or of all, by state, with the age of the oldest in seconds. Reads the whole table.
+-- Count the jobs of one consumer, or of all, by state, with the age of the oldest in seconds.
+-- Done jobs are counted in a sample. Each condition on the other states matches an index.
 SELECT consumer, state, count(*) AS jobs, extract(epoch FROM now() - min(created_at))::float8 AS oldest
-FROM {job}
+FROM (
+    SELECT consumer, state, created_at FROM {job}
+    WHERE state IN ('new', 'waiting') OR state = 'ready' OR state = 'later' OR state = 'leased' OR state = 'dead'
+    UNION ALL
+    SELECT consumer, state, created_at FROM {job} {sample} WHERE state = 'done'
+) AS jobs
 WHERE %(consumer)s::text IS NULL OR consumer = %(consumer)s
 GROUP BY consumer, state
 ORDER BY consumer, state

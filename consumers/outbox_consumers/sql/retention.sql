@@ -24,6 +24,13 @@ END $inbox$
 -- Drop the partition of one day. Briefly locks the inbox. The role must own the inbox.
 DROP TABLE {partition}
 
+-- name: find_expired_ranges
+-- Find the ranges of blocks in which a sample has rows that prune_inbox would delete. Returns their first blocks.
+SELECT DISTINCT (ctid::text::point)[0]::bigint / %(blocks)s * %(blocks)s
+FROM {inbox} {sample}
+WHERE consumer = %(consumer)s AND received_at < %(before)s AND (event_id < %(first)s OR event_id >= %(behind)s)
+ORDER BY 1
+
 -- name: forget_ids
 -- Delete the claims of these ids, or else of the UUIDv7 ids of a time range, so that the consumer handles their events again.
 -- Other ids contain no time, although they may sort into the range. The version is the upper half of byte 6 (RFC 9562).
@@ -58,17 +65,17 @@ LOCK TABLE {partition} IN SHARE MODE
 SELECT pg_try_advisory_xact_lock(hashtextextended(to_regclass(%(inbox)s)::oid::text, 7239016555)),
        set_config('lock_timeout', %(lock_timeout)s, true)
 
+-- name: prefer_block_ranges
+-- Keep prune_inbox from using the primary key, through which each range of blocks could cost all expired ids.
+SELECT set_config('enable_indexscan', 'off', true), set_config('enable_bitmapscan', 'off', true)
+
 -- name: prune_inbox
--- Delete a bounded number of a consumer's old rows whose ids lie outside a range; run it again until it deletes none.
+-- Delete from a range of blocks a consumer's old rows whose ids lie outside a range of ids.
 -- Returns their number, and the newest UUIDv7 among them. An id with a time in the future is not considered.
 WITH pruned AS (
     DELETE FROM {inbox}
-    WHERE consumer = %(consumer)s AND received_at < %(before)s AND (event_id < %(first)s OR event_id >= %(behind)s)
-      AND event_id = ANY(ARRAY(
-        SELECT event_id FROM {inbox}
-        WHERE consumer = %(consumer)s AND received_at < %(before)s AND (event_id < %(first)s OR event_id >= %(behind)s)
-        LIMIT 20000
-    ))
+    WHERE ctid >= %(first_tid)s::tid AND ctid < %(behind_tid)s::tid
+      AND consumer = %(consumer)s AND received_at < %(before)s AND (event_id < %(first)s OR event_id >= %(behind)s)
     RETURNING event_id
 )
 SELECT
@@ -91,11 +98,11 @@ SELECT count(*) AS count,
 FROM (SELECT * FROM {partition} WHERE consumer <> ALL(%(consumers)s) OR received_at >= %(before)s LIMIT %(limit)s) AS kept
 
 -- name: read_maintenance_facts
--- Read the time, whether this role may change the inbox's partitions, and whether a consumer has a row of some age.
+-- Read the time, whether this role may change the inbox's partitions, and whether a sample has a consumer's row of some age.
 SELECT extract(epoch FROM now())::float8 AS now,
        (SELECT relkind = 'p' AND pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE')
         FROM pg_class WHERE oid = to_regclass(%(inbox)s)) AS owner,
-       EXISTS (SELECT FROM {inbox} WHERE consumer = %(consumer)s AND received_at < now() - %(age)s::interval)
+       EXISTS (SELECT FROM {inbox} {sample} WHERE consumer = %(consumer)s AND received_at < now() - %(age)s::interval)
            AS has_old_rows
 
 -- name: read_topics_of_consumer
@@ -111,12 +118,14 @@ ORDER BY before_id DESC LIMIT 1
 
 -- name: renew_claims
 -- Count the claims of dead letters and unfinished jobs as received now: their effect is still to come.
+-- Each condition on the state matches an index, so done jobs are not read.
 UPDATE {inbox} SET received_at = now()
-WHERE consumer = %(consumer)s AND received_at < now() - interval '12 hours' AND event_id IN (
+WHERE consumer = %(consumer)s AND received_at < now() - interval '12 hours' AND event_id = ANY(ARRAY(
     SELECT event_id FROM {dead_letter} WHERE consumer = %(consumer)s
     UNION ALL
-    SELECT event_id FROM {job} WHERE state <> 'done'
-)
+    SELECT event_id FROM {job}
+    WHERE state IN ('new', 'waiting') OR state = 'ready' OR state = 'later' OR state = 'leased' OR state = 'dead'
+))
 
 -- name: restore_claims
 -- Insert rows into the inbox again after their partition has changed. The times are JSON, which DateStyle does not affect.

@@ -20,9 +20,29 @@ RETURNING extract(epoch FROM rewind_to)::float8
 -- Record that a group has been rewound.
 UPDATE {group} SET rewind_to = NULL WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
 
+-- name: count_blocks
+-- Count the blocks of a table and its partitions, without their indexes.
+SELECT COALESCE(sum(pg_relation_size(oid)), 0)::bigint / current_setting('block_size')::integer
+FROM pg_class
+WHERE oid = ANY(ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = to_regclass(%(table)s)) || to_regclass(%(table)s)::oid)
+
 -- name: create_consumer_policy
 -- Restrict a role to the rows of its consumers, for reading and writing.
 CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role} USING (consumer IN ({consumers}))
+
+-- name: create_discard_index
+-- Index the ids of discarded events. A claim adds no entry to this index. The role must own the table.
+CREATE INDEX {concurrently} ON {table} (consumer) WHERE discarded_at IS NOT NULL
+
+-- name: create_discard_index_if_small
+-- Create that index if it is missing. Claims wait meanwhile, so a large inbox is left to `outboxctl inbox init`.
+DO $index$ BEGIN
+    IF NOT EXISTS ({find}) THEN
+        IF NOT EXISTS (SELECT FROM {inbox} OFFSET 100000) THEN
+            {create};
+        END IF;
+    END IF;
+END $index$
 
 -- name: create_group
 -- Create the table of consumer groups. Kafka forgets a group's offsets after a week without members, or with their topic.
@@ -105,6 +125,14 @@ DROP POLICY IF EXISTS {policy} ON {table}
 -- name: enable_row_security
 -- Turn on row-level security for a table. It does not apply to the owner.
 ALTER TABLE {table} ENABLE ROW LEVEL SECURITY
+
+-- name: find_discard_index
+-- Find a table's indexes of discarded ids, and read whether each is valid.
+SELECT c.relname::text, i.indisvalid
+FROM pg_index AS i
+JOIN pg_class AS c ON c.oid = i.indexrelid
+WHERE i.indrelid = to_regclass({table_name})
+  AND replace(pg_get_expr(i.indpred, i.indrelid), '"', '') = '(discarded_at IS NOT NULL)'
 
 -- name: find_schema
 -- Find the schema in which this session finds a table.

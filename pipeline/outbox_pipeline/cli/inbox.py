@@ -20,8 +20,9 @@ from outbox_consumers import durable, sql
 from outbox_consumers.application import account
 from outbox_consumers.application.account import EntryCount, EventState, StateReason
 from outbox_consumers.application.topics import type_text
-from outbox_consumers.inbox import retention, row_security, schema
+from outbox_consumers.inbox import discard_index, retention, row_security, schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE
+from outbox_consumers.inbox.sampling import choose_sample
 from outbox_consumers.loop.consumer_name import StoredGroup, read_groups
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
@@ -33,6 +34,7 @@ from outbox_pipeline.cli.secret_options import GIVEN_DSN, dsn_option
 
 # The states that the tables can count. For the others, an audit has to read Kafka.
 _STORED_STATES: Final = (EventState.APPLIED, EventState.WAITING, EventState.DEAD_LETTER, EventState.DISCARDED)
+MIN_SAMPLE_BLOCKS = 8192  # 64 MB, or about a million ids
 
 _table = click.option(
     "--table",
@@ -109,7 +111,7 @@ def init(
         return CommandResult({"statements": statements}, lines)
     with consumer_database.connect(dsn, "inbox init", table) as conn:
         existing = schema.find_existing(conn, table, todo)
-        todo += schema.find_missing_columns(conn, table)
+        todo = schema.find_missing_columns(conn, table) + todo
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
         )
@@ -124,6 +126,8 @@ def init(
             if not dry_run:
                 schema.build_indexes(conn, table, todo, output.print_progress)
             table_locks.run(conn, list(sql.tables(table).values()), set_up, on_progress=output.print_progress)
+            if not dry_run:
+                discard_index.build(conn, table, output.print_progress)
     return _initialized(todo, existing, dry_run)
 
 
@@ -134,18 +138,22 @@ def status(dsn: str, table: str) -> CommandResult:
     """Show what became of each consumer's events.
 
     Names dead letters, parked events, unknown types and consumers that have halted, each with the next step.
-    Also shows partitions, jobs, and how far back the inbox keeps event ids. Reads the whole table.
+    Also shows partitions, jobs, and how far back the inbox keeps event ids. In a table of more than 64 MB,
+    applied events and done jobs are estimated from a sample.
 
     Exits 0 whatever it shows. outboxctl audit --inbox judges, and also finds unread and missing events.
     """
     with consumer_database.open_inbox_session(dsn, "inbox status", table) as conn:
         parts = retention.read_partitions(conn, table)
-        who = retention.count_by_consumer(conn, table)
-        counts = account.count_entries(conn, table)
+        sample = choose_sample(conn, table, MIN_SAMPLE_BLOCKS)
+        who = retention.read_receipt_times(conn, table, sample)
+        counts = account.count_entries(conn, table, sample)
+        lacks_index = not sample.is_whole and not discard_index.exists(conn, table)
         groups = read_groups(conn, table)
         window = retention.read_window_start(conn, table)
         forgotten = retention.read_last_forgotten(conn, table)
-        states = durable.states(conn, table)
+        job_sample = choose_sample(conn, f"{table}_job", MIN_SAMPLE_BLOCKS)
+        states = durable.states(conn, table, sample=job_sample)
         workers = {} if durable.missing(conn, table) else durable.workers(conn, table)
 
     options = consumer_database.inbox_options(dsn, table, click.get_current_context().meta[GIVEN_DSN])
@@ -155,13 +163,18 @@ def status(dsn: str, table: str) -> CommandResult:
         "table": table,
         "forgotten_before": retention.day_of(UUID(bytes=window)).isoformat() if window else None,
         "last_forgotten": forgotten,
+        "percent_read": {"inbox": sample.percent, "jobs": job_sample.percent},
         "consumers": _consumers(who, counts, groups),
         "partitions": [{"name": p.name, "day": p.day, "bytes": p.bytes, "rows": p.rows} for p in parts],
         "parked": _parked(counts),
         "queues": _queues(states, workers),
         "findings": [finding.document() for finding in findings],
     }
-    return CommandResult(document, [*_status_lines(document), *finding_lines(findings)])
+    lines = [*_status_lines(document), *finding_lines(findings)]
+    if lacks_index:
+        slow = "the inbox was read in full, because it has no index of discarded ids"
+        lines.append(output.hint(f"{slow}: run outboxctl inbox init again, as the owner of the inbox"))
+    return CommandResult(document, lines)
 
 
 def _consumers(claims: Entries, counts: Sequence[EntryCount], groups: Sequence[StoredGroup]) -> Entries:
@@ -191,15 +204,29 @@ def _consumers(claims: Entries, counts: Sequence[EntryCount], groups: Sequence[S
     return consumers
 
 
-def _consumer_row(consumer: dict[str, Any]) -> list[str]:
-    counts = [f"{events:,}" for events in (consumer["events"], *consumer["states"].values())]
+def _number(count: int, *, is_estimate: bool) -> str:
+    return f"about {float(f'{count:.2g}'):,.0f}" if is_estimate else f"{count:,}"
+
+
+def _consumer_row(consumer: dict[str, Any], *, is_sampled: bool) -> list[str]:
+    counts = [_number(consumer["events"], is_estimate=is_sampled)]
+    for state, events in consumer["states"].items():
+        counts.append(_number(events, is_estimate=is_sampled and state is EventState.APPLIED))
     times = [consumer["first_received"], consumer["last_received"]]
     return [consumer["consumer"], *counts, *(f"{at:%Y-%m-%d %H:%M}" if at else "-" for at in times)]
 
 
 def _status_lines(status: dict[str, Any]) -> Lines:
     header = ["CONSUMER", "EVENTS", *(state.words.upper() for state in _STORED_STATES), "FIRST", "LAST"]
-    yield from output.table(map(_consumer_row, status["consumers"]), header)
+    percent = status["percent_read"]["inbox"]
+    yield from output.table(
+        [_consumer_row(one, is_sampled=percent < 100) for one in status["consumers"]], header
+    )
+    if percent < 100:
+        yield (
+            f"EVENTS, APPLIED, FIRST and LAST come from a sample of {percent:.0f}% of the inbox, "
+            "which may miss a consumer that has few ids"
+        )
     yield ""
     rows = [
         [p["name"], str(p["day"] or "other ids"), f"{p['rows']:,}", f"{p['bytes'] / 1e6:.1f} MB"]
@@ -216,9 +243,12 @@ def _status_lines(status: dict[str, Any]) -> Lines:
     for queue in status["queues"]:
         yield ""
         yield f"jobs of {queue['consumer']}, {queue['workers']} workers running"
-        rows = [
-            [name, f"{n['jobs']:,}", f"{n['oldest_seconds']:,.0f} s"] for name, n in queue["states"].items()
-        ]
+        rows = []
+        for name, count in queue["states"].items():
+            is_estimate = name == "done" and status["percent_read"]["jobs"] < 100
+            rows.append(
+                [name, _number(count["jobs"], is_estimate=is_estimate), f"{count['oldest_seconds']:,.0f} s"]
+            )
         yield from output.table(rows, ["STATE", "JOBS", "OLDEST"])
 
 

@@ -23,6 +23,7 @@ from outbox_connectors.shared.clients.statements import variants
 from outbox_consumers import DurableInbox, Job, claim, claim_async, durable, sql
 from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox import schema
+from outbox_consumers.inbox.sampling import BlockSample
 
 NewDatabase: TypeAlias = Callable[[Stack], Database]
 # The others are in durable/test_sql.py.
@@ -248,6 +249,10 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "definition": composing.SQL("text"),
         "table_name": composing.Literal("inbox"),
         "column_name": composing.Literal("a_column"),
+        "sample": BlockSample(1).clause,
+        "concurrently": composing.SQL("CONCURRENTLY"),
+        "find": composing.SQL("SELECT"),
+        "create": composing.SQL("NULL"),
         **dict.fromkeys(("parked", "parked_name", "job_name", "suffix"), composing.Literal("x")),
     }
     text = sql.compose(name, "inbox", **parts).decode()

@@ -20,7 +20,7 @@ from outbox_connectors.shared.clients import table_locks
 from outbox_consumers import Consumer, Policies, claim, inbox_script
 from outbox_consumers.errors import InboxUnusable, Stopped
 from outbox_consumers.failures import dead_letter
-from outbox_consumers.inbox import retention, schema
+from outbox_consumers.inbox import discard_index, retention, schema
 from outbox_consumers.inbox.retention import first_id, is_stale
 from outbox_pipeline.cli import main
 from support.kafka_admin import administrator
@@ -406,6 +406,7 @@ def test_a_plain_inbox_gets_partitions_as_the_refusal_says(
         conn.execute(inbox_script().encode())
         assert "created" not in outboxctl(capsys, *init)
         assert len(retention.read_partitions(conn, "inbox")) == 10
+        assert discard_index.exists(conn, "inbox")  # although the renamed table has kept the index's name
         with conn.transaction():
             assert claim(conn, "billing", handled) == set()
 

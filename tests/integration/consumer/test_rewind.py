@@ -198,7 +198,10 @@ def test_it_says_how_far_kafka_and_the_inbox_reach(bench: Bench, on_app: Applica
     assert on_app.document(app, f"{to(HOUR)} --dry-run")["warnings"] == []
     with bench.database.connect() as conn:
         conn.execute("UPDATE inbox SET received_at = %s WHERE event_id = ANY(%s)", (old, bench.sent[:2]))
-        assert retention.prune(conn, "inbox", "billing", ago(2 * DAY)) == 2
+        assert (
+            retention.maintain(conn, "inbox", retention.RetentionPlan((), (), ago(2 * DAY), ("billing",)))
+            == 2
+        )
 
     text = on_app(app, to(7 * DAY), 2)
     assert "Kafka may not reach back that far" in text

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import date
 from functools import partial
@@ -27,6 +27,7 @@ from uuid_utils.compat import uuid7
 import outbox_consumers
 from benchmarks.distance import DatabaseProxy
 from fixtures.consumer import Bench, running
+from fixtures.provision import Site
 from fixtures.stack import Database
 from outbox_connectors.definition_file import loading
 from outbox_consumers import DurableInbox, Event, Job, Timeouts
@@ -82,6 +83,12 @@ class Wire:
 
 @pytest.fixture
 def wire(database: Database) -> Iterator[Wire]:
+    with behind_proxy(database) as wire:
+        yield wire
+
+
+@contextmanager
+def behind_proxy(database: Database) -> Iterator[Wire]:
     with database.connect() as conn:
         schema.apply(conn, schema.steps() + job_tables.steps())
         conn.execute("CREATE TABLE written (mark text)")
@@ -142,12 +149,10 @@ def test_an_event(bench: Bench, wire: Wire, kind: str) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(("may_use_plpgsql", "round_trips"), [(True, 5), (False, 6)])
-def test_asyncpg_gets_the_settings_and_the_guard(
-    wire: Wire, database: Database, may_use_plpgsql: bool, round_trips: int
-) -> None:
+def test_asyncpg_gets_the_settings_and_the_guard(site: Site, may_use_plpgsql: bool, round_trips: int) -> None:
     """They are sent as one DO block, unless the role may not run one."""
+    database = site.database
     role = f"role_{uuid7().hex}"
-    dsn = make_conninfo(wire.dsn, user=role, password="secret")
     lock_timeouts = set()
     refusals: list[str] = []
 
@@ -164,6 +169,8 @@ def test_asyncpg_gets_the_settings_and_the_guard(
                 raise
 
     with ExitStack() as stack:
+        wire = stack.enter_context(behind_proxy(database))
+        dsn = make_conninfo(wire.dsn, user=role, password="secret")
         admin = stack.enter_context(database.connect())
         admin.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'secret'".encode())
         stack.callback(admin.execute, f"DROP OWNED BY {role}; DROP ROLE {role}".encode())

@@ -18,6 +18,7 @@ from fixtures.stack import Database
 from outbox_connectors.shared.clients.statements import variants
 from outbox_consumers import sql
 from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.inbox.sampling import BlockSample
 from outbox_consumers.webhooks import webhook_tables
 from support.durable_workers import JobDatabase, running_workers
 from support.secret_files import from_file
@@ -60,6 +61,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "worker": sql.table("inbox_worker"),
         **(webhook_tables.placeholders("inbox") if name.startswith("webhook_") else {}),
         "entries": composing.SQL(sql.get("account_read")).format(**sql.tables("inbox")),
+        "sample": BlockSample(1).clause,
         "index": composing.Identifier("x"),
         "role": composing.Identifier("x"),
     }

@@ -1,0 +1,53 @@
+"""Read a random part of a large table, for work that must not grow with everything that the table keeps.
+
+The inbox has no index on `received_at`. A B-tree adds about half to the cost of a batch of claims. BRIN adds
+about a fifth once space is reused, and by then every range of blocks matches an old time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+import psycopg
+from psycopg.rows import tuple_row
+from psycopg.sql import SQL, Composable
+
+from outbox_consumers import sql
+
+MIN_PERCENT: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class BlockSample:
+    """A percentage of a table's blocks. All statements that use the same sample read the same blocks."""
+
+    percent: float
+    seed: int = 0
+
+    @property
+    def is_whole(self) -> bool:
+        return self.percent >= 100
+
+    @property
+    def clause(self) -> Composable:
+        """The SQL that follows the table's name."""
+        if self.is_whole:
+            return SQL("")  # TABLESAMPLE would rule out the indexes
+        return SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE ({})").format(self.percent, self.seed)
+
+    def extrapolate(self, rows: int) -> int:
+        """Estimate the rows of the table from those of the sample."""
+        return round(rows * 100 / self.percent)
+
+
+WHOLE_TABLE: Final = BlockSample(100)
+
+
+def choose_sample(conn: psycopg.Connection[Any], table: str, min_blocks: int, seed: int = 0) -> BlockSample:
+    """Return a sample of `min_blocks` blocks or MIN_PERCENT, whichever is more, or all of a small table."""
+    values = {"table": sql.table(table).as_string(None)}
+    ((blocks,),) = psycopg.Cursor(conn, row_factory=tuple_row).execute(sql.get("count_blocks"), values)
+    if blocks <= min_blocks:
+        return WHOLE_TABLE
+    return BlockSample(max(MIN_PERCENT, 100 * min_blocks / blocks), seed)
