@@ -294,6 +294,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
         # external one is adopted only if it does not.
         if not (definition.connect.has_api and awaits_operator(definition, done)):
             auxiliary.add_checkpoint(pipeline)
+            _index_added_position(pipeline)
             origin.record_if_missing(pipeline.conn, definition, on_progress)
             auxiliary.add_gaps(pipeline)
             for text in auxiliary.read_loss_warnings(pipeline):
@@ -446,6 +447,17 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
     elif first.guarded:
         error = Refused
     raise error(problem, where=f"{first.kind} {first.name}", remedy=first.remedy)
+
+
+def _index_added_position(pipeline: Pipeline) -> None:
+    """Index the column of `outbox.add_position`, which the plan of an adopted connector omits.
+
+    Without the index, every step of the watch reads the whole table. A recovery does not wait for it.
+    """
+    definition = pipeline.definition
+    if definition.outbox.add_position and not (definition.ownership.our_connector or pipeline.recovering):
+        for index in indexes.outbox_indexes(definition.outbox):
+            _apply_step(index_step(pipeline, index), pipeline)
 
 
 def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:

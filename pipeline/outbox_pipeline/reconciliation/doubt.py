@@ -6,7 +6,7 @@ can give a position to another row, and a broker that has lost the end of its lo
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from math import inf
 
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint
@@ -82,17 +82,18 @@ def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) 
     return None
 
 
-def find_rewritten_partition(checkpoint: Checkpoint, kafka: Topics, form: RecordForm) -> Partition | None:
-    """Return a partition that no longer has the last record that was read from it.
+def find_rewritten_partition(
+    checkpoint: Checkpoint, kafka: Topics, form: RecordForm, partitions: Collection[Partition]
+) -> Partition | None:
+    """Return one of `partitions` that no longer has the last record that was read from it.
 
-    It fetches these records from Kafka, without a deadline. A partition that looks idle is read too: it may
-    have been truncated and grown again to its former end.
+    It fetches these records from Kafka, without a deadline.
     """
     expected = {}
-    for name, topic in checkpoint.topics.items():
-        for index, progress in enumerate(topic.partitions):
-            if progress.last_record and progress.last_record.offset >= progress.start:
-                expected[name, index] = progress.last_record
+    for name, index in partitions:
+        progress = checkpoint.topics[name].partitions[index]
+        if progress.last_record and progress.last_record.offset >= progress.start:
+            expected[name, index] = progress.last_record
 
     ranges = {partition: range(record.offset, record.offset + 1) for partition, record in expected.items()}
     answers: dict[Partition, RecordDigest | None] = {}

@@ -10,8 +10,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from itertools import islice
 from math import inf
 from typing import Any, Final, LiteralString, Self
 from uuid import UUID, uuid4
@@ -27,7 +28,14 @@ from outbox_pipeline.reconciliation import doubt, kept_rows, stored_form
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, OutcomeGroup
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rounds import Round, Routing, kafka_lender, poll_until
-from outbox_pipeline.reconciliation.rows import Rows, ServerState, open_session, read_state, unreadable
+from outbox_pipeline.reconciliation.rows import (
+    FIRST_IDS,
+    Rows,
+    ServerState,
+    open_session,
+    read_state,
+    unreadable,
+)
 from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome, ReconciliationStatus
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers import Connection, postgres
@@ -43,6 +51,8 @@ APPLICATION: Final = "outboxctl reconciliation"
 STATEMENT_SECONDS: Final = 120.0
 NOTED_SECONDS: Final = 600.0  # for how long a process says that it has started over
 ROWS_SECONDS: Final = 30.0  # between two checks of whether the missing events still have rows
+ROWS_SHARE: Final = 0.01  # of the time, at most, goes into these checks
+IDLE_SECONDS: Final = 60.0  # between two checks of the partitions that have no new records
 _AUDIT: Final = "outboxctl audit compares the rows all at once"
 
 
@@ -70,8 +80,8 @@ class _MissingRows:
 
     positions: PositionSet
     first_ids: tuple[str, ...] = ()
-    existing: int = 0
-    read_at: float = -inf
+    existing: PositionSet = field(default_factory=PositionSet)
+    due_at: float = -inf  # when all of them are read again, by the server's clock
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +216,7 @@ class Reconciler:
         self._saved: dict[str, Any] = {}  # what was last stored, without its times
         self._blocker: Blocker | None = None
         self._table_usable = True
+        self._idle_checked_at = -inf  # of time.monotonic
         self._missing = _MissingRows(PositionSet())
         self._started_over: tuple[str, float] = ("", 0.0)  # why, and when
 
@@ -242,13 +253,10 @@ class Reconciler:
                     self._save(rows)
                 return self._read_status(rows)
 
-            assert self._database is not None
             began = rows.state.at
             checkpoint = self._checkpoint
-            routing = self._database.routing
             for _ in poll_until(deadline, send_heartbeat, awaits_slot):
-                with self._borrow_kafka() as kafka:
-                    Round(self._definition, routing, checkpoint, rows, kafka, deadline).run(self._lock_holder)
+                self._run_round(rows, deadline)
                 if (checkpoint.compared_until or 0) >= began:
                     break
                 if not wait and not _needs_another_round(checkpoint):
@@ -259,6 +267,19 @@ class Reconciler:
 
             self._save(rows)
             return self._read_status(rows)
+
+    def _run_round(self, rows: Rows, deadline: float) -> None:
+        """Run one round. Only the first, and then one every IDLE_SECONDS, fetches from idle partitions."""
+        assert self._database is not None
+        routing, now = self._database.routing, time.monotonic()
+        skips_idle = now < self._idle_checked_at + IDLE_SECONDS
+
+        with self._borrow_kafka() as kafka:
+            Round(
+                self._definition, routing, self._checkpoint, rows, kafka, deadline, skips_idle=skips_idle
+            ).run(self._lock_holder)
+        if not skips_idle:
+            self._idle_checked_at = now
 
     def status(self) -> ReconciliationStatus:
         """Return the result of the last step, whoever took it. Does not contact Kafka."""
@@ -422,6 +443,7 @@ class Reconciler:
         conn = postgres.connect_as_admin(definition, APPLICATION, only_look=True)
         try:
             shape = open_session(conn, definition, STATEMENT_SECONDS)
+            conn.execute(statements.get("reconcile_set_index_scans"))
             self._database = _Database(conn, shape, Routing.of(definition, shape))
         finally:
             if not self._database:
@@ -522,17 +544,15 @@ class Reconciler:
         status = checkpoint.status(state.at)
 
         missing = checkpoint.positions(Outcome.MISSING)
-        outdated = missing != self._missing.positions or state.at > self._missing.read_at + ROWS_SECONDS
-        if outdated and not self._blocker:
-            existing = rows.read_existing(missing)
-            self._missing = _MissingRows(missing, rows.read_first_ids(existing), len(existing), state.at)
+        if not self._blocker:
+            self._missing = _read_missing_rows(rows, missing, self._missing)
 
         if checkpoint.started_over:
             self._started_over = checkpoint.started_over, state.at
             checkpoint.started_over = ""
 
         status = with_limits(status, state, self._definition, self._blocker, relayed=checkpoint.relayed)
-        with_row = self._missing.existing if missing == self._missing.positions else len(missing)
+        with_row = len(self._missing.existing) if missing == self._missing.positions else len(missing)
         why, when = self._started_over
         unarchived = checkpoint.relayed and "history" not in state.present
         return replace(
@@ -547,6 +567,23 @@ class Reconciler:
             missing_scope=self._scope(LossKind.MISSING),
             unknown_scope=self._scope(LossKind.UNKNOWN),
         )
+
+
+def _read_missing_rows(rows: Rows, missing: PositionSet, known: _MissingRows) -> _MissingRows:
+    """Read which of the missing events have a row. Until `known` is due, only those that it lacks are read.
+
+    While a slot is lost, every step adds missing rows, and must not read all the earlier ones again.
+    """
+    if rows.state.at > known.due_at:
+        began = time.monotonic()
+        existing = rows.read_existing(missing)
+        pause = max(ROWS_SECONDS, (time.monotonic() - began) / ROWS_SHARE)
+        return _MissingRows(missing, rows.read_first_ids(existing), existing, rows.state.at + pause)
+
+    existing = (known.existing & missing) | rows.read_existing(missing - known.positions)
+    same_first = list(islice(existing, FIRST_IDS)) == list(islice(known.existing, FIRST_IDS))
+    first_ids = known.first_ids if same_first else rows.read_first_ids(existing)
+    return _MissingRows(missing, first_ids, existing, known.due_at)
 
 
 def _before_recovery(definition: Definition, shape: OutboxShape) -> str:

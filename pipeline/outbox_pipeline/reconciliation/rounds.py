@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -183,6 +183,8 @@ class Round:
     wanted: PositionSet | None = None  # if set, reading ends once these rows are found
     stored: Checkpoint | None = None  # of the same rows, if this is a comparison
     on_progress: OnProgress | None = None  # is told how far a long reading has come
+    skips_idle: bool = False  # see `read_ends`
+    _skipped: list[Partition] = field(default_factory=list)
     _lowest_found: dict[str, int] = field(default_factory=dict)  # a position for each topic
     _present_ends: dict[str, list[int]] = field(default_factory=dict)  # a target's ends may be older
 
@@ -238,13 +240,16 @@ class Round:
 
         This changes the checkpoint: the delivered rows of a deleted topic become missing, and a truncated
         partition makes it start over. To notice that, it also fetches again the last record that was read
-        from each partition.
+        from each partition. One that looks idle may have grown again to exactly its former end, so with
+        `skips_idle` it is left out only until a row is not found.
         """
         checkpoint = self.checkpoint
         for name in self.routing.declared:
             checkpoint.topics.setdefault(name, TopicProgress())
 
         described = self._describe()
+        to_check: list[Partition] = []
+        self._skipped = []
         for name, state in described.items():
             if checkpoint.topics[name].id not in ("", state.id):
                 by_topic = self.rows.read_by_topic(-MAX_BIGINT, checkpoint.position)
@@ -254,12 +259,20 @@ class Round:
                 del checkpoint.topics[name].partitions[len(state.ends) :]
 
             checkpoint.track_topic(name, state.id, state.starts)
+            for index, progress in enumerate(checkpoint.topics[name].partitions):
+                is_skipped = self.skips_idle and progress.offset == state.ends[index]
+                (self._skipped if is_skipped else to_check).append((name, index))
 
-        if rewritten := doubt.find_rewritten_partition(checkpoint, self.kafka, self.routing.form):
-            self._start_over(rewritten)
-
+        self._start_over_if_rewritten(to_check)
         self._present_ends = {name: list(state.ends) for name, state in described.items()}
         return dict(self._present_ends)
+
+    def _start_over_if_rewritten(self, partitions: Collection[Partition]) -> bool:
+        """Start over if one of the partitions was truncated and has grown again. Returns whether it did."""
+        rewritten = doubt.find_rewritten_partition(self.checkpoint, self.kafka, self.routing.form, partitions)
+        if rewritten:
+            self._start_over(rewritten)
+        return rewritten is not None
 
     def _start_over(self, truncated: Partition) -> None:
         name, index = truncated
@@ -530,6 +543,10 @@ class Round:
         for part in candidates.parts(WINDOW if self.rows.state.sequence else MAX_BIGINT):
             in_flight_before = len(checkpoint.in_flight)
             due, gone = self._find_due(part, target)
+            if due or (gone and not checkpoint.relayed):  # their records may be at offsets that count as read
+                skipped, self._skipped = self._skipped, []
+                if self._start_over_if_rewritten(skipped):
+                    return
 
             for name, numbers in due.items():
                 self._decide(name, numbers)

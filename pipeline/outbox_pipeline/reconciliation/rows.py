@@ -33,6 +33,7 @@ from outbox_pipeline.servers.postgres.snapshots import ExportedSnapshot
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 BATCH_ROWS: Final = 5000
+FIRST_IDS: Final = 10  # how many missing events a status names
 # Key columns whose text in PostgreSQL is also the text in the record.
 _KEY_TYPES: Final = ("text", "character varying", "uuid", "smallint", "integer", "bigint")
 _TIME_TYPES: Final = ("timestamp with time zone", "timestamp without time zone")
@@ -471,9 +472,9 @@ class Rows:
                     yield self._to_outbox_rows(rows)
 
     def read_first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
-        """Read the ids of the rows with the ten lowest of these numbers."""
-        first_ten = PositionSet.of(islice(numbers, 10))
-        return tuple(str(row.id) for row in chain.from_iterable(self.read_batches(first_ten)))
+        """Read the ids of the rows with the FIRST_IDS lowest of these numbers."""
+        lowest = PositionSet.of(islice(numbers, FIRST_IDS))
+        return tuple(str(row.id) for row in chain.from_iterable(self.read_batches(lowest)))
 
     def _to_outbox_rows(self, rows: Sequence[tuple[Any, ...]]) -> list[OutboxRow]:
         return [

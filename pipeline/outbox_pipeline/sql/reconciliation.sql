@@ -265,6 +265,11 @@ WHERE {condition}
 -- Forbid nested loops in this transaction. The planner expects one row in a range that is newer than its statistics.
 SELECT set_config('enable_nestloop', 'off', true)
 
+-- name: reconcile_set_index_scans
+-- Forbid sequential scans in the session of the steps, which look for the newest rows. The planner would read the whole table instead of
+-- its BRIN index while it has no statistics, and whenever reused space brings the correlation of the positions close to zero.
+SELECT set_config('enable_seqscan', 'off', false)
+
 -- name: reconcile_set_session
 -- Set up the reconciliation's session. A policy that hides rows must fail a query, not shorten its result.
 -- A commit does not wait for a standby: after a failover, an older checkpoint is just as true.

@@ -153,6 +153,7 @@ def test_rows_whose_records_have_expired_are_not_published_again(existing: Exist
     existing.adopt("--add-position")
     existing.keep_rows()
     existing.run("apply", "--no-wait")
+    assert existing.sql("SELECT to_regclass('outboxevent_position') IS NOT NULL") == [(True,)]
     existing.run("relay", "--init", "--archive", "--stripes", "1")
 
     recovered = existing.run("--json", "recover", exits=ExitCode.WARNING).document()

@@ -228,6 +228,17 @@ class Life:
     def _store(self, checkpoint: Checkpoint) -> None:
         self.stored = json.dumps(stored_form.document(checkpoint))
 
+    def step_without_idle(self, pick: int) -> None:
+        """Step as a watch does between two checks of idle partitions: it may be late, but never wrong."""
+        checkpoint, kafka = self.checkpoint(), ModelTopics(self.servers, pick)
+        rows, deadline = ModelRows(self.servers), sys.float_info.max
+        Round(DEFINITION, self._routing(), checkpoint, rows, kafka, deadline, skips_idle=True).run(None)
+        if not self.forged:
+            self._check_alarm(checkpoint, may_be_late=self.truncated)
+        self._store(checkpoint)
+        if checkpoint.started_over:
+            self.truncated = False
+
     def killed_step(self, pick: int) -> Checkpoint:
         checkpoint, kafka = self.checkpoint(), ModelTopics(self.servers, pick)
         rows = ModelRows(self.servers)
@@ -242,11 +253,11 @@ class Life:
         if checkpoint.started_over or checkpoint.compared_until == self.servers.now:
             self.truncated = False
 
-    def _check_alarm(self, checkpoint: Checkpoint) -> None:
+    def _check_alarm(self, checkpoint: Checkpoint, *, may_be_late: bool = False) -> None:
         if kept_rows.kept_since(self.servers.trigger, checkpoint.late_trigger) is not None:
             assert not any(event.deleted for event in self._unsent()), "an audit would close a gap wrongly"
 
-        current = checkpoint.compared_until == self.servers.now
+        current = checkpoint.compared_until == self.servers.now and not may_be_late
         for row in self.servers.rows.values():
             outcome = checkpoint.outcome_of(row.position)
             assert outcome is not Outcome.MISSING or row.harmed or self.misled, "a false alarm"
@@ -353,7 +364,8 @@ class Life:
 
 
 WEIGHTS: Final = {
-    **dict.fromkeys(("write", "send", "confirm", "step"), 12),
+    **dict.fromkeys(("write", "send", "confirm"), 12),
+    **dict.fromkeys(("step", "step_without_idle"), 6),
     **dict.fromkeys(("begin", "commit", "show", "age"), 4),
     **dict.fromkeys(("lose", "trim", "prune", "killed_step"), 2),
     **dict.fromkeys(("rollback", "truncate", "audit", "recover", "rewrite_row"), 1),
@@ -439,6 +451,15 @@ def test_no_count_of_records_ends_the_alarm_about_a_replaced_topic(move: str) ->
     assert (status.missing, status.unknown) == (0, 2)
 
 
+def test_a_partition_that_looks_idle_is_checked_before_a_row_is_called_missing() -> None:
+    life = Life(serial_ids=False)
+    for action in ("write", "send", "step", "truncate", "write", "send", "step_without_idle", "confirm"):
+        life.act(action, 1)
+    for _ in range(4):
+        life.act("step_without_idle")
+    assert list(life.checkpoint().positions(Outcome.MISSING)) == [1]
+
+
 def test_topics_are_former_ones_until_their_template_is_used_again() -> None:
     checkpoint = Checkpoint(position=7, topics={"v1.order": TopicProgress("id")})
     checkpoint.follow_template("v1.{aggregate_type}")
@@ -489,6 +510,7 @@ def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expi
         # The partition grows again to its former end, by the record of a row that no step ever sees.
         ("write:1 send step toggle_trigger truncate:1 write_and_delete:1", [1], []),
         ("write:1 send step toggle_trigger write_and_delete:1 step truncate:1", [1], []),
+        ("write:1 send step toggle_trigger truncate:1 write_and_delete:1 send step_without_idle", [1], []),
         ("write send step delete_topic", [1], []),
         ("write write send step rewrite_row:0 lose", [1], []),
         ("write:0 send step restart_sequence:1 write:0 lose write:0 send", [1], []),
