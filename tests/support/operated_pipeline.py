@@ -246,7 +246,7 @@ class OperatedPipeline:
             chdir(self.folder),
             mock.patch.dict(os.environ, self._environ),
             mock.patch.object(status_command, "thresholds_of", return_value=self.thresholds),
-            mock.patch.multiple(one_shot, FIRST_SECONDS=SAMPLE_SECONDS, LOOK_SECONDS=2 * SAMPLE_SECONDS),
+            mock.patch.object(one_shot, "SILENCE_SECONDS", SAMPLE_SECONDS),
         ):
             done = run_outboxctl(["-f", self.file.name, *arguments], (self._environ["PGPASSWORD"],))
         assert exits in (None, done.code), done.err + done.out

@@ -24,7 +24,7 @@ OPEN_FILES: Final = 65_536
 # Each pipeline opens all its connections, within a short time limit. With more at once, or with less patience
 # before one counts as blocked, some would spend that time waiting for this process and seem unreachable.
 COMMANDS_AT_ONCE: Final = 4
-COMMAND_SLOW_SECONDS: Final = 2.5
+COMMAND_SILENT_SECONDS: Final = 2.5
 
 Answer = TypeVar("Answer")
 
@@ -57,7 +57,7 @@ def run_each(
     that could not be loaded. With --debug, an error of `work` is raised instead.
     """
     loaded = load(invocation)
-    turns = Turns(COMMANDS_AT_ONCE, COMMAND_SLOW_SECONDS)
+    turns = Turns(COMMANDS_AT_ONCE, COMMAND_SILENT_SECONDS)
 
     def work_in_turn(definition: Definition) -> Answer:
         with turns:

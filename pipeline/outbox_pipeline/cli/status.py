@@ -33,7 +33,7 @@ from outbox_pipeline.watch.past.history import Bucket, History, remember
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.rules import figures
 from outbox_pipeline.watch.run.gap_memory import GapMemory
-from outbox_pipeline.watch.run.one_shot import FIRST_SECONDS, look
+from outbox_pipeline.watch.run.one_shot import SILENCE_SECONDS, look
 from outbox_pipeline.watch.run.turns import Turns
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample, Sample
@@ -327,10 +327,10 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
     """
     definition = invocation.load_definition()
     with Sampler.of(definition, only_postgres=True) as sampler:
-        first = sampler.take(longest_seconds=FIRST_SECONDS)
+        first = sampler.take(silence_seconds=SILENCE_SECONDS)
         _require_postgres(first)  # fail before the wait
         time.sleep(interval)
-        sample = sampler.take(longest_seconds=FIRST_SECONDS)
+        sample = sampler.take(silence_seconds=SILENCE_SECONDS)
     postgres = _require_postgres(sample)
 
     past = remember(remember(History(), first), sample)

@@ -25,6 +25,7 @@ from outbox_connectors.shared.service import backoff
 from outbox_connectors.shared.service.deadline_reader import DeadlineReader
 from outbox_connectors.shared.text.masking import without_passwords
 from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.answers import note_answer
 
 FIRST_DELAY_SECONDS = 0.1
 LONGEST_DELAY_SECONDS = 5.0
@@ -266,6 +267,8 @@ class Transport:
         except requests.exceptions.RequestException as error:
             problem = f"does not answer: {_reason(error)}"
             raise self._unreachable(problem, "check the address and that the worker is running") from error
+
+        note_answer()
         return self._read(method, path, response, content)
 
     def _read(self, method: str, path: str, response: requests.Response, content: bytes | None) -> HttpAnswer:

@@ -82,7 +82,7 @@ def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row
 def test_the_watch_sees_the_filter_of_its_shard(sharded: Site) -> None:
     shard = sharded.definition.shards[1]
     with sharded.admin() as conn, Sampler.of(shard, only_postgres=True) as sampler:
-        assert verdict(sampler.take(longest_seconds=PATIENCE_SECONDS)).key == "connector_down"
+        assert verdict(sampler.take(silence_seconds=PATIENCE_SECONDS)).key == "connector_down"
         conn.execute(f"ALTER PUBLICATION {shard.postgres.publication} SET TABLE outbox WHERE (position > 9)")
         found = verdict(sampler.take())
         assert found.key == "table_not_published"

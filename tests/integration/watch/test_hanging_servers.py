@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,8 +21,11 @@ import pytest
 from fixtures.connector import Pipeline
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.watch.run.one_shot import LOOK_SECONDS
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.watch.run.one_shot import SILENCE_SECONDS
+from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME
 from support.strangers_host import StrangersHost
+from support.waiting import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.stack
 
@@ -61,7 +68,7 @@ class Command:
         """Run it until it has once waited no longer than it may; fail when it never does."""
         for _ in range(ATTEMPTS):
             seconds, found, code = asked(pipeline, *self.arguments, **environ)
-            if seconds < self.seconds + (LOOK_SECONDS + INTERVAL_SECONDS) * SLACK:
+            if seconds < self.seconds + (SILENCE_SECONDS + 2 * INTERVAL_SECONDS) * SLACK:
                 return found, code
         raise AssertionError(f"{self.arguments[0]} waited for a server that hangs")
 
@@ -114,6 +121,31 @@ def test_a_distant_server_is_not_unreachable(pipeline: Pipeline) -> None:
     with StrangersHost(server, silent_after=delay).listening() as distant:
         _, document, _ = asked(pipeline, *STATUS, PGPORT=str(distant.port))
     assert "postgres" not in unreachable(document)
+
+
+@pytest.mark.slow
+def test_no_server_is_blamed_while_status_itself_gets_no_processor(pipeline: Pipeline) -> None:
+    """The process is stopped in the middle of its first sample, for longer than every time limit of that."""
+    pipeline.register()
+    started: Future[int] = Future()
+    once = threading.Lock()
+
+    def stop_the_process(application: str, message: bytes) -> bool:
+        if application == APPLICATION_NAME and once.acquire(blocking=False):
+            os.kill(started.result(), signal.SIGSTOP)
+            time.sleep(time_limits.KAFKA_OFFSETS + 1)
+            os.kill(started.result(), signal.SIGCONT)
+        return False
+
+    server = (pipeline.environ["PGHOST"], int(pipeline.environ["PGPORT"]))
+    command = [Path(sys.executable).with_name("outboxctl"), "-f", str(pipeline.file), "--json", *STATUS]
+    with StrangersHost(server, silent_after=stop_the_process).listening() as host:
+        environ = {**pipeline.environ, "HOME": str(pipeline.file.parent), "PGPORT": str(host.port)}
+        with subprocess.Popen(command, stdout=subprocess.PIPE, env=environ) as process:
+            started.set_result(process.pid)
+            document = json.loads(process.communicate(timeout=PATIENCE_SECONDS)[0])
+    assert once.locked()
+    assert unreachable(document) == {}
 
 
 @pytest.mark.slow

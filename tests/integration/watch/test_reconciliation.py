@@ -66,7 +66,7 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
     def causes() -> dict[str, str]:
         """Look as a new process does."""
         with Sampler.of(definition, only_postgres=True) as sampler:
-            sample = replace(sampler.take(longest_seconds=PATIENCE_SECONDS), reconciliation=uncompared)
+            sample = replace(sampler.take(silence_seconds=PATIENCE_SECONDS), reconciliation=uncompared)
         facts = GapMemory(definition).record_gaps(facts_of(history_of([sample]), sample, Thresholds()))
         return {found.code: found.cause for found in findings_of(facts)}
 
@@ -85,7 +85,7 @@ def test_a_gap_is_kept_on_this_machine_if_its_table_goes_after_the_sample(relaye
     with relayed.connect() as conn:
         auxiliary.add_gaps(Pipeline(conn, definition))
     with Sampler.of(definition, only_postgres=True) as sampler:
-        sample = sampler.take(longest_seconds=PATIENCE_SECONDS)
+        sample = sampler.take(silence_seconds=PATIENCE_SECONDS)
     sample = replace(sample, reconciliation=ReconciliationStatus(unavailable="the rows are not kept"))
 
     with relayed.connect() as conn:

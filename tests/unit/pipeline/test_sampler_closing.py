@@ -33,7 +33,7 @@ def test_a_sample_that_ends_while_another_source_is_closed() -> None:
             until(lambda: threads)[0].join()
 
     with Sampler(HEALTHY.names, LateSource(), SlowToClose(), None) as sampler:
-        sampler.take(longest_seconds=0.5)
+        sampler.take(silence_seconds=0.5)
 
     may_answer.set()
     assert closed.wait(PATIENCE_SECONDS)

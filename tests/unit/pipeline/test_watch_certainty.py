@@ -116,7 +116,7 @@ class _Samples(Sampler):
         super().__init__(NAMES, None, None, None)
         self._samples: Iterator[Sample] = iter(samples)
 
-    def take(self, canary_seconds: float | None = None, *, longest_seconds: float = 10.0) -> Sample:
+    def take(self, canary_seconds: float | None = None, *, silence_seconds: float = 10.0) -> Sample:
         return next(self._samples)
 
 

@@ -44,6 +44,6 @@ def test_a_reading_of_postgresql_that_missed_its_sample_is_not_used_for_the_next
         return with_wal_at(next(positions))
 
     sampler = Sampler(NAMES, Mock(look=look), None, None)
-    assert "postgres" in {server.source for server in sampler.take(longest_seconds=0.05).unreachable}
+    assert "postgres" in {server.source for server in sampler.take(silence_seconds=0.05).unreachable}
     threading.Timer(0.05, may_answer.set).start()
     assert sampler.take().postgres == with_wal_at(WAL + MIB)

@@ -28,6 +28,7 @@ from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import DefinitionError, Unreachable
 from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
 from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.answers import note_answer
 
 Result = TypeVar("Result")
 
@@ -111,11 +112,13 @@ class Administrator:
         while not future.done():
             futures.wait([future], timeout=0.05)  # unlike poll(0.05), it returns as soon as it is done
             self.client.poll(0)  # runs the error callback
-            if any(reason.code() in PERMANENT_ERRORS for reason in self.reasons) or self.clock() > deadline:
+            is_late = self.clock() > deadline and not future.done()
+            if is_late or any(reason.code() in PERMANENT_ERRORS for reason in self.reasons):
                 raise unreachable(self.servers, self.reasons)
 
         error = future.exception()
         if not isinstance(error, KafkaException):
+            note_answer()
             return future.result()
 
         code = error.args[0].code()

@@ -25,6 +25,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import AccessDenied
 from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,
     UNREACHABLE_ERRORS,
@@ -139,7 +140,7 @@ class OffsetReader:
     def _ask_once(self, call: Callable[[], Answer]) -> Answer:
         """Make a request. Raises AccessDenied or Unreachable, and KafkaException for any other error."""
         try:
-            return call()
+            answer = call()
         except KafkaException as error:
             self._collect_reasons()
             reason = error.args[0]
@@ -152,6 +153,9 @@ class OffsetReader:
             if reason.code() in UNREACHABLE_ERRORS:
                 raise unreachable(self._servers, self._reasons or [reason]) from error
             raise
+
+        note_answer()
+        return answer
 
     def _collect_reasons(self) -> None:
         """Poll the Kafka client so that its error callback adds any pending errors to `_reasons`.

@@ -16,6 +16,7 @@ from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.shared.clients.record_headers import header_value, read_headers
+from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import TO_THE_END, open_groupless_consumer
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 
@@ -129,6 +130,8 @@ class UnreadRecords:
                 message = consumer.poll(_POLL_SECONDS)
                 if message is None:
                     continue
+
+                note_answer()
                 partition = (message.topic() or "", message.partition() or 0)
                 if partition not in wanted:
                     continue

@@ -19,6 +19,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.errors import Refused
+from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.postgres import trust
 
 # Only a trusted role, or one that it has granted TRIGGER, can change a table that has passed the check.
@@ -89,13 +90,13 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
 
     policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR
     answer_seconds: float | None = None
-    answered_at: float = -inf  # time.monotonic() of the last answer
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.cursor_factory = _Cursor
         self.server_cursor_factory = _ServerCursor
         self._checked_at: dict[str, float] = {}
+        note_answer()  # to the login
 
     def check_statement(self, query: Any, *, has_parameters: bool) -> Any:
         """Check a statement's tables, and return it as str or bytes, ready to be sent.
@@ -116,7 +117,8 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         if not to_check:
             return text
 
-        result = trust.check(self, to_check, self.policy)
+        repeated = all(name in self._checked_at for name in to_check)
+        result = trust.check(self, to_check, self.policy, repeated=repeated)
         trust.refuse_first(result.untrusted)
         for name in tables.required:
             if name in to_check and name not in result.existing:  # anybody might create it before it is read
@@ -135,7 +137,7 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         except _NoAnswer:
             self.close()
             raise psycopg.OperationalError(f"no answer within {self.answer_seconds:g} s") from None
-        self.answered_at = time.monotonic()
+        note_answer()
         return answer
 
 

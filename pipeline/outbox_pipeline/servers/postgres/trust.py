@@ -88,16 +88,30 @@ def find_untrusted(
 
 
 def check(
-    conn: psycopg.Connection[Any], tables: Sequence[str], policy: TrustPolicy, functions: Sequence[str] = ()
+    conn: psycopg.Connection[Any],
+    tables: Sequence[str],
+    policy: TrustPolicy,
+    functions: Sequence[str] = (),
+    *,
+    repeated: bool = False,
 ) -> CheckedTables:
-    """Do what `find_untrusted` does, and tell from the same snapshot which of the tables exist."""
+    """Do what `find_untrusted` does, and tell from the same snapshot which of the tables exist.
+
+    With `repeated`, the session keeps the plan for these tables, since planning takes most of the time.
+    """
     wanted = {
         "tables": list(tables),
         "functions": list(functions),
         "named_by_operator": policy.named_by_operator,
     }
+    query = statements.get("read_untrusted_objects")
     with _disable_jit(conn), conn.cursor(row_factory=tuple_row) as cursor:
-        ((existing, untrusted),) = cursor.execute(statements.get("read_untrusted_objects"), wanted).fetchall()
+        if repeated:  # a prepared statement with parameters would still be planned anew each time
+            with psycopg.ClientCursor(conn) as client:
+                cursor.execute(client.mogrify(query, wanted).encode(conn.info.encoding), prepare=True)
+        else:
+            cursor.execute(query, wanted)
+        ((existing, untrusted),) = cursor.fetchall()
     return CheckedTables(existing, [Untrusted(*row) for row in untrusted if row[1] != policy.owner])
 
 

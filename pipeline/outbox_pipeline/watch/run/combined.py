@@ -26,7 +26,7 @@ START_GAP_SECONDS = 0.1  # between two pipelines, so that they do not all connec
 # First samples and maintenance open connections, and cost several times as much as a later sample. They fall
 # due for all pipelines together, so that without a narrow queue healthy servers would seem not to answer.
 COSTLY_AT_ONCE = 2
-COSTLY_SLOW_SECONDS = 5.0  # on a busy machine, such work takes this long without being blocked
+COSTLY_SILENT_SECONDS = 5.0  # on a busy machine, a login can take this long
 RESTART_SECONDS = 30.0
 
 # Creates the watch of a pipeline, and the function that gets its assessments.
@@ -43,7 +43,7 @@ class CombinedWatch:
 
     def __init__(self, loaded: DefinitionSet, new_watch: NewWatch, report: Callable[[str], None]) -> None:
         self._definitions, self._new_watch, self._report = loaded.definitions, new_watch, report
-        self._costly = Turns(COSTLY_AT_ONCE, COSTLY_SLOW_SECONDS)
+        self._costly = Turns(COSTLY_AT_ONCE, COSTLY_SILENT_SECONDS)
         self._answering, self._silent = Turns(), Turns()
         self._stopped = threading.Event()
         self._running: dict[str, RunningWatch] = {}

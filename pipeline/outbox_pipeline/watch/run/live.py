@@ -33,14 +33,10 @@ from outbox_pipeline.watch.output.notify import NotificationState
 from outbox_pipeline.watch.output.serve import StatusPages, StatusServer
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.run.gap_memory import GapMemory
+from outbox_pipeline.watch.sources.pending import SLOWEST_SECONDS
 from outbox_pipeline.watch.sources.reconciliation import STEP_SECONDS, ReconciliationSource
 from outbox_pipeline.watch.sources.sample import PostgresSample
-from outbox_pipeline.watch.sources.sampling import (
-    APPLICATION_NAME,
-    HEARTBEAT_SENDER,
-    LONGEST_SECONDS,
-    Sampler,
-)
+from outbox_pipeline.watch.sources.sampling import APPLICATION_NAME, HEARTBEAT_SENDER, Sampler
 from outbox_pipeline.watch.thresholds import thresholds_of
 from outbox_pipeline.watch.verdict import SecondsLeft
 
@@ -266,7 +262,7 @@ class RunningWatch:
         ]
 
         self.state = AssessmentLog(partial(assess_all, [shard.step for shard in self._shards]))
-        stale_seconds = 3 * options.interval_seconds + LONGEST_SECONDS
+        stale_seconds = 3 * options.interval_seconds + SLOWEST_SECONDS
         self.pages = StatusPages(self.state, self.counts, stale_seconds)
         self._notification = NotificationState()
         self.failure = ""  # the error that stopped the watch, if any

@@ -18,9 +18,7 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 
-LOOK_SECONDS = 3.0  # for the first two samples together, without the pause between them
-FIRST_SECONDS = 2.5  # for the first sample
-LEAST_SECONDS = 0.5  # with less than this left there is no second sample
+SILENCE_SECONDS = 2.5  # a server that gives no answer for this long counts as unreachable
 FRESH_SECONDS = 60.0  # one sample is enough if the last command took one within this time
 REPLY_POLL_SECONDS = 2.0
 
@@ -52,8 +50,8 @@ def look(
     """
     assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()
-    sample = sampler.take(longest_seconds=FIRST_SECONDS + sampler.login_seconds)
-    second_sample_seconds = seconds_left(clock() - began - sampler.login_seconds)
+    sample = sampler.take(silence_seconds=SILENCE_SECONDS + sampler.login_seconds)
+    was_quick = clock() - began < SILENCE_SECONDS + sampler.login_seconds
 
     # Rates need two samples. The last command's may serve as the first.
     newest = assessor.history.points[-1] if assessor.history.points else Point(at=0.0)
@@ -62,32 +60,32 @@ def look(
     assessment = assessor.step(sample)
     # The past is discarded after a change such as a new slot.
     needs_second_sample = not is_recent or has_new_outage or not assessment.facts.past
-    if needs_second_sample and isinstance(sample.postgres, PostgresSample) and second_sample_seconds > 0:
+    if needs_second_sample and isinstance(sample.postgres, PostgresSample) and was_quick:
         sleep(interval_seconds)
-        sample = sampler.take(longest_seconds=second_sample_seconds)
+        sample = sampler.take(silence_seconds=SILENCE_SECONDS)
         assessment = assessor.step(sample)
 
     # A command must not be advised for a database that is not the pipeline's.
     # `settle` returns True if the connector reads another database, which the next sample then shows.
     if assessment.verdict.next_step.commands and sampler.identity and sampler.identity.settle(wait_seconds):
-        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+        assessment = assessor.step(sampler.take(silence_seconds=SILENCE_SECONDS))
 
     # A silent reader and tables that await their records share one time limit.
     deadline = clock() + wait_seconds + interval_seconds
     while wait_seconds and connector.may_be_frozen(assessment.facts) and clock() < deadline:
         sleep(REPLY_POLL_SECONDS)
-        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+        assessment = assessor.step(sampler.take(silence_seconds=SILENCE_SECONDS))
     awaited = arrivals.awaited(assessment.facts) if wait_seconds else set()
     while awaited and assessment.verdict.severity is Severity.OK and clock() < deadline:
         sleep(REPLY_POLL_SECONDS)
-        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+        assessment = assessor.step(sampler.take(silence_seconds=SILENCE_SECONDS))
         awaited &= arrivals.awaited(assessment.facts)
 
     if wait_seconds and sampler.reconciliation is not None and _is_undecided(assessment):
         allowed = sample.heartbeat_allowed is True and sample.why_foreign is None
         may_send_heartbeat = allowed and assessment.facts.slot is not None
         sampler.reconciliation.settle(wait_seconds, send_heartbeats=may_send_heartbeat)
-        assessment = assessor.step(sampler.take(longest_seconds=FIRST_SECONDS))
+        assessment = assessor.step(sampler.take(silence_seconds=SILENCE_SECONDS))
 
     if history_file is not None:
         with suppress(OSError):
@@ -102,13 +100,3 @@ def _is_undecided(assessment: Assessment) -> bool:
     if status is None or status.unavailable or critical - {"events_missing"} or not comparing(findings):
         return False
     return bool(status.in_flight or status.waiting_for) or not delivery.is_current(assessment.facts)
-
-
-def seconds_left(waited: float) -> float:
-    """Return the time limit, in seconds, for taking a second sample of the pipeline's state.
-
-    `waited` is how many seconds of the shared time budget the first sample took. Returns 0 if too little time
-    is left for a second sample.
-    """
-    left = min(FIRST_SECONDS, LOOK_SECONDS - waited)
-    return left if left >= LEAST_SECONDS + 1e-9 else 0.0

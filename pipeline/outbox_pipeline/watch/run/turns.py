@@ -4,36 +4,55 @@ from __future__ import annotations
 
 import threading
 import time
+from dataclasses import dataclass
 from typing import Final
 
+from outbox_pipeline.servers.answers import Answers
+
 AT_ONCE: Final = 8  # with more, pipelines spend their time limits waiting for this process
-SLOW_SECONDS: Final = 1.0  # after this, a pipeline is assumed to be blocked and gives up its turn
+SILENT_SECONDS: Final = 1.0  # without any answer for this long, a pipeline is assumed to be blocked
+LONGEST_TURN: Final = 4  # times the silence; distant servers and long jobs must not keep the others waiting
+
+
+@dataclass(frozen=True, slots=True)
+class _Turn:
+    began: float
+    answers: Answers
+
+    def ends_at(self, silent_seconds: float) -> float:
+        return min(self.answers.last_at + silent_seconds, self.began + LONGEST_TURN * silent_seconds)
 
 
 class Turns:
     """A context manager that admits at most `at_once` threads at a time.
 
-    A thread stops counting towards the limit after `slow_seconds`, so one that hangs cannot block the rest.
+    A thread stops counting towards the limit while no server has answered it for `silent_seconds`, so one
+    that hangs cannot block the rest. One that is merely slow counts for up to LONGEST_TURN times as long:
+    on a busy machine, admitting more threads would make each of them slower still.
     """
 
-    def __init__(self, at_once: int = AT_ONCE, slow_seconds: float = SLOW_SECONDS) -> None:
-        self._at_once, self._slow_seconds = at_once, slow_seconds
+    def __init__(self, at_once: int = AT_ONCE, silent_seconds: float = SILENT_SECONDS) -> None:
+        self._at_once, self._silent_seconds = at_once, silent_seconds
         self._queue = threading.Lock()  # held by the thread that is next
         self._freed = threading.Condition()
-        self._slow_at: dict[int, float] = {}
+        self._turns: dict[int, _Turn] = {}
 
     def __enter__(self) -> None:
         with self._queue, self._freed:
-            now = time.monotonic()
-            while len(busy := [at for at in self._slow_at.values() if at > now]) >= self._at_once:
-                self._freed.wait(min(busy) - now)
-                now = time.monotonic()
-            self._slow_at[threading.get_ident()] = now + self._slow_seconds
+            while len(seconds_left := self._seconds_left()) >= self._at_once:
+                self._freed.wait(min(seconds_left))
+            self._turns[threading.get_ident()] = _Turn(time.monotonic(), Answers().__enter__())
 
     def __exit__(self, *_: object) -> None:
         with self._freed:
-            del self._slow_at[threading.get_ident()]
+            self._turns.pop(threading.get_ident()).answers.__exit__()
             self._freed.notify()
+
+    def _seconds_left(self) -> list[float]:
+        """Return for each thread that counts how long it does so without another answer."""
+        now = time.monotonic()
+        ends = (turn.ends_at(self._silent_seconds) for turn in self._turns.values())
+        return [end - now for end in ends if end > now]
 
     def sleep(self, seconds: float) -> None:
         """Let another thread take this thread's turn for `seconds`, then wait for a new turn."""

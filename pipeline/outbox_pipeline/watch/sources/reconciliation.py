@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from concurrent import futures
 from contextlib import suppress
+from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
 
@@ -45,7 +46,8 @@ class ReconciliationSource:
 
     def begin(self) -> None:
         """Start a step, unless one is running. It reads PostgreSQL and Kafka, and stores the checkpoint."""
-        self._start(partial(self._reconciler.step, self._seconds))
+        # In the caller's context, so that the step's answers count as progress of the sample.
+        self._start(partial(copy_context().run, self._reconciler.step, self._seconds))
 
     def await_result(self, seconds: float) -> ReconciliationStatus:
         """Wait at most `seconds` for the running step, and return the latest result."""

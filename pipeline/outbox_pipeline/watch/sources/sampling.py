@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future, wait
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Protocol, Self, TypeVar
 
@@ -19,7 +18,6 @@ from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.connector.versions import PROVISIONING, WATCHING
 from outbox_connectors.definition import Connect, Definition, Partitioning
 from outbox_connectors.errors import AccessDenied, Failed, LoginFailed, OutboxError, Refused, Unsupported
-from outbox_connectors.shared.service import background_thread
 from outbox_connectors.shared.text.masking import without_secret
 from outbox_pipeline.connect import registration, source_server
 from outbox_pipeline.connect.client import ConnectClient
@@ -35,6 +33,7 @@ from outbox_pipeline.watch.sources.disk import SizedDisk, measure_path
 from outbox_pipeline.watch.sources.identity import IdentityCheck, IdentitySource
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.own_topics import mark_foreign_topics
+from outbox_pipeline.watch.sources.pending import SLOWEST_SECONDS, PendingLook, await_looks
 from outbox_pipeline.watch.sources.postgres import PostgresSource, TablesSource
 from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import (
@@ -49,7 +48,7 @@ from outbox_pipeline.watch.sources.sample import (
 from outbox_pipeline.watch.verdict import UnreachableSource
 
 RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
-LONGEST_SECONDS = 10.0  # for a whole sample; a source that takes longer counts as unreachable
+SILENCE_SECONDS = 10.0  # a server that gives no answer for this long counts as unreachable
 RIVALS_SECONDS = 60.0  # a second connector on the slot may be noticed this late
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
@@ -246,7 +245,7 @@ class Sampler:
         self._definition = definition  # what the live connector is compared with
         self.identity = IdentitySource(definition) if definition and kafka_source else None
         self.reconciliation = reconciliation
-        self._running: dict[str, Future[object]] = {}
+        self._running: dict[str, PendingLook] = {}
         self._postgres_seen = False
 
     @classmethod
@@ -303,52 +302,54 @@ class Sampler:
         )
 
     def take(
-        self, canary_seconds: float | None = None, *, longest_seconds: float = LONGEST_SECONDS
+        self, canary_seconds: float | None = None, *, silence_seconds: float = SILENCE_SECONDS
     ) -> Sample:
-        """Sample all servers in parallel, waiting `longest_seconds`, or longer while PostgreSQL answers.
+        """Sample all servers in parallel, waiting for each as long as it keeps answering.
 
-        A server that takes longer is recorded as `UnreachableSource`. Its request continues in a daemon
-        thread, which does not block process exit. If there is a reconciliation, this also starts a step of
-        it, which stores the checkpoint where it may.
+        A server that is silent for `silence_seconds` is recorded as `UnreachableSource`; see `await_looks`.
+        Its request continues in a daemon thread, which does not block process exit. If there is a
+        reconciliation, this also starts a step of it, which stores the checkpoint where it may.
 
         Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
         later connection is recorded as `UnreachableSource` instead.
         """
-        at, deadline = time.time(), time.monotonic() + longest_seconds
+        at, deadline = time.time(), time.monotonic() + silence_seconds
 
-        def await_answer(name: str, kind: type[Kind]) -> Kind | UnreachableSource | None:
-            return self._await_answer(name, kind, deadline, longest_seconds)
+        def answer_of(name: str, kind: type[Kind]) -> Kind | UnreachableSource | None:
+            return self._answer_of(name, kind, silence_seconds)
 
         if self.reconciliation is not None:
             self.reconciliation.begin()
         if isinstance(self._disk, SizedDisk):
             self._disk.begin()
 
-        deadline = self._ask_all(deadline, longest_seconds)
-        connect, database = await_answer("connect", ConnectSample), await_answer("postgres", PostgresSample)
+        self._ask_all(silence_seconds)
+        connect, database = answer_of("connect", ConnectSample), answer_of("postgres", PostgresSample)
+        if isinstance(database, PostgresSample) and self._running["postgres"].answers.last_at > deadline:
+            deadline = self._running["postgres"].answers.last_at + silence_seconds  # the rest is as slow
 
         # The servers were read in parallel. Where one answer casts doubt on another, ask again.
         has_new_router = self._pass_on_config(connect)
         if isinstance(database, PostgresSample) and (
             has_new_router or _offset_seems_ahead(connect, database)
         ):
-            self._ask("postgres")
-            database = await_answer("postgres", PostgresSample)
+            self._ask(["postgres"], silence_seconds)
+            database = answer_of("postgres", PostgresSample)
         if self._offset_seems_behind(connect, database):
-            self._ask("connect")
-            connect = await_answer("connect", ConnectSample)
+            self._ask(["connect"], silence_seconds)
+            connect = answer_of("connect", ConnectSample)
 
         source = self._sources.get("postgres")
         if isinstance(source, TablesSource) and isinstance(database, PostgresSample):
             database = source.follow(database, connect.config if isinstance(connect, ConnectSample) else None)
 
-        kafka = await_answer("kafka", KafkaSample)
+        kafka = answer_of("kafka", KafkaSample)
         if isinstance(kafka, KafkaSample) and self._pass_on_topics(database):
-            self._ask("kafka")
-            kafka = await_answer("kafka", KafkaSample)
+            self._ask(["kafka"], silence_seconds)
+            kafka = answer_of("kafka", KafkaSample)
 
         self._postgres_seen = self._postgres_seen or isinstance(database, PostgresSample)
-        destination = await_answer("destination", DestinationSample)
+        destination = answer_of("destination", DestinationSample)
         disk = self._look_at_disk(database, deadline)
         identity = self._check_identity(database, deadline)
         sample = Sample(
@@ -384,41 +385,14 @@ class Sampler:
         source.live_config = connect.config
         return is_new and bool(View(connect.config or {}).routers)
 
-    def _ask_all(self, deadline: float, seconds: float) -> float:
-        """Ask every server and wait for PostgreSQL. Returns the deadline, which may have been extended.
+    def _ask_all(self, silence_seconds: float) -> None:
+        """Ask every server, and wait for the answers."""
+        earlier = None if self._is_idle("postgres") else self._running["postgres"]
+        self._ask(self._sources.keys(), silence_seconds)
 
-        `deadline` is a value of time.monotonic(). It is extended until PostgreSQL has been silent for
-        `seconds`, but not beyond LONGEST_SECONDS from the start of this call.
-        """
-        latest = time.monotonic() + LONGEST_SECONDS
-        asked_earlier = not self._is_idle("postgres")
-        for name in self._sources:
-            self._ask(name)
-        deadline = self._await_slow_postgres(deadline, latest, seconds)
-
-        late = self._await_answer("postgres", PostgresSample, deadline, seconds) if asked_earlier else None
-        if isinstance(late, PostgresSample):
+        if earlier and earlier.future.done() and not earlier.has_failed:
             # It may be older than the last sample's offset, and the WAL would seem to have gone backwards.
-            self._ask("postgres")
-            deadline = self._await_slow_postgres(deadline, latest, seconds)
-        return deadline
-
-    def _await_slow_postgres(self, deadline: float, latest: float, silence_seconds: float) -> float:
-        """Wait for PostgreSQL as long as it keeps answering, at most until `latest`; return the deadline.
-
-        A first sample takes dozens of round trips, and a distant or busy server is not unreachable.
-        """
-        source = self._sources.get("postgres")
-        if not isinstance(source, PostgresSource | TablesSource):
-            return deadline
-
-        sampling = self._running["postgres"]
-        while not wait([sampling], deadline - time.monotonic()).done:
-            extended = min(latest, source.answered_at + silence_seconds)
-            if extended <= deadline:
-                break
-            deadline = extended
-        return deadline
+            self._ask(["postgres"], silence_seconds)
 
     def _look_at_disk(
         self, database: PostgresSample | UnreachableSource | None, deadline: float
@@ -469,32 +443,44 @@ class Sampler:
         return source.include(topic for table in database.listing.asked for topic in table.topics)
 
     def _is_idle(self, name: str) -> bool:
-        return name not in self._running or self._running[name].done()
+        return name not in self._running or self._running[name].future.done()
 
-    def _ask(self, name: str) -> None:
-        """Start to sample the source `name` in a background thread, unless its last request still runs."""
-        if self._is_idle(name):
-            self._running[name] = background_thread.start(self._sources[name].look)
+    def _ask(self, names: Collection[str], silence_seconds: float) -> None:
+        """Sample these sources in background threads, and wait until each has answered or is silent.
 
-    def _await_answer(
-        self, name: str, kind: type[Kind], deadline: float, seconds: float
+        A source whose last request still runs is only waited for. One that fails while this process is held
+        up is asked once more, because the delay may have used up its client's time limit.
+        """
+        if self._start_and_wait(names, silence_seconds):
+            self._start_and_wait([name for name in names if self._running[name].has_failed], silence_seconds)
+
+    def _start_and_wait(self, names: Collection[str], silence_seconds: float) -> bool:
+        for name in filter(self._is_idle, names):
+            self._running[name] = PendingLook(self._sources[name].look)
+        return await_looks([self._running[name] for name in names], silence_seconds)
+
+    def _answer_of(
+        self, name: str, kind: type[Kind], silence_seconds: float
     ) -> Kind | UnreachableSource | None:
-        """Wait until `deadline` for the sample of the source `name`; None if there is no such source.
+        """Return the sample of the source `name` without waiting; None if there is no such source.
 
-        A time-out or an error of the server is returned as `UnreachableSource`. The exception is a Refused
-        error from PostgreSQL's source before its first successful sample, which is raised. `seconds` is used
-        only in the message about a time-out.
+        A missing answer or an error of the server is returned as `UnreachableSource`. The exception is a
+        Refused error from PostgreSQL's source before its first successful sample, which is raised.
+        `silence_seconds` is used only in the message about a missing answer.
         """
         if name not in self._sources:
             return None
 
+        look = self._running[name]
         server = self._names.destination.name if name == "destination" else name
         try:
-            sample = self._running[name].result(timeout=max(0.0, deadline - time.monotonic()))
+            sample = look.future.result(timeout=0.0)
         except TimeoutError:
-            return UnreachableSource(
-                server, f"no answer within {seconds:.2g} s", "look at its log and at the network"
-            )
+            if look.too_slow:
+                reason = f"it answers, but too slowly for a sample within {SLOWEST_SECONDS:g} s"
+                return UnreachableSource(server, reason, "look at its load and at the network")
+            reason = f"no answer within {silence_seconds:.2g} s"
+            return UnreachableSource(server, reason, "look at its log and at the network")
         except OutboxError as error:
             if isinstance(error, Refused) and name == "postgres" and not self._postgres_seen:
                 raise
@@ -514,7 +500,7 @@ class Sampler:
             if self._is_idle(name):
                 source.close()
             elif name == "postgres":  # the callback also runs if the sample has ended just now
-                self._running[name].add_done_callback(lambda _: self._sources["postgres"].close())
+                self._running[name].future.add_done_callback(lambda _: self._sources["postgres"].close())
         if isinstance(self._disk, SizedDisk):
             self._disk.close()
 

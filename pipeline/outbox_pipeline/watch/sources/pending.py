@@ -1,0 +1,62 @@
+"""Wait for servers as long as they keep answering, without blaming them for this process's own delays."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from concurrent.futures import wait
+from contextvars import copy_context
+from functools import partial
+from typing import Final
+
+from outbox_connectors.shared.service import background_thread
+from outbox_pipeline.servers.answers import Answers
+
+SLICE_SECONDS: Final = 0.1
+SLOWEST_SECONDS: Final = 30.0  # for all requests of a source, however steadily its server answers
+HELD_UP_SECONDS: Final = 1.0  # a delay of this process that can make a client's own time limit run out
+
+
+class PendingLook:
+    """A source's `look`, which begins at once in a background thread. `future` gets its result."""
+
+    def __init__(self, look: Callable[[], object]) -> None:
+        self.answers = Answers()
+        self.too_slow = False  # the last wait ended although the server was still answering
+        self.future = background_thread.start(partial(copy_context().run, self._run, look))
+
+    def _run(self, look: Callable[[], object]) -> object:
+        with self.answers:
+            return look()
+
+    @property
+    def has_failed(self) -> bool:
+        return self.future.done() and self.future.exception() is not None
+
+
+def await_looks(looks: Collection[PendingLook], silence_seconds: float) -> bool:
+    """Wait until each look has ended, or its server has been silent for `silence_seconds`.
+
+    A server that keeps answering gets SLOWEST_SECONDS, or `silence_seconds` if that is longer. The time is
+    counted in short slices, each at its intended length, so the time that this process spends waiting for a
+    processor does not count. Returns whether that time exceeded HELD_UP_SECONDS.
+    """
+    began, counted = time.monotonic(), 0.0
+    slice_seconds = min(SLICE_SECONDS, silence_seconds)
+    heard = {look: (look.answers.last_at, 0.0) for look in looks}  # the last answer, and `counted` by then
+
+    awaited = [look for look in looks if not look.future.done()]
+    while awaited and counted < max(SLOWEST_SECONDS, silence_seconds):
+        wait([look.future for look in awaited], slice_seconds)
+        counted += slice_seconds
+
+        for look in awaited:
+            if (last_at := look.answers.last_at) != heard[look][0]:
+                heard[look] = last_at, counted
+        awaited = [
+            look for look in awaited if not look.future.done() and counted < heard[look][1] + silence_seconds
+        ]
+
+    for look in looks:
+        look.too_slow = look in awaited
+    return time.monotonic() - began > counted + HELD_UP_SECONDS
