@@ -35,7 +35,7 @@ SELECT extract(epoch FROM clock_timestamp()) - extract(epoch FROM occurred_at) A
 
 -- name: watch_oldest_event_adopted
 -- Read the age of the row with the lowest id, in seconds, or NULL if ids are not ordered by time.
--- Needs SELECT on the table; takes an ACCESS SHARE lock; uses the primary key.
+-- Needs SELECT on the table; takes an ACCESS SHARE lock. Without an index on the id it would read the whole table.
 SELECT CASE WHEN {ordered} THEN extract(epoch FROM clock_timestamp()) - extract(epoch FROM {occurred_at}::timestamptz) END AS seconds
 FROM {table} ORDER BY {id} LIMIT 1
 
@@ -224,6 +224,14 @@ SELECT jsonb_build_object(
             )
         )
         FROM outbox AS o, totals AS t
+    ),
+    'id_indexed', EXISTS (
+        SELECT
+        FROM outbox AS o
+        JOIN pg_index AS i ON i.indrelid = o.oid
+        JOIN pg_attribute AS a ON a.attrelid = o.oid AND a.attnum = i.indkey[0]
+        WHERE a.attname = CAST(%(id)s AS text) AND i.indisvalid AND i.indpred IS NULL
+            AND pg_index_column_has_property(i.indexrelid, 1, 'orderable')
     ),
     'counts', ({outbox_counts}),
     'heartbeat_senders', (

@@ -159,6 +159,7 @@ def test_the_sample_takes_no_lock_above_access_share(place: Place) -> None:
             "publication": place.names.publication,
             "base_publication": place.names.publication,
             "heartbeat_sender": "",
+            "id": "id",
             "settings": list(SETTINGS),
         }
         conn.execute(sample_statement(), parameters)

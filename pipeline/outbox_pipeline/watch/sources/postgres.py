@@ -25,7 +25,6 @@ from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, shard_layout, trust
 from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges, SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, publication_statement
-from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnection
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.positions import RECOVER, publication_of
 from outbox_pipeline.servers.state import gap_table, origin
@@ -101,12 +100,6 @@ class _ConnectedSource:
         self._router_due_at = time.monotonic() + LISTING_SECONDS[1]
         return mistakes
 
-    @property
-    def answered_at(self) -> float:
-        """When the server last answered in this session, by time.monotonic(). Any thread may ask."""
-        conn = self._conn
-        return conn.answered_at if isinstance(conn, GuardedConnection) else -inf
-
     def close(self) -> None:
         if self._conn is not None:
             self._conn.close()
@@ -143,6 +136,7 @@ class PostgresSource(_ConnectedSource):
             "heartbeat_sender": names.heartbeat_sender,
             "settings": list(SETTINGS),
             "slot": names.slot,
+            "id": (columns and columns.id) or "id",
             "gap": gap_table.relation(table)["gap"],
         }
         self._lock = {"key": lock_key(names.pipeline)}
@@ -157,6 +151,7 @@ class PostgresSource(_ConnectedSource):
         self._look_again = False
         self._may_list_wal = False
         self._readable = False  # the outbox is trusted, and this role may select from it
+        self._id_indexed = False
         self._trusted = False  # the trust check has found nothing against the outbox
         self._gap_oid: int | None = None  # of the gap table, once it is known to be trusted
         self._has_events = True  # until a statement shows that the table lacks the columns
@@ -247,7 +242,7 @@ class PostgresSource(_ConnectedSource):
 
                 self._relay.send_contents(conn, self._shape, trusted=self._trusted, readable=self._readable)
                 pipeline.sync()
-                if self._readable and (self._has_events or not self._shape.live):
+                if self._readable and self._id_indexed and (self._has_events or not self._shape.live):
                     query = self._shape.statement(self._shape.variant("watch_oldest_event"))
                     oldest.execute(outbox_shape.without_parameters(query), prepare=True)
         except (*HARMLESS, Refused) as error:
@@ -265,7 +260,7 @@ class PostgresSource(_ConnectedSource):
         sample = read(document, first(publication), first(wal), first(oldest))
         sample = self._with_shards(sample, document["publications"], first(row_filter))
 
-        self._may_list_wal = document["may_list_wal"]
+        self._may_list_wal, self._id_indexed = document["may_list_wal"], document["id_indexed"]
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
         sample = replace(sample, gap_table=self._check_gap_table(conn, first(gap_table_lookup), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
@@ -463,7 +458,8 @@ class TablesSource(_ConnectedSource):
 
         major = conn.info.server_version // 10000
         no_outbox = catalog.publication_values(publication_of(self._config), None, members=False)
-        values = {**no_outbox, "settings": list(SETTINGS), "heartbeat_sender": "", "base_publication": None}
+        no_outbox |= {"heartbeat_sender": "", "base_publication": None, "id": None}
+        values = {**no_outbox, "settings": list(SETTINGS)}
         document = first(conn.execute(sample_statement(), values, prepare=True))
         publication = conn.execute(publication_statement("read_publication", major), values, prepare=True)
         wal = conn.execute(sql.get("watch_wal_files"), prepare=True) if document["may_list_wal"] else None
