@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.connector import Pipeline
+from fixtures.provision import PROGRAM
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.servers import time_limits
@@ -138,7 +139,7 @@ def test_no_server_is_blamed_while_status_itself_gets_no_processor(pipeline: Pip
         return False
 
     server = (pipeline.environ["PGHOST"], int(pipeline.environ["PGPORT"]))
-    command = [Path(sys.executable).with_name("outboxctl"), "-f", str(pipeline.file), "--json", *STATUS]
+    command = [str(PROGRAM), "-f", str(pipeline.file), "--json", *STATUS]
     with StrangersHost(server, silent_after=stop_the_process).listening() as host:
         environ = {**pipeline.environ, "HOME": str(pipeline.file.parent), "PGPORT": str(host.port)}
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=environ) as process:
