@@ -127,7 +127,6 @@ def test_a_distant_server_is_not_unreachable(pipeline: Pipeline) -> None:
 @pytest.mark.slow
 def test_no_server_is_blamed_while_status_itself_gets_no_processor(pipeline: Pipeline) -> None:
     """The process is stopped in the middle of its first sample, for longer than every time limit of that."""
-    pipeline.register()
     started: Future[int] = Future()
     once = threading.Lock()
 

@@ -15,7 +15,7 @@ import pytest
 from outbox_connectors.errors import Unreachable
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.watch.run.turns import LONGEST_TURN, Turns
-from outbox_pipeline.watch.sources import pending
+from outbox_pipeline.watch.sources import pending, sampling
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.waiting import PATIENCE_SECONDS
 from support.watch_samples import CONNECT, MIB, NAMES, POSTGRES, WAL
@@ -75,7 +75,7 @@ def test_a_server_that_never_finishes_is_not_called_silent(monkeypatch: pytest.M
 def test_a_failure_is_tried_again_only_if_this_process_was_held_up(
     monkeypatch: pytest.MonkeyPatch, allowance: float, attempts: int
 ) -> None:
-    monkeypatch.setattr(pending, "HELD_UP_SECONDS", allowance)
+    monkeypatch.setattr(sampling, "HELD_UP_SECONDS", allowance)
     failures: list[Unreachable] = []
 
     def look() -> NoReturn:

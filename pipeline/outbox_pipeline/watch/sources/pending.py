@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection
 from concurrent.futures import wait
 from contextvars import copy_context
@@ -14,7 +13,6 @@ from outbox_pipeline.servers.answers import Answers
 
 SLICE_SECONDS: Final = 0.1
 SLOWEST_SECONDS: Final = 30.0  # for all requests of a source, however steadily its server answers
-HELD_UP_SECONDS: Final = 1.0  # a delay of this process that can make a client's own time limit run out
 
 
 class PendingLook:
@@ -34,14 +32,14 @@ class PendingLook:
         return self.future.done() and self.future.exception() is not None
 
 
-def await_looks(looks: Collection[PendingLook], silence_seconds: float) -> bool:
+def await_looks(looks: Collection[PendingLook], silence_seconds: float) -> float:
     """Wait until each look has ended, or its server has been silent for `silence_seconds`.
 
     A server that keeps answering gets SLOWEST_SECONDS, or `silence_seconds` if that is longer. The time is
     counted in short slices, each at its intended length, so the time that this process spends waiting for a
-    processor does not count. Returns whether that time exceeded HELD_UP_SECONDS.
+    processor does not count. Returns the seconds that were counted.
     """
-    began, counted = time.monotonic(), 0.0
+    counted = 0.0
     slice_seconds = min(SLICE_SECONDS, silence_seconds)
     heard = {look: (look.answers.last_at, 0.0) for look in looks}  # the last answer, and `counted` by then
 
@@ -59,4 +57,4 @@ def await_looks(looks: Collection[PendingLook], silence_seconds: float) -> bool:
 
     for look in looks:
         look.too_slow = look in awaited
-    return time.monotonic() - began > counted + HELD_UP_SECONDS
+    return counted

@@ -49,6 +49,7 @@ from outbox_pipeline.watch.verdict import UnreachableSource
 
 RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
 SILENCE_SECONDS = 10.0  # a server that gives no answer for this long counts as unreachable
+HELD_UP_SECONDS = 1.0  # a delay of this process that can make a client's own time limit run out
 RIVALS_SECONDS = 60.0  # a second connector on the slot may be noticed this late
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
@@ -451,10 +452,12 @@ class Sampler:
         A source whose last request still runs is only waited for. One that fails while this process is held
         up is asked once more, because the delay may have used up its client's time limit.
         """
-        if self._start_and_wait(names, silence_seconds):
+        began = time.monotonic()
+        counted = self._start_and_wait(names, silence_seconds)
+        if time.monotonic() - began > counted + HELD_UP_SECONDS:
             self._start_and_wait([name for name in names if self._running[name].has_failed], silence_seconds)
 
-    def _start_and_wait(self, names: Collection[str], silence_seconds: float) -> bool:
+    def _start_and_wait(self, names: Collection[str], silence_seconds: float) -> float:
         for name in filter(self._is_idle, names):
             self._running[name] = PendingLook(self._sources[name].look)
         return await_looks([self._running[name] for name in names], silence_seconds)
