@@ -126,12 +126,13 @@ def test_a_distant_server_is_not_unreachable(pipeline: Pipeline) -> None:
 
 @pytest.mark.slow
 def test_no_server_is_blamed_while_status_itself_gets_no_processor(pipeline: Pipeline) -> None:
-    """The process is stopped in the middle of its first sample, for longer than every time limit of that."""
+    """The process is stopped in the middle of its first sample, for longer than that waits for a server."""
     started: Future[int] = Future()
     once = threading.Lock()
 
     def stop_the_process(application: str, message: bytes) -> bool:
-        if application == APPLICATION_NAME and once.acquire(blocking=False):
+        is_login = message.startswith(b"p")  # an abandoned login would delay every DROP DATABASE by a minute
+        if application == APPLICATION_NAME and not is_login and once.acquire(blocking=False):
             os.kill(started.result(), signal.SIGSTOP)
             time.sleep(time_limits.KAFKA_OFFSETS + 1)
             os.kill(started.result(), signal.SIGCONT)

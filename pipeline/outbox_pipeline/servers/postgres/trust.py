@@ -107,8 +107,8 @@ def check(
     query = statements.get("read_untrusted_objects")
     with _disable_jit(conn), conn.cursor(row_factory=tuple_row) as cursor:
         if repeated:  # a prepared statement with parameters would still be planned anew each time
-            with psycopg.ClientCursor(conn) as client:
-                cursor.execute(client.mogrify(query, wanted).encode(conn.info.encoding), prepare=True)
+            literals = {name: sql.Literal(value).as_string(conn) for name, value in wanted.items()}
+            cursor.execute((query % literals).encode(conn.info.encoding), prepare=True)
         else:
             cursor.execute(query, wanted)
         ((existing, untrusted),) = cursor.fetchall()
