@@ -525,7 +525,11 @@ def _lag_seconds(name: str, points: Sequence[Point], present: GroupPoint) -> flo
         return 0.0
 
     # The next unread record was written after the last sample whose records the group has all read.
-    ends = [(p.at, seen.committed + seen.lag) for p in points if (seen := p.groups.get(name))]
+    ends = []
+    for point in points:
+        if seen := point.groups.get(name):
+            ends.append((point.at, seen.committed + seen.lag))
+
     fully_read_at = [at for at, end in ends if end <= present.committed]
     if fully_read_at:
         return points[-1].at - fully_read_at[-1]

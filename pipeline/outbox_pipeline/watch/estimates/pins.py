@@ -183,11 +183,8 @@ def other_slot(
     It retains much more than this pipeline's slot. Failing that, it is inactive and retains at least
     `thresholds.other_slot_bytes`, on a server that sets no limit.
     """
-    others = [
-        slot
-        for slot in postgres.slots
-        if slot.restart_lsn is not None and not slot.lost and (ours is None or slot.name != ours.name)
-    ]
+    retaining = [slot for slot in postgres.slots if slot.restart_lsn is not None and not slot.lost]
+    others = [slot for slot in retaining if ours is None or slot.name != ours.name]
     others.sort(key=lambda slot: slot.restart_lsn or 0)
     if others and _is_stalled_far_behind(points, postgres, others[0], ours, thresholds):
         return others[0]

@@ -77,7 +77,9 @@ class Chart:
 
     @property
     def peak(self) -> float:
-        return max([self.limit.bytes if self.limit else 0, *(series.peak for series in self.series)])
+        limit = self.limit.bytes if self.limit else 0
+        peaks = [series.peak for series in self.series]
+        return max([limit, *peaks])
 
 
 def charts_of(answer: Assessment, period: TrendPeriod = HOURS) -> list[Chart]:
@@ -111,6 +113,7 @@ def forecast_of(facts: Facts) -> ChartForecast | None:
 
     subject, fate = ("disk", "full") if left.end is End.DISK else ("slot", "lost")
     opening = f"The {subject} will" if piling_up else f"If the connector stopped now, the {subject} would"
+    may_end_by_idle_timeout = left.end is End.INVALIDATION and _may_time_out(facts)
     return ChartForecast(
         sentence=f"{opening} be {fate} in {span(left.earliest, left.expected)} ({basis(left)})",
         piling_up=piling_up is not None,
@@ -118,7 +121,7 @@ def forecast_of(facts: Facts) -> ChartForecast | None:
         earliest=left.expected if left.earliest is None else left.earliest,
         expected=left.expected,
         severity=severity_by_time(piling_up, Severity.OK, facts.thresholds),
-        grows_from=None if left.end is End.INVALIDATION and _may_time_out(facts) else facts.retained,
+        grows_from=None if may_end_by_idle_timeout else facts.retained,
     )
 
 

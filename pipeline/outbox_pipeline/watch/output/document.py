@@ -86,6 +86,8 @@ def _outbox(facts: Facts) -> dict[str, Any] | None:
     outbox = facts.postgres.outbox if facts.postgres else None
     if outbox is None:
         return None
+
+    publication = facts.postgres.publication if facts.postgres else None
     return {
         "table": facts.names.table,
         "inserted_total": outbox.inserted,
@@ -95,9 +97,7 @@ def _outbox(facts: Facts) -> dict[str, Any] | None:
         "bytes": outbox.bytes,
         "oldest_event_seconds": oldest_event_seconds(facts),
         "oldest_row_seconds": outbox.oldest_seconds,
-        "published": facts.postgres.publication.covers_table
-        if facts.postgres and facts.postgres.publication
-        else False,
+        "published": publication.covers_table if publication else False,
     }
 
 

@@ -174,8 +174,9 @@ def _chart(chart: Chart) -> str:
         for index, series in enumerate(chart.series)
     )
     note = f"<small>{chart.note}</small>" if chart.note else ""
+    classes = "card wide" if chart.in_bytes else "card"
     return (
-        f'<figure class="card{" wide" if chart.in_bytes else ""}"><figcaption><h3>{chart.title}</h3>{note}'
+        f'<figure class="{classes}"><figcaption><h3>{chart.title}</h3>{note}'
         f'</figcaption>{chart_svg.drawn(chart)}<ul class="legend">{legend}</ul></figure>'
     )
 
@@ -187,19 +188,22 @@ def _stages(answer: Assessment) -> str:
             items.append((stage, list[Stage]()))
         else:
             items[-1][1].append(stage)
+
+    cards = "".join(_stage(stage, readers) for stage, readers in items)
     omitted = stages.omitted(answer.facts)
+    note = f"<small>{omitted}</small>" if omitted else ""
     return (
         '<section><div class="heading"><h2>Path of an event</h2></div>'
-        f'<ol class="stages">{"".join(_stage(stage, readers) for stage, readers in items)}</ol>'
-        f"{f'<small>{omitted}</small>' if omitted else ''}</section>"
+        f'<ol class="stages">{cards}</ol>{note}</section>'
     )
 
 
 def _stage(stage: Stage, readers: Sequence[Stage] = ()) -> str:
     numbers = html_text(stage.numbers).replace(", ", ",</span> <span>")  # lines break after commas
     below = f'<ul aria-label="Read by">{"".join(map(_stage, readers))}</ul>' if readers else ""
+    part_of_tree = "branch" if stage.depth >= stages.TOPIC_DEPTH else "trunk"
     return (
-        f'<li class="{"branch" if stage.depth >= stages.TOPIC_DEPTH else "trunk"}">'
+        f'<li class="{part_of_tree}">'
         f'<div class="card stage {_tone(stage.severity)}">{_icon(stage.severity)}<div>'
         f"<p><span>{stage.kind} <b>{html_text(stage.name)}</b></span> <em>{html_text(stage.state)}</em></p>"
         f"<small><span>{numbers}</span></small></div></div>{below}</li>"

@@ -76,15 +76,20 @@ def judged(answer: Assessment) -> list[Stage]:
 
 def omitted(facts: Facts) -> str:
     """Return the text "and N more topics" for the topics that are not displayed; "" if all are."""
-    topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else facts.names.topics
+    topics = facts.kafka.totals() if facts.kafka else facts.names.topics
     more = len(topics) - TOPICS_SHOWN
     return f"and {count(more, 'more topic')}" if more > 0 else ""
 
 
 def lines(facts: Facts, width: int | None = None) -> list[str]:
     """Render the pipeline's stages (table, slot, connector and so on) as a text tree."""
-    drawn = [line for block in blocks(tree(facts), width) for line in block]
-    return [*drawn, more] if (more := omitted(facts)) else drawn
+    drawn: list[str] = []
+    for block in blocks(tree(facts), width):
+        drawn += block
+
+    if more := omitted(facts):
+        drawn.append(more)
+    return drawn
 
 
 def blocks(stages: list[Stage], width: int | None) -> list[list[str]]:
@@ -113,8 +118,17 @@ def _branch(stages: list[Stage], place: int) -> str:
     depth = stages[place].depth
     if depth == 0:
         return ""
-    above = ["│ " if _goes_on(stages, place, level) else "  " for level in range(1, depth)]
-    return "".join(above) + ("├ " if _goes_on(stages, place, depth) else "└ ")
+
+    fork = "├ " if _goes_on(stages, place, depth) else "└ "
+    return _stem(stages, place, depth - 1) + fork
+
+
+def _stem(stages: list[Stage], place: int, depth: int) -> str:
+    """Return the tree's vertical lines that pass `stages[place]`, from level 1 to level `depth`."""
+    stem = ""
+    for level in range(1, depth + 1):
+        stem += "│ " if _goes_on(stages, place, level) else "  "
+    return stem
 
 
 def _goes_on(stages: list[Stage], place: int, level: int) -> bool:
@@ -131,13 +145,17 @@ def _narrow(stages: list[Stage], place: int, label: str, width: int) -> Iterator
     yield shortened(label, width)
 
     has_children = place + 1 < len(stages) and stages[place + 1].depth > stage.depth
-    stem = "".join("│ " if _goes_on(stages, place, level) else "  " for level in range(1, stage.depth + 1))
+    stem = _stem(stages, place, stage.depth)
     stem += "│ " if has_children else "  "
 
     # Non-breaking spaces keep each phrase on one line, if it fits on one.
     details = ", ".join(part for part in (stage.state, stage.numbers) if part)
     room = width - len(stem) - 1
-    phrases = [part.replace(" ", HARD_SPACE) if len(part) <= room else part for part in details.split(", ")]
+    phrases = []
+    for phrase in details.split(", "):
+        fits = len(phrase) <= room
+        phrases.append(phrase.replace(" ", HARD_SPACE) if fits else phrase)
+
     for line in wrapped(", ".join(phrases), width - len(stem)):
         yield stem + line.replace(HARD_SPACE, " ")
 
@@ -168,13 +186,10 @@ def _table(facts: Facts) -> Stage:
         parts.append(f"{status.missing:,} missing")
     elif oldest_seconds:
         parts.append(f"oldest undelivered {duration(oldest_seconds)}")
-    elif (
-        status
-        and status.rows_kept
-        and oldest_seconds == 0
-        and not (status.unknown or status.written_off or facts.sample.gaps)
-    ):
-        parts.append("all delivered")
+    elif status and status.rows_kept and oldest_seconds == 0:
+        may_have_lost_events = status.unknown or status.written_off or facts.sample.gaps
+        if not may_have_lost_events:
+            parts.append("all delivered")
     return Stage(0, "table", facts.names.table, rate, ", ".join(parts))
 
 
@@ -251,8 +266,12 @@ def _slot(facts: Facts) -> Stage:
 def _slot_severity(facts: Facts, slot: Slot) -> Severity:
     if slot.lost or slot.wal_status == "unreserved":
         return Severity.CRITICAL
-    by_use = Severity.OK if slot.active or facts.is_copy or snapshot_session(facts) else Severity.WARNING
-    return by_use if facts.will_be_gone else severity_by_time(facts.left, by_use, facts.thresholds)
+
+    needs_no_reader = facts.is_copy or snapshot_session(facts)
+    by_use = Severity.OK if slot.active or needs_no_reader else Severity.WARNING
+    if facts.will_be_gone:
+        return by_use
+    return severity_by_time(facts.left, by_use, facts.thresholds)
 
 
 def _connector(facts: Facts) -> Stage:
@@ -262,12 +281,15 @@ def _connector(facts: Facts) -> Stage:
     if connect is None or connect.state is None:
         return _absent(2, "connector", name, facts.sample.connect)
 
-    tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
-    offset = (
-        f"stored {lsn.text(connect.offset_lsn)}" if connect.offset_lsn is not None else "nothing stored yet"
-    )
+    task_states = ", ".join(task.state for task in connect.tasks)
+    tasks = f"task {task_states}" if connect.tasks else "no task"
+
     if not connect.offset_known:
         offset = "offset not known"
+    elif connect.offset_lsn is None:
+        offset = "nothing stored yet"
+    else:
+        offset = f"stored {lsn.text(connect.offset_lsn)}"
     kind = f" ({connect.offset_type})" if connect.offset_type else ""
     return Stage(
         2, "connector", name, f"{connect.state}, {tasks}", f"{offset}{kind}", _connector_severity(connect)

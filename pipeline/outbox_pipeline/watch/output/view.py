@@ -53,7 +53,8 @@ def screen(answer: Assessment, changes: Sequence[VerdictChange], width: int) -> 
     """
     parts: list[RenderableType] = [*_verdict(answer.verdict, width)]
     parts += [Text(), *_stages(answer, width), Text()]
-    parts += [part for chart in charts_of(answer) for part in _chart(chart, width)]
+    for chart in charts_of(answer):
+        parts += _chart(chart, width)
     parts.append(_measurements(answer))
     if changes:
         parts += [Text(), Text("Changes", "bold")]

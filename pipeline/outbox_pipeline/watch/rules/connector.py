@@ -206,7 +206,7 @@ def task_failed(facts: Facts) -> Diagnosis | None:
 
 def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.ExplainedFailure:
     """Return the cause, meaning and next step for the exceptions of a failed connector or task."""
-    existing_topics = {topic for topic, _ in facts.kafka.ends} if facts.kafka else set()
+    existing_topics = set(facts.kafka.totals()) if facts.kafka else set()
     publication = facts.postgres.publication if facts.postgres else None
     return task_failures.explain(
         exceptions,
@@ -426,13 +426,13 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
 
     seconds_down = down_seconds(facts)
     slot_active = facts.slot is not None and facts.slot.active
-    effect = (
-        "the slot is still in use, but Connect cannot be asked"
-        if slot_active
-        else "nobody uses the slot, so nothing is delivered"
-    )
     if facts.slot is None:
         effect = "the connector's state is unknown"
+    elif slot_active:
+        effect = "the slot is still in use, but Connect cannot be asked"
+    else:
+        effect = "nobody uses the slot, so nothing is delivered"
+
     return Diagnosis(
         f"{effect}: {unreachable.reason}",
         NextStep(unreachable.remedy or "start the Connect worker"),
@@ -505,7 +505,8 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
     if connect.state == "STOPPED":
         return f"connector {name} is stopped", RESUME
 
-    tasks = f"task {', '.join(task.state for task in connect.tasks)}" if connect.tasks else "no task"
+    task_states = ", ".join(task.state for task in connect.tasks)
+    tasks = f"task {task_states}" if connect.tasks else "no task"
     return (
         f"connector {name} is {connect.state}, {tasks}, but it is not connected to PostgreSQL",
         look_at_connector("read the worker's log: only the log shows the reason"),

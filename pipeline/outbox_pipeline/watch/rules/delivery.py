@@ -87,7 +87,9 @@ def _groups(status: ReconciliationStatus, *outcomes: Outcome) -> list[OutcomeCou
 
 def _first_few(names: list[str], total: int) -> str:
     """Join the first SHOWN names, and add an ellipsis if they are fewer than `total`."""
-    return ", ".join(names[:SHOWN]) + (", ..." if total > min(SHOWN, len(names)) else "")
+    shown = names[:SHOWN]
+    ellipsis = ", ..." if total > len(shown) else ""
+    return ", ".join(shown) + ellipsis
 
 
 def _describe_missing(status: ReconciliationStatus) -> str:
@@ -229,7 +231,9 @@ def is_current(facts: Facts) -> bool:
 def oldest_in_flight(facts: Facts) -> float | None:
     """Return an upper bound on the age of the oldest event in flight: 0 without one, None if unknown."""
     status = facts.sample.reconciliation
-    return 0.0 if status and not status.in_flight and is_current(facts) else comparison_age(facts)
+    if status and not status.in_flight and is_current(facts):
+        return 0.0
+    return comparison_age(facts)
 
 
 @VerdictKind(

@@ -31,29 +31,32 @@ GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})  # the states of a group without 
 )
 def records_expired(facts: Facts) -> Diagnosis | None:
     """Report the open gaps for records that Kafka removed before a watched group had read them."""
-    losses = {gap.scope: loss for gap in open_gaps(facts) if (loss := ExpiredRecords.of(gap))}
-    watched_by_scope = {scope: loss for scope, loss in losses.items() if loss.group in facts.names.groups}
+    watched_by_scope = {}
+    for gap in open_gaps(facts):
+        expired = ExpiredRecords.of(gap)
+        if expired and expired.group in facts.names.groups:
+            watched_by_scope[gap.scope] = expired
     watched = list(watched_by_scope.values())
     if not watched:
         return None
 
     worst = max(watched, key=lambda loss: loss.records)
     other_records = sum(loss.records for loss in watched) - worst.records
+    cause = worst.gap().cause
+    if other_records:
+        cause += f" (and {other_records:,} more, see --json)"
+
     replays = dict.fromkeys(_replay_command(loss) for loss in watched if loss.aggregate_type or loss.until)
+    losses = [{"group": loss.group, "topic": loss.topic, "records": loss.records} for loss in watched]
     return Diagnosis(
-        worst.gap().cause + (f" (and {other_records:,} more, see --json)" if other_records else ""),
+        cause,
         NextStep(
             "publish the events again whose rows are left; every group gets them, after newer ones. Then "
             "accept the loss of those that were pruned, unless you can restore them. A consumer that has "
             'stopped at the deleted offsets goes on with expired="continue"',
             (*replays, write_off_command(watched_by_scope, "loss accepted")),
         ),
-        evidence={
-            "expired": [
-                {"group": expired.group, "topic": expired.topic, "records": expired.records}
-                for expired in watched
-            ]
-        },
+        evidence={"expired": losses},
     )
 
 
@@ -133,14 +136,15 @@ def _stuck_on_record(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None
     A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
     already have a large lag, and are reported after a quarter of that time.
     """
-    blocked = [
-        (group, group.stuck)
-        for group in facts.groups
-        if group.stuck is not None
-        and group.stuck.seconds >= facts.thresholds.group_stuck / (4 if group in behind else 1)
-        and group.group.members
-        and not _why_stopped(facts, group)
-    ]
+    blocked = []
+    for group in facts.groups:
+        limit = facts.thresholds.group_stuck
+        if group in behind:
+            limit /= 4
+        if group.stuck is None or group.stuck.seconds < limit:
+            continue
+        if group.group.members and not _why_stopped(facts, group):
+            blocked.append((group, group.stuck))
     if not blocked:
         return None
 
@@ -211,15 +215,14 @@ def group_lagging(facts: Facts) -> Diagnosis | None:
     A group is behind if its lag is large, and either grows or includes an old record.
     """
     limits = facts.thresholds
-    behind = [
-        group
-        for group in facts.groups
-        if group.lag >= limits.group_lag
-        and not _why_stopped(facts, group)
-        and (
-            group.growing or (group.lag_seconds is not None and group.lag_seconds >= limits.group_lag_seconds)
-        )
-    ]
+    behind = []
+    for group in facts.groups:
+        if group.lag < limits.group_lag or _why_stopped(facts, group):
+            continue
+        has_old_record = group.lag_seconds is not None and group.lag_seconds >= limits.group_lag_seconds
+        if group.growing or has_old_record:
+            behind.append(group)
+
     if (blocked := _stuck_on_record(facts, behind)) is not None:
         return blocked
 

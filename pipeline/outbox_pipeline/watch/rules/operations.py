@@ -51,9 +51,12 @@ def recovery_running(facts: Facts) -> Diagnosis | None:
     status = facts.sample.reconciliation
     delivers = relayed(facts) or (facts.slot is not None and facts.slot.active)
     is_intact = (delivers or _can_resume(facts)) and not (status and status.missing)
+
+    cause = f"outboxctl recover is running (pid {pid} on the database server)"
+    if not delivers:
+        cause += ", and new events wait until the connector starts again"
     return Diagnosis(
-        f"outboxctl recover is running (pid {pid} on the database server)"
-        + ("" if delivers else ", and new events wait until the connector starts again"),
+        cause,
         NextStep("wait until it has finished, and leave the connector alone meanwhile"),
         evidence={"pid": pid},
         severity=Severity.WARNING if is_intact else Severity.CRITICAL,

@@ -96,10 +96,11 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
             NextStep("start the relay; for a connector instead, run outboxctl apply", ("outboxctl relay",)),
         )
 
+    absence = f"slot {facts.names.slot} does not exist on this server"
+    if seen_before(facts):
+        absence += ", although it did a moment ago"
     return Diagnosis(
-        f"slot {facts.names.slot} does not exist on this server"
-        + (", although it did a moment ago" if seen_before(facts) else "")
-        + "; events committed since it disappeared exist only in the table",
+        f"{absence}; events committed since it disappeared exist only in the table",
         finding.next_step,
         evidence={
             "slots": [slot.name for slot in postgres.slots],
@@ -217,11 +218,10 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     if postgres is None or postgres.publication is not None or facts.read_elsewhere:
         return None
 
-    effect = (
-        "PostgreSQL 18 reports no error, and the connector will never see the rows written now"
-        if postgres.server.major >= 18
-        else "the connector cannot read the slot and retries forever"
-    )
+    if postgres.server.major >= 18:
+        effect = "PostgreSQL 18 reports no error, and the connector will never see the rows written now"
+    else:
+        effect = "the connector cannot read the slot and retries forever"
     return Diagnosis(
         f"publication {names.publication} does not exist in database {names.database}: {effect}",
         NextStep("create it again, then publish the rows that were skipped meanwhile", (APPLY, RECOVER)),

@@ -107,7 +107,9 @@ def _rows_waiting(facts: Facts) -> int | None:
     status = facts.sample.reconciliation
     # An outbox in which no row was ever found, because all are deleted at once, is always up to date.
     has_rows = status is not None and (status.rows_kept or status.delivered > 0)
-    return 0 if too_high and has_rows and delivery.is_current(facts) else facts.waiting.count
+    if too_high and has_rows and delivery.is_current(facts):
+        return 0
+    return facts.waiting.count
 
 
 def _topic_missing(facts: Facts) -> Diagnosis | None:
@@ -120,12 +122,13 @@ def _topic_missing(facts: Facts) -> Diagnosis | None:
     """
     config = facts.connect.config if facts.connect else None
     created_by_connect = config is None or any(key.startswith("topic.creation.") for key in config)
-    existed_before = {name for point in facts.sample_past for name in point.topics}
-    missing = [
-        name
-        for name in (facts.kafka.missing_topics if facts.kafka else ())
-        if name in existed_before or not created_by_connect
-    ]
+
+    existed_before: set[str] = set()
+    for point in facts.sample_past:
+        existed_before.update(point.topics)
+
+    absent = facts.kafka.missing_topics if facts.kafka else ()
+    missing = [name for name in absent if name in existed_before or not created_by_connect]
     if not missing or not facts.slot:
         return None
 

@@ -551,9 +551,8 @@ def _grant_step(context: FailureContext, right: Sequence[object]) -> NextStep:
 
 def _limit_was_lowered(exceptions: Sequence[str]) -> bool:
     """Return whether the trace names a max.request.size below the producer's default."""
-    limits = [
-        int(limit_match[1]) for exception in exceptions if (limit_match := _REQUEST_LIMIT.search(exception))
-    ]
+    limit_matches = map(_REQUEST_LIMIT.search, exceptions)
+    limits = [int(match[1]) for match in limit_matches if match]
     return bool(limits) and limits[0] < DEFAULT_REQUEST_BYTES
 
 

@@ -364,10 +364,13 @@ def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
 
     def number(name: str) -> float:
         setting, unit = raw.get(name, ("0", None))
-        return float(setting) * _UNITS.get(unit or "", 1) if float(setting) >= 0 else -1.0
+        if float(setting) < 0:  # "no limit", which has no unit
+            return -1.0
+        return float(setting) * _UNITS.get(unit or "", 1)
 
     cap = number("max_slot_wal_keep_size")
     listed = raw.get("synchronized_standby_slots", ("", None))[0]
+    standby_slots = [name.strip(' "') for name in listed.split(",")]
     return ServerSettings(
         segment_bytes=int(number("wal_segment_size")),
         max_wal_bytes=int(number("max_wal_size")),
@@ -378,7 +381,7 @@ def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
         max_replication_slots=int(number("max_replication_slots")),
         wal_sender_timeout=number("wal_sender_timeout"),
         idle_slot_timeout=max(0.0, number("idle_replication_slot_timeout")),
-        synchronized_standby_slots=tuple(name.strip(' "') for name in listed.split(",") if name.strip(' "')),
+        synchronized_standby_slots=tuple(name for name in standby_slots if name),
     )
 
 

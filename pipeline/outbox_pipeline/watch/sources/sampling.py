@@ -136,13 +136,17 @@ class ConnectSource:
                 raise
 
         config = self._client.config(self._name)
+        if config is not None:
+            config = {key: without_secret(key, text) for key, text in config.items()}
+
+        tasks = tuple(
+            TaskSample(task.id, task.state, task.trace_line, task.worker_id, task.exceptions)
+            for task in status.tasks
+        )
         return ConnectSample(
             state=status.state,
             worker=status.worker_id,
-            tasks=tuple(
-                TaskSample(task.id, task.state, task.trace_line, task.worker_id, task.exceptions)
-                for task in status.tasks
-            ),
+            tasks=tasks,
             trace_line=status.trace_line,
             exceptions=status.exceptions,
             offset_lsn=offset.resume_at if offset else None,
@@ -150,9 +154,7 @@ class ConnectSource:
             offset_at=offset.written_at if offset else None,
             rivals=self._refresh_rivals() if self._of_tables else (),
             offset_unreadable=offset is not None and offset.resume_at is None,
-            config=None
-            if config is None
-            else {key: without_secret(key, text) for key, text in config.items()},
+            config=config,
             incremental_snapshot=offset is not None and offset.incremental_snapshot,
             offset_known=offset_known,
             too_old=self._check_version(),
