@@ -445,6 +445,7 @@ class Consumer:
                 transactions = stack.enter_context(
                     handler_transactions(self._orm, bookkeeping, pool, executor)
                 )
+                trace_handlers(self._routes, self.name, str(self._settings["group.id"]))
                 loop = self._build_loop(member, offsets, crashes, executor, transactions)
 
                 if host.waiting is not None:  # this host waits for an absent broker instead of failing
@@ -478,7 +479,7 @@ class Consumer:
         executor: Executor,
         transactions: NewTransaction,
     ) -> Loop:
-        """Assemble the loop. This also adds any tracing to the routes, and sets the watchdog's `on_stall`."""
+        """Assemble the loop, and connect the watchdog to its dispatcher."""
         name = self.name
         bookkeeping = offsets.bookkeeping
         table = bookkeeping.database.table
@@ -488,7 +489,6 @@ class Consumer:
         if self._dead_letter_topic:
             copies = DeadLetterTopic(connection_settings(self._settings), self._dead_letter_topic, group)
 
-        trace_handlers(self._routes, name, group)
         reader = EventReader(self._routes, self._id_rules, self.counters, self._layout)
         inbox = Inbox(name, table)
         tables = InboxTables(

@@ -72,14 +72,14 @@ class JobsInProgress:
     def is_waiting(self, job: LeasedJob) -> bool:
         return (job.position, job.token) in self._waiting
 
-    def remove(self, job: LeasedJob) -> bool:
+    def try_take(self, job: LeasedJob) -> bool:
         """Make the caller the owner of a waiting job. Returns False if it has been released."""
         with self._lock:
             return self._waiting.pop((job.position, job.token), None) is not None
 
-    def begin(self, attempt: JobAttempt, now: float) -> bool:
-        """Note that a handler is called. Returns False if its job has been released, so that it must not."""
-        if not self.remove(attempt.job):
+    def try_begin(self, attempt: JobAttempt, now: float) -> bool:
+        """Mark a waiting job as running. Returns False if the job has been released."""
+        if not self.try_take(attempt.job):
             return False
 
         with self._lock:

@@ -45,7 +45,7 @@ from outbox_consumers.failures.classification import (
     Disposition,
     FailureKind,
     FailurePolicy,
-    classify_attempt,
+    classify_attempt_or_raise,
     decide,
 )
 from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
@@ -233,11 +233,11 @@ class JobWorker(RegisteredWorker):
     def _start(self, job: LeasedJob) -> None:
         route = self._routes.find(job.event.raw_type)
         if route is None:
-            if self._jobs.remove(job):
+            if self._jobs.try_take(job):
                 self._defer_unknown(job)
             return
         if job.attempts >= route.max_attempts:
-            if self._jobs.remove(job):
+            if self._jobs.try_take(job):
                 self._mark_dead(job, job.attempts, CrashedTooOften("its worker died each time"))
             return
 
@@ -265,7 +265,7 @@ class JobWorker(RegisteredWorker):
             if attempt.wrote:
                 transaction.send_with_commit(self._queue.finish_statement(attempt.worker, attempt.job))
 
-        if not self.renewal.is_held() or not self._jobs.begin(attempt, self._now()):
+        if not self.renewal.is_held() or not self._jobs.try_begin(attempt, self._now()):
             return
         try:
             await attempts.make(call, attempt.route, [attempt.job.event], mark_done)
@@ -337,7 +337,7 @@ class JobWorker(RegisteredWorker):
         if isinstance(error, InboxUnusable | Stopped):  # would stop a consumer, but fails this job alone
             kind = FailureKind.EVENT
         else:
-            kind = classify_attempt(error).kind
+            kind = classify_attempt_or_raise(error).kind
         policy = FailurePolicy("dead_letter", attempt.route.max_attempts, self._settings.retry)
         decision = decide(kind, FailureHistory(job.attempts), policy, datetime.now(UTC), random.random())
         attempts = decision.history.attempts

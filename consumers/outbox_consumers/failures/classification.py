@@ -34,10 +34,10 @@ class Failure:
     error: Exception
 
 
-def classify(error: Exception, *, connected: bool) -> Failure:
-    """Classify an error. `connected` says whether the connection that it may come from is still usable.
+def classify_or_raise(error: Exception, *, connected: bool) -> Failure:
+    """Classify an error that the consumer can survive, and raise InboxUnusable and Stopped again.
 
-    It is raised again if the consumer has to stop: no usable inbox, or a handler or a limit asks for it.
+    `connected` says whether the connection from which the error may come is still usable.
     """
     if isinstance(error, InboxUnusable | Stopped):
         raise error
@@ -48,7 +48,7 @@ def classify(error: Exception, *, connected: bool) -> Failure:
     return Failure(FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT, error)
 
 
-def classify_attempt(error: Exception) -> Failure:
+def classify_attempt_or_raise(error: Exception) -> Failure:
     """Classify the error of an attempt, which reports a lost connection as NoConnection.
 
     If the server ended the transaction for being idle, the handler was too slow. That must not pass for an
@@ -56,7 +56,7 @@ def classify_attempt(error: Exception) -> Failure:
     """
     if isinstance(error, IdleInTransactionSessionTimeout):
         return Failure(FailureKind.EVENT, error)
-    return classify(error, connected=True)
+    return classify_or_raise(error, connected=True)
 
 
 class Disposition(Enum):

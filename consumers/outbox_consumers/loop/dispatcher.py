@@ -32,8 +32,8 @@ from outbox_consumers.failures.classification import (
     Failure,
     FailureKind,
     FailurePolicy,
-    classify,
-    classify_attempt,
+    classify_attempt_or_raise,
+    classify_or_raise,
     decide,
 )
 from outbox_consumers.failures.dead_letter import FailureHistory, describe
@@ -336,7 +336,7 @@ class Dispatcher:
         """
         while queue := self.schedule.take(time.monotonic()):
             try:
-                lookup = self._look_up(queue)
+                lookup = self._triage(queue)
                 self._skip_duplicates(queue, lookup)
                 self._park_waiting(queue, lookup)
             except BaseException:
@@ -347,11 +347,8 @@ class Dispatcher:
             self.schedule.put_back(queue)
         return None
 
-    def _look_up(self, queue: EventQueue) -> Lookup:
-        """Return what the inbox knows of a queue's events. One query also serves the next ready queues.
-
-        The query also keeps the duplicates' ids from expiring, and applies the policy for stale events.
-        """
+    def _triage(self, queue: EventQueue) -> Lookup:
+        """Triage a queue's events; see `InboxTables.triage`. One query also serves the next ready queues."""
         valid_from = max(self._lookups_valid_from, time.monotonic() - LOOKUP_SECONDS)
         if queue.lookup is not None and queue.lookup.at > valid_from:
             return queue.lookup
@@ -365,7 +362,7 @@ class Dispatcher:
                 queues.append(other)
                 events += other.events
 
-        lookup = self._tables.look_up(events)
+        lookup = self._tables.triage(events)
         for looked_up in queues:
             looked_up.lookup = lookup
         return lookup
@@ -470,7 +467,7 @@ class Dispatcher:
             await self._attempts.make(call, events[0]._route, events, partial(self._claim, events))
             work.committed_attempts += 1
             self.commits.note(events)
-            self._tables.count_handled(events)
+            self._tables.note_handled(events)
             if call.withdrawn or call.cancelled or time.monotonic() > end or self._stopping():
                 return
 
@@ -551,7 +548,7 @@ class Dispatcher:
     def _conclude_work(self, work: _Work, error: Exception | None) -> None:
         """Finish the committed events, deal with the failed attempt if any, and offer the queues again.
 
-        `classify_attempt` raises the error again if it has to stop the consumer: Stopped or InboxUnusable.
+        Raises the attempt's error if it has to stop the consumer: Stopped or InboxUnusable.
         """
         committed = sum(len(events) for events in work.attempts[: work.committed_attempts])
         if committed:
@@ -566,7 +563,7 @@ class Dispatcher:
         due = AT_ONCE
         try:
             if error is not None and any(queue in self.schedule for queue in work.events_by_queue):
-                due = self._handle_failure(work, classify_attempt(error))
+                due = self._handle_failure(work, classify_attempt_or_raise(error))
         finally:
             for queue in work.events_by_queue:
                 self.schedule.put_back(queue, due)
@@ -649,7 +646,7 @@ class Dispatcher:
                 self._tables.add_dead_letter(event, history, error)
                 return None
         except Exception as problem:  # parking it or adding its dead letter failed; this is not an attempt
-            failure = classify(problem, connected=self._bookkeeping.usable())
+            failure = classify_or_raise(problem, connected=self._bookkeeping.usable())
             self._tables.count_failure(failure)
             error = problem
             delay = min(delay, TRANSIENT.max_wait)
@@ -669,7 +666,7 @@ class Dispatcher:
         Any transient error, even a deadlock or a lock time-out, counts as an outage here.
         """
         # The connection that has failed may have been replaced since, so its present state says nothing.
-        kind = classify(error, connected=False).kind
+        kind = classify_or_raise(error, connected=False).kind
         if isinstance(error, NotDelivered):
             self._next_unpark = time.monotonic() + UNPARK_SECONDS
             log.warning("a dead letter is delayed: %s", error)

@@ -201,15 +201,15 @@ class GroupMember:
         self._to_resume.clear()
         self._join()
 
-    def fetch(self, limit: int, timeout: float) -> list[Message]:
-        """Return up to `limit` records, polling for `timeout` seconds for the first.
+    def fetch(self, limit: int, poll_seconds: float) -> list[Message]:
+        """Return up to `limit` records, polling for `poll_seconds` for the first.
 
         After the first record, it adds only those that the client has already received, and does not wait for
         more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
         unread. Call it between transactions.
 
-        The whole call can take much longer than `timeout`. It asks Kafka about topics and offsets, may join
-        the group again, and in a rebalance uses the database and waits for `before_revoking`.
+        Besides polling, it asks Kafka about topics and offsets and may join the group again. In a rebalance
+        it uses the database and waits for `before_revoking`.
         """
         if self._fatal is not None:
             raise self._fatal
@@ -220,7 +220,7 @@ class GroupMember:
         self._pause_while_commits_stall(client)
 
         self._fetching = True
-        first = client.poll(timeout)
+        first = client.poll(poll_seconds)
         self._resume_assigned()
         changes_before = len(self._changed)
         messages = client.consume(limit - 1, 0) if first is not None and limit > 1 else []

@@ -48,11 +48,11 @@ class InboxTables:
     counters: ConsumerCounters
     accepts_stale: Callable[[Event], bool]
 
-    def look_up(self, events: Sequence[Event]) -> Lookup:
-        """Find the duplicates, and the events that have to wait behind a parked one.
+    def triage(self, events: Sequence[Event]) -> Lookup:
+        """Decide which events are skipped, and which have to wait behind a parked one.
 
-        This also keeps the duplicates' ids from expiring (see `Inbox.renew`). It applies `accepts_stale` to
-        stale events, which may replace an event's handler with one that rejects it.
+        Duplicates are skipped, and their ids are renewed (see `Inbox.renew`). For a stale event,
+        `accepts_stale` decides whether it is skipped, handled or rejected.
 
         The inbox is read first. After a rebalance the former owner may still be parking an event; if that is
         seen as a duplicate, its key is then seen as parked.
@@ -114,11 +114,8 @@ class InboxTables:
         self.commits.note([event])
         self.dead_letters.note_added(event, history, error)
 
-    def count_handled(self, events: Sequence[Event]) -> None:
-        """Count a committed attempt, on the thread that made it.
-
-        This also ends a series of dead letters, as far as their limit is concerned.
-        """
+    def note_handled(self, events: Sequence[Event]) -> None:
+        """Report a committed attempt to the counters and the limit on dead letters, on its own thread."""
         count = len(events)  # not within `+=`: a call there lets threads switch, which loses counts
         self.counters.latencies.note(events, time.time())
         self.dead_letters.note_handled(count)

@@ -189,7 +189,10 @@ class Loop:
         if now >= self._next_lag_update:
             self._next_lag_update = now + LAG_SECONDS
             self._unfetched = self._member.lag()
-        self._pause_full_partitions()
+
+        unfinished = self._count_unfinished()
+        self._pause_full_partitions(unfinished)
+        self._report_backlog(unfinished)
 
     def _read(self, messages: list[Message], history: FailureHistory = NO_FAILURES) -> None:
         """Add records to the schedule. One that cannot be decoded yet is held, with those behind it."""
@@ -220,16 +223,15 @@ class Loop:
             self._dispatcher.counters.duplicates += duplicates
             start = end
 
-    def _pause_full_partitions(self) -> None:
-        """Stop fetching from partitions with many unfinished events, until half as many are left.
-
-        This also updates `lag` and `held` in the process's state.
-        """
+    def _count_unfinished(self) -> dict[Partition, int]:
+        """Count each partition's records that were fetched and are not finished, decoded or not."""
         unfinished = self._schedule.sizes()
-        undecoded = self._undecoded.sizes()
-        for partition, size in undecoded.items():
+        for partition, size in self._undecoded.sizes().items():
             unfinished[partition] = unfinished.get(partition, 0) + size
+        return unfinished
 
+    def _pause_full_partitions(self, unfinished: dict[Partition, int]) -> None:
+        """Stop fetching from partitions with many unfinished events, until half as many are left."""
         full = set()
         for partition, size in unfinished.items():
             limit = self._resume_at_size if partition in self._paused else self._pause_above_size
@@ -238,10 +240,12 @@ class Loop:
         self._paused = full
         self._member.pause(full)
 
+    def _report_backlog(self, unfinished: dict[Partition, int]) -> None:
+        """Update `lag` and `held` in the process's state, from which health and metrics are read."""
         self._state.lag = self._unfetched | {
             partition: size + self._unfetched.get(partition, 0) for partition, size in unfinished.items()
         }
-        self._state.held = self._schedule.held() + sum(undecoded.values())
+        self._state.held = self._schedule.held() + sum(self._undecoded.sizes().values())
 
     def _store_offsets(self) -> None:
         if self._dispatcher.unknown_types.has_unstored:  # a crash would leave no trace of skipped events

@@ -14,7 +14,7 @@ from outbox_consumers.failures.classification import (
     Disposition,
     FailureKind,
     FailurePolicy,
-    classify_attempt,
+    classify_attempt_or_raise,
     decide,
 )
 from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
@@ -111,7 +111,7 @@ class Unparker:
 
         await self._attempts.make(call, taken.route, [taken.event], remove)
         self._tables.counters.unparked += 1
-        self._tables.count_handled([taken.event])
+        self._tables.note_handled([taken.event])
 
     def conclude(self, taken: TakenEvent, error: BaseException | None) -> None:
         """Postpone an event whose attempt has failed, or make it a dead letter, and commit.
@@ -150,7 +150,7 @@ class Unparker:
     def _apply_policy(self, taken: TakenEvent, error: Exception) -> None:
         """Postpone a failed event or make it a dead letter, and commit. The error of an outage is raised."""
         parked = taken.parked
-        failure = classify_attempt(error)
+        failure = classify_attempt_or_raise(error)
         if failure.kind is FailureKind.OUTAGE:
             raise error
 

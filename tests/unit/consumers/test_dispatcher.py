@@ -35,7 +35,7 @@ def test_no_offset_passes_an_attempt_that_did_not_commit(failing: int, error: Ba
             raise error
 
     tables: Any = Mock(counters=ConsumerCounters())
-    tables.look_up.return_value = Lookup(0.0, set(), set())
+    tables.triage.return_value = Lookup(0.0, set(), set())
     tables.is_any_claimed.return_value = tables.commits.check_for_loss.return_value = False
     with closing(Executor()) as executor:
         dispatcher = Dispatcher(

@@ -140,10 +140,10 @@ def test_jobs_given_back_are_not_run() -> None:
     attempts = [JobAttempt(leased(n), Route("Work", print), worker=1) for n in range(3)]
     jobs.add([attempt.job for attempt in attempts], 9.0)
     assert jobs.stalled_seconds(10.0) == 0
-    assert jobs.begin(attempts[0], 10.0)
+    assert jobs.try_begin(attempts[0], 10.0)
     assert (jobs.stalled_seconds(10.5), jobs.stalled_seconds(11.0)) == (0.5, 1.0)
     assert [j.position for j in jobs.take_waiting()] == [1, 2]
-    assert not jobs.begin(attempts[1], 11.0)
+    assert not jobs.try_begin(attempts[1], 11.0)
     jobs.end(attempts[0], 12.0)
     assert (jobs.running(), attempts[0].seconds) == ([], 2.0)
 

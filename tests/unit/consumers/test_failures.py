@@ -27,8 +27,8 @@ from outbox_consumers.failures.classification import (
     Failure,
     FailureKind,
     FailurePolicy,
-    classify,
-    classify_attempt,
+    classify_attempt_or_raise,
+    classify_or_raise,
     decide,
 )
 from outbox_consumers.failures.dead_letter import FailureHistory
@@ -52,10 +52,10 @@ TEMPORARY = [
 @pytest.mark.parametrize("error", TEMPORARY, ids=lambda error: type(error).__name__)
 def test_a_temporary_error_is_an_outage_without_a_connection(error: Exception) -> None:
     of_the_client = type(error) is psycopg.OperationalError  # cannot be about a connection that works
-    assert classify(error, connected=True).kind is (
+    assert classify_or_raise(error, connected=True).kind is (
         FailureKind.EVENT if of_the_client else FailureKind.TRANSIENT
     )
-    assert classify(error, connected=False).kind is FailureKind.OUTAGE
+    assert classify_or_raise(error, connected=False).kind is FailureKind.OUTAGE
 
 
 @pytest.mark.parametrize("connected", [True, False])
@@ -82,9 +82,9 @@ def test_a_temporary_error_is_an_outage_without_a_connection(error: Exception) -
 def test_other_errors_are_of_one_kind(error: Exception, kind: FailureKind | None, connected: bool) -> None:
     if kind is None:
         with pytest.raises(type(error)):
-            classify(error, connected=connected)
+            classify_or_raise(error, connected=connected)
     else:
-        assert classify(error, connected=connected) == Failure(kind, error)
+        assert classify_or_raise(error, connected=connected) == Failure(kind, error)
 
 
 NEVER_EXHAUSTED: dict[OnFailure, Disposition] = {
@@ -112,7 +112,7 @@ def decided(
 
 
 def test_a_handler_that_idles_too_long_has_failed() -> None:
-    assert classify_attempt(errors.IdleInTransactionSessionTimeout()).kind is FailureKind.EVENT
+    assert classify_attempt_or_raise(errors.IdleInTransactionSessionTimeout()).kind is FailureKind.EVENT
 
 
 @pytest.mark.parametrize("on_failure", EXHAUSTED)

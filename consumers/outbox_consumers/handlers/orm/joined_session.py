@@ -170,10 +170,14 @@ def _note_connection(session: JoinedSession, transaction: SessionTransaction, co
 
 @event.listens_for(JoinedSession, "before_commit")
 def _check_listeners(session: JoinedSession) -> None:
+    _refuse_bypassing_commit(session)
+    _warn_of_repeated_before_commit(session)
+
+
+def _refuse_bypassing_commit(session: JoinedSession) -> None:
     """Refuse a commit that bypasses `JoinedSession.commit`, if there are listeners of `after_commit`.
 
-    SQLAlchemy's own commit leaves our transaction open too, but it calls those listeners at once. This also
-    warns if the application's `before_commit` runs a second time before `after_commit` has run.
+    SQLAlchemy's own commit leaves our transaction open too, but it calls those listeners at once.
     """
     if not session.outbox_flushing and not session.in_nested_transaction() and session.dispatch.after_commit:
         session.outbox_owner.refusal = TransactionEndedByHandler(
@@ -183,6 +187,9 @@ def _check_listeners(session: JoinedSession) -> None:
         )
         raise session.outbox_owner.refusal
 
+
+def _warn_of_repeated_before_commit(session: JoinedSession) -> None:
+    """Warn if the application's `before_commit` runs a second time before `after_commit` has run."""
     own_listeners = (_check_listeners, refuse_commit_without_await)
     is_repeated = session._queues is not None and session.dispatch.after_commit
     if is_repeated and any(listener not in own_listeners for listener in session.dispatch.before_commit):
