@@ -43,6 +43,9 @@ RETRY_SECONDS: Final = 5.0  # after a failed request about topics or offsets
 # How often topic ids are checked. The client waits as long after a fetch from a deleted topic has failed
 # (fetch.error.backoff.ms), so that the check comes before the first record of its successor.
 CHECK_SECONDS: Final = 0.5
+# How long a static member waits after its first assignment before it looks for partitions without an owner.
+# In an ordinary rebalance, the second round has begun by then.
+SECOND_ROUND_SECONDS: Final = 5.0
 
 # Error codes of librdkafka that mean missing rights. Other errors are only logged.
 _DENIED: Final = (
@@ -124,6 +127,10 @@ class GroupMember:
         self._incremental = self._consumer_protocol or "cooperative" in settings.get(
             "partition.assignment.strategy", ""
         )
+        is_static = bool(settings.get("group.instance.id"))
+        self._can_interrupt_rebalance = is_static and self._incremental and not self._consumer_protocol
+        self._was_assigned = False  # whether the present client has had an assignment
+        self._check_owners_at = math.inf  # see `_finish_interrupted_rebalance`
         self._fetching = False  # stays true after an exception, which may have lost records
         self._fatal: Failed | None = None  # met in a callback, raised by the next fetch
         self._next_check = 0.0
@@ -178,10 +185,12 @@ class GroupMember:
         except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self._where) from None
 
+        self._was_assigned = False
+        self._check_owners_at = math.inf
         try:
             if topics is not None:
                 self._offsets.open(client, self._listing, self._settings["group.id"], topics)
-            client.subscribe(self._topics, self._on_assign, self._on_revoke, self._on_revoke)
+            self._subscribe(client)
         except BaseException as error:
             self.close()
             if not isinstance(error, KafkaException):
@@ -190,6 +199,32 @@ class GroupMember:
             if reason.code() in _DENIED:
                 raise self._denied(reason, None) from None
             raise self._listing.unreachable(reason) from None
+
+    def _subscribe(self, client: Consumer) -> None:
+        client.subscribe(self._topics, self._on_assign, self._on_revoke, self._on_revoke)
+
+    def _finish_interrupted_rebalance(self, client: Consumer) -> None:
+        """Start a rebalance if this static member's predecessor has left partitions without an owner.
+
+        A cooperative rebalance has two rounds (KIP-429). The first takes partitions from their owners, who
+        then start the second, in which these partitions are assigned. If such an owner ends between the
+        rounds and returns with its group.instance.id, the broker repeats the assignment of the first round
+        and starts no rebalance (KIP-345). With group.protocol=consumer the broker drives the rounds itself.
+        """
+        topics = {*self._first_topics, *(topic for topic, _ in self._stored)}
+        try:
+            unowned = self._listing.find_unowned(self._settings["group.id"], topics, CHECK_SECONDS * 2)
+        except KafkaException as error:
+            log.info("cannot check now whether every partition has an owner: %s", error.args[0].str())
+            self._check_owners_at = time.monotonic() + RETRY_SECONDS
+            return
+
+        self._check_owners_at = math.inf
+        if unowned:
+            log.info("no member of the group reads %s; starting a rebalance", unowned)
+            # A static member stays in the group when its client is closed, but leaves when it unsubscribes.
+            client.unsubscribe()
+            self._subscribe(client)
 
     def _rejoin(self) -> None:
         """Replace the client: it cannot seek in a partition after Kafka has refused its offset there."""
@@ -218,6 +253,8 @@ class GroupMember:
 
         client = self._require_client()
         self._pause_while_commits_stall(client)
+        if time.monotonic() >= self._check_owners_at and self.reachable:
+            self._finish_interrupted_rebalance(client)
 
         self._fetching = True
         first = client.poll(poll_seconds)
@@ -452,7 +489,14 @@ class GroupMember:
         # once the client has finished assigning it.
         names = [(p.topic, p.partition) for p in partitions]
         self._to_resume.update(name for name in names if name in self._paused_before)
-        if not names or client is not self._client:
+        if client is not self._client:
+            return
+
+        # Only the first assignment can be a repeated one. Any later one comes from a new rebalance.
+        may_be_repeated = self._can_interrupt_rebalance and not self._was_assigned
+        self._check_owners_at = time.monotonic() + SECOND_ROUND_SECONDS if may_be_repeated else math.inf
+        self._was_assigned = True
+        if not names:
             return
 
         try:

@@ -7,7 +7,7 @@ from concurrent.futures import wait
 from datetime import timedelta
 from typing import Any, Final
 
-from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from outbox_connectors.errors import OutboxError
@@ -90,6 +90,22 @@ class TopicListing:
                 if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
         return by_name
+
+    def find_unowned(self, group: str, topics: Collection[str], seconds: float) -> list[tuple[str, int]]:
+        """Return the partitions of `topics` that the group's last rebalance has assigned to no member.
+
+        There are none while a rebalance is under way. Raises KafkaException.
+        """
+        answer = self.admin.describe_consumer_groups([group], request_timeout=seconds)[group].result()
+        if answer.state is not ConsumerGroupState.STABLE:
+            return []
+
+        unowned = set()
+        for topic, (_, count) in self.describe(topics, seconds).items():
+            unowned |= {(topic, number) for number in range(count)}
+        for member in answer.members:
+            unowned -= {(owned.topic, owned.partition) for owned in member.assignment.topic_partitions}
+        return sorted(unowned)
 
     def require_dead_letter_topic(self, name: str) -> None:
         """Raise Failed if the dead letter topic does not exist.

@@ -16,13 +16,15 @@ from typing import Any
 
 import psycopg
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer as KafkaConsumer
+from confluent_kafka import ConsumerGroupState, Producer
 from uuid_utils.compat import uuid7
 
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Stack
 from outbox_consumers import Event, Timeouts
 from outbox_consumers.errors import FencedConsumer
+from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
 APP = """
@@ -201,6 +203,38 @@ def test_a_member_whose_static_id_is_taken_ends_with_one_clear_line(bench: Bench
         until(lambda: not old.health().healthy, "the old member learns of it at its next heartbeat")
     with pytest.raises(FencedConsumer, match="another process uses the same group"):
         members.close()
+    bench.applied_once()
+
+
+@pytest.mark.slow
+def test_a_static_member_that_died_in_a_rebalance_leaves_no_partition_unread(bench: Bench) -> None:
+    """A member that gives up partitions has to start the round in which they get their next owner."""
+    group = {"group.id": bench.topic, "heartbeat.interval.ms": 300}
+    static = group | {"group.instance.id": "one"}
+    server = {"bootstrap.servers": bench.server.kafka}
+    admin = administrator(server)
+
+    def has_unowned_partition() -> bool:
+        found = admin.describe_consumer_groups([bench.topic])[bench.topic].result(PATIENCE_SECONDS)
+        owned = sum(len(member.assignment.topic_partitions) for member in found.members)
+        is_settled = found.state is ConsumerGroupState.STABLE and len(found.members) == 2
+        return is_settled and owned < bench.partitions
+
+    with ExitStack() as members:
+        dying = KafkaConsumer(server | static | {"partition.assignment.strategy": "cooperative-sticky"})
+        members.callback(dying.close)
+        dying.subscribe([bench.topic], on_revoke=lambda client, partitions: None)
+        until(lambda: dying.poll(0.1) is None and len(dying.assignment()) == bench.partitions)
+
+        # The first member polls no more, so it never gets past the revocation, as if it were killed there.
+        members.enter_context(running(bench.applying(kafka=group)))
+        until(has_unowned_partition, "the end of the first round")
+
+        members.enter_context(running(bench.applying(kafka=static)))
+        for partition in range(bench.partitions):
+            bench.send({"n": partition}, key=str(partition), partition=partition)
+        bench.flush()
+        until(lambda: len(bench.effects()) == bench.partitions, "an event of each partition")
     bench.applied_once()
 
 
