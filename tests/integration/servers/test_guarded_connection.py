@@ -14,7 +14,7 @@ from fixtures.stack import Database
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline.servers import Connection, postgres
-from outbox_pipeline.servers.postgres import trust
+from outbox_pipeline.servers.postgres import guarded_connection, trust
 
 TRAP: LiteralString = """
 CREATE FUNCTION app.trap() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RAISE 'the code ran'; END $$
@@ -116,6 +116,20 @@ def test_a_plain_table_of_a_schemas_owner_is_read_until_it_gets_code(shared: Sha
         shared.as_stranger(f"{HARMLESS_FIRST} CREATE INDEX ON app.events (n) WHERE app.later(); {ARMED}")
         with pytest.raises(Refused):
             conn.execute(READ)
+
+
+def test_a_repeated_check_finds_code_that_has_appeared_since_it_was_planned(
+    shared: SharedDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(guarded_connection, "RECHECK_SECONDS", -1.0)
+    shared.as_superuser("""CREATE TABLE app."it's \\ ""odd" (n int)""")
+    read = sql.SQL("TABLE {}").format(sql.Identifier("app", "it's \\ \"odd"))
+    with shared.session() as conn:
+        for _ in range(3):
+            conn.execute(read)
+        shared.as_superuser("""ALTER TABLE app."it's \\ ""odd" ADD CHECK (app.trap()) NOT VALID""")
+        with pytest.raises(Refused, match="which is not trusted"):
+            conn.execute(read)
 
 
 def test_code_behind_views_of_a_trusted_role_is_found(shared: SharedDatabase) -> None:
