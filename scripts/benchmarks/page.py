@@ -134,7 +134,7 @@ def _for_readme(runs: Sequence[Run], figures: Figures) -> str:
     main = summary.main_table(figures)
     if not main:
         return f"{link} says how `make bench` measures latency and throughput, beside the peers."
-    return f"{main}\n\nAll on one machine with {runs[0].cores} cores; {link} has the method and the peers."
+    return f"{main}\n\nAll on one machine with {runs[0].cores} cores; {link} has the method, the peers and the limits."
 
 
 def _charts(figures: Figures) -> dict[str, tuple[str, str]]:

@@ -39,11 +39,11 @@ CONNECTOR = SummaryRow(
 )
 BACKLOG = SummaryRow("a backlog by CDC", connector.BACKLOG, (connector.TUNED,))
 EACH_EVENT = SummaryRow("a handler for each event", consumers.SINGLE, (consumers.USUAL,))
-BATCHES = SummaryRow("a batch handler", consumers.BULK, (consumers.PLAIN,))
+BATCHES = SummaryRow("a batch handler", consumers.BULK, (consumers.WITH_INBOX,))
 HANDLERS_AND_JOBS = (
     EACH_EVENT,
+    replace(BATCHES, references=(consumers.PLAIN,)),
     BATCHES,
-    SummaryRow("a batch handler", consumers.BULK, (consumers.WITH_INBOX,)),
     *(SummaryRow(f"a handler with {name}", work, (orm.USUAL,)) for name, work in orm.WORKS.items()),
     SummaryRow(
         "handlers that wait 50 ms, 50 at once",
@@ -76,8 +76,11 @@ MAIN_ROWS = (
     ),
     (CONNECTOR, "commit to Kafka, 99th percentile", "{} for Debezium tuned by hand, {} for its defaults"),
     (BACKLOG, "publishing a backlog", "{} for Debezium tuned by hand"),
-    (EACH_EVENT, "a handler for each event", "{} for a hand-written loop with a transaction for each event"),
-    (BATCHES, "a batch handler", "{} for a hand-written loop that does not deduplicate"),
+)
+# These follow at both distances, each beside what somebody would write instead.
+MAIN_HANDLERS = (
+    (EACH_EVENT, "a hand-written loop with an inbox"),
+    (BATCHES, "a hand-written loop over batches, with an inbox"),
 )
 
 
@@ -106,6 +109,18 @@ def main_table(figures: Figures) -> str:
         by_variant = figures[row.work]
         references = [_median(by_variant[name]) for name in row.references]
         cells.append((label, f"**{_median(by_variant[row.variant])}**", compared_with.format(*references)))
+
+    for row, instead in MAIN_HANDLERS:
+        both = _distant(row), row
+        if not all(_is_measured(one, figures) for one in both):
+            return ""
+
+        ours, theirs = (
+            " and ".join(number(median(figures[one.work][name].rounds)) for one in both) + f" {row.work.unit}"
+            for name in (row.variant, *row.references)
+        )
+        label = f"{row.label}, with the database 1 ms away and on loopback"
+        cells.append((label, f"**{ours}**", f"{theirs} for {instead}"))
     return table(("what is measured", "outbox-pipeline", "compared with"), cells)
 
 
