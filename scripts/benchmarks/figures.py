@@ -97,8 +97,8 @@ class Run:
 
     @property
     def is_trial(self) -> bool:
-        """Whether it has too few rounds to mean anything."""
-        return any(len(figure.rounds) < LEAST_ROUNDS for figure in self.figures)
+        """Whether it has too few rounds to mean anything. A part may measure some of its figures once."""
+        return all(len(figure.rounds) < LEAST_ROUNDS for figure in self.figures)
 
     def outcomes(self) -> Iterator[Outcome]:
         """Divide round by round, since a disturbance slows both variants of a round."""

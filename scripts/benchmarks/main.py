@@ -30,7 +30,7 @@ from local_stack.java import FLAGS_VARIABLE
 
 # The parts of the page's full table. The first three warm the servers up for the others.
 DEFAULT = ("connector", "relay", "effect", "writer", "consumers", "concurrency", "jobs", "durable", "orm")
-OTHERS = ("audit", "orm-writes", "webhooks", "faststream", "exactly-once")
+OTHERS = ("audit", "orm-writes", "webhooks", "faststream", "exactly-once", "growth")
 # The arguments of `scripts/stack up` and its environment, for parts that do not run on the usual stack.
 OWN_STACKS: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {
     "rabbitmq": (("postgres", "rabbitmq"), {}),
@@ -40,8 +40,9 @@ PARTS = (*DEFAULT, *OTHERS, *OWN_STACKS)
 ERRORS = (subprocess.SubprocessError, psycopg.Error, KafkaException, ProgramFailed, OSError)
 EPILOG = """\
 Starts a stack of its own and deletes it at the end. A whole run of the default parts, with three rounds or
-more, replaces the figures of the page on performance and of the README. Exit code: 0 measured, even if a
-goal was missed; 1 a part failed, and the figures of the others were printed and saved; 2 wrong usage."""
+more, replaces their figures on the page on performance and in the README, and keeps those of other parts.
+Exit code: 0 measured, even if a goal was missed; 1 a part failed, and the figures of the others were printed
+and saved; 2 wrong usage."""
 
 
 def main(argv: Sequence[str] = sys.argv[1:]) -> None:
@@ -72,10 +73,7 @@ def main(argv: Sequence[str] = sys.argv[1:]) -> None:
         print(f"\n{commit}, {cores} cores, {time.monotonic() - began:.0f} s\n\n{tables(run)}")
         options.json.parent.mkdir(parents=True, exist_ok=True)
         options.json.write_text(json.dumps(asdict(run)))
-        if not (failures or options.only or run.is_trial):
-            page.regenerate([options.json])
-            print(f"\nwrote {page.PAGE.relative_to(ROOT)}")
-        elif options.update_page and not (failures or run.is_trial):
+        if (options.update_page or not options.only) and not (failures or run.is_trial):
             page.update(run)
             print(f"\nupdated {page.PAGE.relative_to(ROOT)}")
     if failures:

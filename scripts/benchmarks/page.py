@@ -14,7 +14,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 
-from benchmarks import connector, effect, relay, shards, summary, writer
+from benchmarks import connector, effect, growth, relay, shards, summary, writer
 from benchmarks.charts import Bar, chart
 from benchmarks.figures import OURS, Figure, Goal, Run, Work, goal_cells, number, spread, with_spread
 from benchmarks.rounds import scaled_events
@@ -26,6 +26,7 @@ RUNS = PAGE.with_suffix(".json")
 README = ROOT / "README.md"
 IMAGES = ROOT / "docs" / "images"
 SIZED_RATES = (200, 1000, 5000, 20_000, 50_000)
+SECONDS_A_DAY = 86_400
 # name: (what it shows, its panels)
 CHARTS = {
     "effect": (
@@ -64,19 +65,24 @@ def regenerate(files: Sequence[Path]) -> None:
 
 
 def update(run: Run) -> None:
+    """Store a run beside the figures that it has not measured, and write page, charts and README."""
+    RUNS.write_text(with_run(RUNS.read_text(), run))
+    regenerate([])
+
+
+def with_run(stored: str, run: Run) -> str:
     """Put the figures and goals of a run in the place of the stored ones for the same works."""
     works = {figure.work for figure in run.figures}
     earlier = [
         replace(
-            stored,
-            figures=tuple(figure for figure in stored.figures if figure.work not in works),
-            goals=tuple(goal for goal in stored.goals if goal.work not in works),
+            one,
+            figures=tuple(figure for figure in one.figures if figure.work not in works),
+            goals=tuple(goal for goal in one.goals if goal.work not in works),
         )
-        for stored in map(Run.of, json.loads(RUNS.read_text()))
+        for one in map(Run.of, json.loads(stored))
     ]
     runs = ",\n".join(json.dumps(asdict(one)) for one in (*earlier, run) if one.figures)
-    RUNS.write_text(f"[\n{runs}\n]\n")
-    regenerate([])
+    return f"[\n{runs}\n]\n"
 
 
 def generated(stored: str) -> dict[Path, str]:
@@ -90,7 +96,9 @@ def generated(stored: str) -> dict[Path, str]:
         "summary": summary.full_table(figures),
         "origin": "\n\n".join(map(_origin, runs)) or NO_RUN,
         "goals": _goals(runs) if runs else NO_RUN,
+        "growth": summary.growth_table(figures) or NO_RUN,
         "sizing": _sizing(figures),
+        "disk": _disk(figures),
         "readme": _for_readme(runs, figures),
     }
     texts = {}
@@ -134,7 +142,8 @@ def _for_readme(runs: Sequence[Run], figures: Figures) -> str:
     main = summary.main_table(figures)
     if not main:
         return f"{link} says how `make bench` measures latency and throughput, beside the peers."
-    return f"{main}\n\nAll on one machine with {runs[0].cores} cores; {link} has the method, the peers and the limits."
+    machine = f"All on one machine with {runs[0].cores} cores"
+    return f"{main}\n\n{machine}; {link} has the method, the peers and the limits."
 
 
 def _charts(figures: Figures) -> dict[str, tuple[str, str]]:
@@ -214,3 +223,27 @@ def _sizing(figures: Figures) -> str:
             f"as one, and four {four / one:.1f}."
         )
     return "\n".join(lines)
+
+
+def _disk(figures: Figures) -> str:
+    """Multiply the bytes of a row, as measured at the large size, by the rows that are kept by default."""
+    if growth.OUTBOX_BYTES not in figures:
+        return NO_RUN
+
+    row_bytes, id_bytes = (
+        median(figures[work][growth.LARGE].rounds) for work in (growth.OUTBOX_BYTES, growth.INBOX_BYTES)
+    )
+    kept_bytes = row_bytes * growth.OUTBOX_DAYS, id_bytes * growth.INBOX_DAYS
+    rows = (
+        (f"{rate:,}", *(number(rate * SECONDS_A_DAY * kept / 1e9) for kept in kept_bytes))
+        for rate in SIZED_RATES
+    )
+    header = (
+        "events a second",
+        f"outbox, GB for {growth.OUTBOX_DAYS} days",
+        f"inbox of one consumer, GB for {growth.INBOX_DAYS} days",
+    )
+    return (
+        f"{table(header, rows)}\n\nWith their indexes, a row of the outbox takes {number(row_bytes)} bytes, "
+        f"and an id in the inbox {number(id_bytes)}."
+    )

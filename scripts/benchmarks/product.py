@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,8 +45,13 @@ class Code:
         return output
 
     @contextmanager
-    def running(self, servers: Servers, module: str, *words: str) -> Iterator[subprocess.Popen[str]]:
-        """Run a module, and kill it and its children at the end. Raises ProgramFailed if it has failed."""
+    def running(
+        self, servers: Servers, module: str, *words: str, accepted: Collection[int] = ()
+    ) -> Iterator[subprocess.Popen[str]]:
+        """Run a module, and kill it and its children at the end.
+
+        Raises ProgramFailed if it has ended with an exit code that is neither 0 nor `accepted`.
+        """
         path = [*(self.folder / package for package in PACKAGES), ROOT / "scripts"]
         environ = {**os.environ, **servers.environ, "PYTHONPATH": os.pathsep.join(map(str, path))}
         environ.pop("OUTBOX_PG_ADMIN", None)  # it would name another server
@@ -69,7 +74,7 @@ class Code:
                 failed = process.poll()
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-                if failed:
+                if failed and failed not in accepted:
                     errors.seek(0)
                     last = "".join(errors.read().strip().splitlines()[-1:])
                     raise ProgramFailed(f"{module} {' '.join(words)} of {self.name} exited {failed}: {last}")
@@ -116,8 +121,9 @@ class Pipeline:
         return (code or self.code).run(self.servers, OUTBOXCTL, "-f", str(self.file), *words)
 
     @contextmanager
-    def relaying(self, *words: str) -> Iterator[subprocess.Popen[str]]:
-        with self.code.running(self.servers, OUTBOXCTL, "-f", str(self.file), "relay", *words) as process:
+    def relaying(self, *words: str, accepted: Collection[int] = ()) -> Iterator[subprocess.Popen[str]]:
+        words = ("-f", str(self.file), "relay", *words)
+        with self.code.running(self.servers, OUTBOXCTL, *words, accepted=accepted) as process:
             yield process
 
     def apply(self) -> list[str]:

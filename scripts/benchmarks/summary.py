@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 
-from benchmarks import concurrency, connector, consumers, durable, effect, jobs, orm, relay, writer
+from benchmarks import concurrency, connector, consumers, durable, effect, growth, jobs, orm, relay, writer
 from benchmarks.figures import OURS, Figure, Work, number
 
 NOT_MEASURED = "not measured"
@@ -122,6 +122,26 @@ def main_table(figures: Figures) -> str:
         label = f"{row.label}, with the database 1 ms away and on loopback"
         cells.append((label, f"**{ours}**", f"{theirs} for {instead}"))
     return table(("what is measured", "outbox-pipeline", "compared with"), cells)
+
+
+def growth_table(figures: Figures) -> str:
+    """Render the costs of each command at both sizes, or nothing if they are not measured."""
+    if growth.ROWS not in figures:
+        return ""
+
+    def at_both_sizes(work: Work) -> list[str]:
+        return [number(median(figures[work][size].rounds)) for size in (growth.SMALL, growth.LARGE)]
+
+    cells = []
+    for command in growth.COMMANDS:
+        works = (growth.work(command, cost) for cost in growth.UNITS)
+        costs = (" → ".join(at_both_sizes(work)) if work in figures else "" for work in works)
+        cells.append((f"`{command}`", *costs))
+
+    header = ("command", "pause in delivery, s", "whole time, s", "memory, MB", "blocks read")
+    small, large = at_both_sizes(growth.ROWS)
+    legend = f"Each cell has the figure for {small} rows, and then that for {large}."
+    return f"{legend}\n\n{table(header, cells)}"
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

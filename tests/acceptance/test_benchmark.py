@@ -7,11 +7,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 
 import pytest
 
-from benchmarks import page, summary
+from benchmarks import growth, page, summary
 from benchmarks.figures import Run
 from benchmarks.main import DEFAULT
 from benchmarks.product import WORKING_TREE
@@ -49,6 +50,21 @@ def test_a_part(servers: Servers, part: str) -> None:
     module = import_module(f"benchmarks.{part}")
     figures = module.measure(Bench(servers, [WORKING_TREE], print, scale=0.02, rounds=1, warm_up_seconds=0))
     check_figures(Run("", "", "", 1, 0.02, tuple(figures), module.GOALS))
+
+
+@pytest.mark.soak
+@pytest.mark.postgres
+@pytest.mark.kafka
+@pytest.mark.connect
+def test_growth_has_every_cost_of_every_command_at_both_sizes(servers: Servers) -> None:
+    figures = growth.measure(Bench(servers, [WORKING_TREE], print, scale=0.002, rounds=1, warm_up_seconds=0))
+    check_figures(Run("", "", "", 1, 0.002, tuple(figures), growth.GOALS))
+
+    costs = (growth.TIME, growth.MEMORY, growth.BLOCKS)
+    found = {(figure.work, figure.variant): figure.rounds[0] for figure in figures}
+    assert {(growth.work(*one), growth.SMALL) for one in product(growth.COMMANDS, costs)} <= found.keys()
+    audited = growth.work("audit", growth.BLOCKS)
+    assert 0 < found[audited, growth.SMALL] < found[audited, growth.LARGE]
 
 
 @pytest.mark.postgres

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from importlib import import_module
 
 import pytest
 
-from benchmarks import effect, page, summary
+from benchmarks import effect, growth, page, summary
 from benchmarks.figures import OURS, Figure, Run, with_revisions
 from benchmarks.main import DEFAULT
 
@@ -33,6 +33,23 @@ def stored(parts: tuple[str, ...], rounds: int = 3) -> str:
     return json.dumps([asdict(Run("make bench", "abcdef01", "2026-01-01", 2, 0.5, figures, tuple(goals)))])
 
 
+def growth_run() -> Run:
+    """Return a run in which the pause of `recover` has three rounds, and all else has one."""
+    amounts = {
+        growth.ROWS: ((100_000,), (2_000_000,)),
+        growth.OUTBOX_BYTES: ((600,), (500,)),
+        growth.INBOX_BYTES: ((200,), (100,)),
+        growth.work("recover", growth.PAUSE): ((5, 4, 5), (6, 5, 7)),
+        growth.work("audit", growth.BLOCKS): ((4000,), (80_000,)),
+    }
+    figures = tuple(
+        Figure(work, size, rounds)
+        for work, both in amounts.items()
+        for size, rounds in zip((growth.SMALL, growth.LARGE), both, strict=True)
+    )
+    return Run("make bench ARGS=--only=growth", "abcdef01", "2026-01-02", 2, 1, figures, growth.GOALS)
+
+
 def test_the_page_its_charts_and_the_readme_show_the_stored_runs() -> None:
     """If not, run `scripts/bench --page`."""
     wanted = page.generated(page.RUNS.read_text("utf-8"))
@@ -40,8 +57,8 @@ def test_the_page_its_charts_and_the_readme_show_the_stored_runs() -> None:
     assert set(page.IMAGES.glob("performance-*")) == wanted.keys() - {page.PAGE, page.README}
 
 
-def test_the_default_parts_fill_the_page_without_naming_a_commit() -> None:
-    texts = page.generated(stored(DEFAULT))
+def test_the_default_parts_and_growth_fill_the_page_without_naming_a_commit() -> None:
+    texts = page.generated(page.with_run(stored(DEFAULT), growth_run()))
     text = texts[page.PAGE]
     assert summary.NOT_MEASURED not in text.lower()
     assert "| quick jobs, 50 at once | **30 jobs/s** | pgqueuer: 20 jobs/s | 1.50 |" in text
@@ -51,6 +68,31 @@ def test_the_default_parts_fill_the_page_without_naming_a_commit() -> None:
         path.name for path in texts if path.suffix == ".svg"
     }
     assert [path for path, content in texts.items() if REVISION in content or "abcdef01" in content] == []
+
+
+def test_the_readme_has_handlers_at_both_distances_beside_loops_that_deduplicate() -> None:
+    rows = [line for line in page.generated(stored(DEFAULT))[page.README].split("\n") if "1 ms away" in line]
+    assert len(rows) == 2
+    assert all("| **30 and 30 events/s** | 20 and 20 events/s" in row for row in rows)
+    assert all(row.endswith("with an inbox |") for row in rows)
+
+
+def test_growth_gives_its_table_its_goal_and_the_disk() -> None:
+    text = page.generated(page.with_run("[]", growth_run()))[page.PAGE]
+    assert "the figure for 100,000 rows, and then that for 2,000,000" in text
+    assert "| `recover` | 5 → 6 |  |  |  |" in text
+    assert "| `audit` |  |  |  | 4,000 → 80,000 |" in text
+    assert "| large size / small size | ≤ 1.5 | 1.25 (1.2 to 1.4), **met** |" in text
+    assert "| 1,000 | 302 | 130 |" in text  # 604.8 million rows of 500 bytes, 1,296 million ids of 100
+
+
+def test_a_run_replaces_only_the_figures_that_it_has_measured() -> None:
+    [default] = map(Run.of, json.loads(stored(DEFAULT)))
+    both = page.with_run(stored(DEFAULT), growth_run())
+    assert list(map(Run.of, json.loads(both))) == [default, growth_run()]
+
+    again = replace(default, day="2026-01-03")
+    assert list(map(Run.of, json.loads(page.with_run(both, again)))) == [growth_run(), again]
 
 
 def test_what_a_run_has_not_measured_is_named_so() -> None:
