@@ -98,6 +98,10 @@ class _Subject:
     rows: int
     found: defaultdict[Work, list[float]] = field(default_factory=lambda: defaultdict(list))
 
+    def capped(self, amount: int) -> int:
+        """Return an amount of work. Only a scale at which it would exceed the small size reduces it."""
+        return min(amount, self.bench.events(SMALL_ROWS))
+
     def note(self, measured: Work, amount: float) -> None:
         self.found[measured].append(round(amount, 4))
         self.bench.log(f"{self.rows:,} rows, {measured.name}: {number(amount)} {measured.unit}")
@@ -185,7 +189,7 @@ def _measure_size(bench: Bench, rows: int) -> dict[Work, list[float]]:
 
 def _fill_outbox(subject: _Subject) -> None:
     """Let the connector deliver the expired rows and then the others, and let `status` compare them all."""
-    pipeline, expired = subject.pipeline, subject.bench.events(EXPIRED_ROWS)
+    pipeline, expired = subject.pipeline, subject.capped(EXPIRED_ROWS)
 
     def await_records(count: int) -> None:
         wait_until(lambda: pipeline.records() >= count, "the backlog is not delivered", every=0.5)
@@ -221,8 +225,8 @@ def _expect(what: str, found: int, wanted: int) -> None:
 
 def _measure_routine(subject: _Subject) -> None:
     """Measure the commands beside which delivery goes on."""
-    pipeline, new = subject.pipeline, subject.bench.events(NEW_EVENTS)
-    _expect("prune has deleted", subject.run("prune")["rows"], subject.bench.events(EXPIRED_ROWS))
+    pipeline, new = subject.pipeline, subject.capped(NEW_EVENTS)
+    _expect("prune has deleted", subject.run("prune")["rows"], subject.capped(EXPIRED_ROWS))
     pipeline.conn.execute("VACUUM ANALYZE outbox")  # or autovacuum would, during another command
     _expect("audit has found", subject.run("audit")["delivered"], subject.rows)
 
@@ -235,7 +239,7 @@ def _measure_routine(subject: _Subject) -> None:
 
 def _measure_recovery(subject: _Subject) -> None:
     """Drop the slot, write events that are therefore lost, and recover them."""
-    pipeline, lost = subject.pipeline, subject.bench.events(NEW_EVENTS)
+    pipeline, lost = subject.pipeline, subject.capped(NEW_EVENTS)
     _compare_new_rows(pipeline)
     _stop_connectors(pipeline)
     pipeline.conn.execute(_DROP_SLOT)
@@ -269,7 +273,7 @@ def _measure_cutovers(subject: _Subject) -> None:
 
 
 def _measure_inbox(subject: _Subject) -> None:
-    pipeline, expired = subject.pipeline, subject.bench.events(EXPIRED_ROWS)
+    pipeline, expired = subject.pipeline, subject.capped(EXPIRED_ROWS)
     dsn, ids = f"--dsn=dbname={pipeline.name}", subject.rows + expired
     pipeline.outboxctl("inbox", "init", dsn)
     pipeline.conn.execute(_FILL_INBOX, {"ids": ids, "kept": subject.rows, "days": INBOX_DAYS})
