@@ -28,6 +28,7 @@ from outbox_pipeline.provision import (
     captured_table,
     database_checks,
     debezium_connector,
+    delete_exemptions,
     external_connector,
     message_rights,
     newer_servers,
@@ -154,6 +155,7 @@ def examine(pipeline: Pipeline) -> Report:
     for shard in pipeline.shards:
         findings += _check_slot(conn, shard.definition)
     findings += _transport_findings(conn, definition)
+    findings += delete_exemptions.check(conn, definition.outbox.table)
 
     unreachable = [
         f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
@@ -196,6 +198,7 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     conn, definition = pipeline.conn, pipeline.definition
     findings = [finding for planned in plan.objects for finding in _plan_findings(planned, plan.command)]
     findings += _transport_findings(conn, definition)
+    findings += delete_exemptions.check(conn, definition.outbox.table)
     findings += destination_of(definition).risks()
     findings += newer_servers.check(conn)
 

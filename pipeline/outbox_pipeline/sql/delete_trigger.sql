@@ -28,6 +28,27 @@ DROP FUNCTION IF EXISTS {function}()
 -- Record that no row is older than the trigger. A dump keeps the comment, and dropping the trigger removes it.
 COMMENT ON TRIGGER keep_rows ON {table} IS {comment}
 
+-- name: delete_trigger_read_exemptions
+-- List the defaults that turn outbox.allow_delete on for new sessions of this database. Needs no privilege.
+-- A role's default for this database overrides its default for all databases. The server's configuration
+-- cannot be read without privileges, but it is what this session has if no default applies to it.
+WITH defaults AS (
+    SELECT s.setrole, s.setdatabase, split_part(entry, '=', 2) AS value
+    FROM pg_db_role_setting AS s, unnest(s.setconfig) AS entry
+    WHERE lower(split_part(entry, '=', 1)) = 'outbox.allow_delete'
+        AND s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+)
+SELECT r.rolname::text AS role, db.datname::text AS database, false AS of_server
+FROM (SELECT DISTINCT ON (setrole) * FROM defaults ORDER BY setrole, setdatabase DESC) AS d
+LEFT JOIN pg_roles AS r ON r.oid = d.setrole
+LEFT JOIN pg_database AS db ON db.oid = d.setdatabase
+WHERE d.value = 'on'
+UNION ALL
+SELECT NULL, NULL, true
+WHERE current_setting('outbox.allow_delete', true) = 'on'
+    AND NOT EXISTS (SELECT FROM defaults WHERE setrole IN (0, (SELECT oid FROM pg_roles WHERE rolname = session_user)))
+ORDER BY 1, 2
+
 -- name: delete_trigger_read
 -- Read the state of the trigger on a table and its partitions. Returns no row if the table lacks it. Catalogs only.
 -- ENABLE and DISABLE give the trigger's row a new xmin, and leave the rows in pg_depend as they were created.

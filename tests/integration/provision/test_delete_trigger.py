@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import LiteralString
 
 import psycopg
 import pytest
+from psycopg import sql
 
 from fixtures.stack import Database
 from outbox_connectors.definition import Partitioning, RowPolicy
+from outbox_connectors.findings import Finding
 from outbox_pipeline import outbox
 from outbox_pipeline.frameworks import ddl
+from outbox_pipeline.provision import delete_exemptions
 from outbox_pipeline.reconciliation import kept_rows
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import delete_trigger
 from support.reconciliation_model import DEFINITION
+from support.waiting import until
 
 pytestmark = pytest.mark.stack
 
@@ -93,3 +98,66 @@ def test_only_an_interruption_changes_what_the_trigger_vouches_for(conn: Connect
     assert not delete_trigger.is_enabled(conn, TABLE)
     conn.execute("ALTER TABLE outbox ENABLE TRIGGER keep_rows")
     assert (delete_trigger.is_enabled(conn, TABLE), has_always_kept_rows(conn)) == (True, False)
+
+
+@pytest.fixture
+def role(conn: Connection, pipeline_name: str) -> Iterator[str]:
+    """A role without privileges, whose name needs quotes."""
+    name = f"Clean-up {pipeline_name}"
+    conn.execute(sql.SQL("CREATE ROLE {}").format(sql.Identifier(name)))
+    yield name
+    conn.execute(sql.SQL("DROP ROLE {}").format(sql.Identifier(name)))
+
+
+def exemptions(database: Database) -> list[Finding]:
+    with database.connect() as new_session:
+        return list(delete_exemptions.check(new_session, TABLE))
+
+
+@pytest.mark.parametrize(
+    ("target", "scope"),
+    [
+        ('ROLE "{role}"', "role {role}"),
+        ('ROLE "{role}" IN DATABASE "{database}"', "role {role} in database {database}"),
+        ('DATABASE "{database}"', "database {database}"),
+        ("ROLE ALL", "all roles"),
+        ("SYSTEM", "the whole server"),
+    ],
+    ids=["role", "role_in_database", "database", "all_roles", "server"],
+)
+def test_a_default_that_allows_deletes_is_named_and_the_step_removes_it(
+    database: Database, conn: Connection, role: str, target: str, scope: str
+) -> None:
+    names = {"role": role, "database": conn.info.dbname}
+    alter = f"ALTER {target.format(**names)}"
+    assert exemptions(database) == []
+
+    conn.execute("SET outbox.allow_delete = off")  # ALTER SYSTEM of older servers wants a known parameter
+    conn.execute(f"{alter} SET outbox.allow_delete = on".encode())
+    try:
+        conn.execute("SELECT pg_reload_conf()")
+        [finding] = until(lambda: exemptions(database), "the reload")
+        assert f"is always on for {scope.format(**names)}:" in finding.cause
+
+        [command] = finding.next_step.commands
+        with database.connect() as new_session:
+            for statement in shlex.split(command)[2::2]:
+                new_session.execute(statement.encode())
+        until(lambda: not exemptions(database), "the reload")
+    finally:
+        conn.execute(f"{alter} RESET outbox.allow_delete".encode())
+        conn.execute("SELECT pg_reload_conf()")
+
+
+def test_a_default_without_an_effect_is_not_reported(database: Database, conn: Connection, role: str) -> None:
+    alter, here = f'ALTER ROLE "{role}"', f'IN DATABASE "{conn.info.dbname}"'
+    conn.execute(f"{alter} IN DATABASE postgres SET outbox.allow_delete = on".encode())
+    assert exemptions(database) == []
+
+    conn.execute(f"{alter} SET outbox.allow_delete = on".encode())
+    conn.execute(f"{alter} {here} SET outbox.allow_delete = off".encode())
+    assert exemptions(database) == []
+
+    conn.execute(f"{alter} {here} RESET outbox.allow_delete".encode())
+    migrate(conn, RowPolicy.DELETED)
+    assert exemptions(database) == []

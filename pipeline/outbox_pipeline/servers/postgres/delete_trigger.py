@@ -30,6 +30,15 @@ class DeleteTrigger:
     table_version: str  # changes when the table is created anew, as by pg_restore and pg_upgrade
 
 
+@dataclass(frozen=True, slots=True)
+class Exemption:
+    """A default that turns `outbox.allow_delete` on, so that the trigger lets these sessions delete rows."""
+
+    role: str | None  # None: every role
+    database: str | None  # None: every database
+    of_server: bool  # it is in the server's configuration, not set with ALTER ROLE or ALTER DATABASE
+
+
 def read(conn: Connection, table: TableName) -> DeleteTrigger | None:
     """Read the trigger's state; None if it does not exist. One query, which needs no privilege."""
     triggers = read_rows(
@@ -42,6 +51,11 @@ def is_enabled(conn: Connection, table: TableName) -> bool:
     """Read whether PostgreSQL refuses to delete the table's rows."""
     trigger = read(conn, table)
     return trigger is not None and trigger.enabled
+
+
+def read_exemptions(conn: Connection) -> list[Exemption]:
+    """Read the defaults that exempt sessions of this database. One query, which needs no privilege."""
+    return read_rows(conn, Exemption, "delete_trigger_read_exemptions")
 
 
 def statement(name: str, table: TableName) -> sql.Composed:

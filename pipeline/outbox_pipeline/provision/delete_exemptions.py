@@ -1,0 +1,57 @@
+"""Report the roles and databases for which `outbox.allow_delete` is always on.
+
+That setting is meant for one transaction. As a default, it lets rows be deleted unnoticed, while `status`
+relies on the trigger of `outbox.rows: kept`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from outbox_connectors.definition import TableName
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.plan import quoted
+from outbox_pipeline.servers.postgres import delete_trigger
+from outbox_pipeline.servers.postgres.delete_trigger import Exemption
+from outbox_pipeline.servers.postgres.shell_commands import psql
+
+
+def check(conn: Connection, table: TableName) -> Iterator[Finding]:
+    """Yield a warning for each default that lets sessions past the table's trigger, if that is enabled."""
+    if not delete_trigger.is_enabled(conn, table):
+        return
+
+    for exemption in delete_trigger.read_exemptions(conn):
+        scope, target = _scope_and_target(exemption)
+        advice = "reset it as a superuser, and use SET LOCAL in each transaction that erases rows on purpose"
+        statements = [f"ALTER {target} RESET outbox.allow_delete"]
+        if exemption.of_server:
+            advice += ". If this warning stays, remove it from postgresql.conf or your connection's options"
+            statements.append("SELECT pg_reload_conf()")
+        else:
+            advice += ". Open sessions keep the setting until they reconnect"
+
+        yield Finding(
+            "delete_always_allowed",
+            Severity.WARNING,
+            f"outbox.allow_delete is always on for {scope}: the trigger on {table} does not stop a DELETE "
+            "there, and a deleted event that was not delivered can be neither noticed nor recovered",
+            NextStep(advice, (psql(*statements),)),
+            "PostgreSQL docs, ALTER ROLE",
+            kind=FindingKind.LOSES_EVENTS,
+        )
+
+
+def _scope_and_target(exemption: Exemption) -> tuple[str, str]:
+    """Return whom the default concerns: in words, and as the part of a statement that follows ALTER."""
+    role, database = exemption.role, exemption.database
+    if role and database:
+        return f"role {role} in database {database}", f"ROLE {quoted(role)} IN DATABASE {quoted(database)}"
+    if role:
+        return f"role {role}", f"ROLE {quoted(role)}"
+    if database:
+        return f"database {database}", f"DATABASE {quoted(database)}"
+    if exemption.of_server:
+        return "the whole server", "SYSTEM"
+    return "all roles", "ROLE ALL"
