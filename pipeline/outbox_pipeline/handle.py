@@ -31,6 +31,20 @@ def lock_key(pipeline_name: str) -> str:
     return f"outbox-pipeline {pipeline_name}"
 
 
+@dataclass(frozen=True, slots=True)
+class LockHolder:
+    """The session that holds a pipeline's lock, as the statement `read_pipeline_lock_holder` returns it."""
+
+    pid: int
+    user: str
+    application: str
+    address: str | None  # None for a Unix socket, and for another role's session without pg_monitor
+
+    def __str__(self) -> str:
+        details = filter(None, (self.application, f"pid {self.pid}", self.address))
+        return f"{self.user} ({', '.join(details)})"
+
+
 def _no_client() -> ConnectClient:
     raise AssertionError("this handle was made without Kafka Connect")
 
@@ -101,9 +115,8 @@ class Pipeline:
 
         deadline, announced = clock() + timeout_seconds, False
         while not next(iter(conn.execute(statements.get("try_pipeline_lock"), key)))[0]:
-            holder = "another session"
-            for pid, user, program, address in conn.execute(statements.get("read_pipeline_lock_holder"), key):
-                holder = f"{user} ({program}, pid {pid}, {address or 'local'})"
+            holders = postgres.read_rows(conn, LockHolder, "read_pipeline_lock_holder", **key)
+            holder = str(holders[0]) if holders else "another session"
 
             if clock() >= deadline:
                 raise error(

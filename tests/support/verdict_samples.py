@@ -8,6 +8,7 @@ from typing import Any
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_pipeline.destinations.protocol import DestinationNames, DestinationSample
+from outbox_pipeline.handle import LockHolder
 from outbox_pipeline.reconciliation import Outcome, OutcomeCount, ReasonCode
 from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords
@@ -167,7 +168,9 @@ SAMPLES: dict[str, list[Sample]] = {
     "records_expired": lasting(
         replace(HEALTHY, gaps=(ExpiredRecords("billing", _TOPIC, "order", 21, 21, int(NOW)).gap(),))
     ),
-    "recovery_running": lasting(with_postgres(down(), recovering_pid=4711)),
+    "recovery_running": lasting(
+        with_postgres(down(), lock_holder=LockHolder(4711, "shop_owner", "outboxctl recover", None))
+    ),
     "relay_behind": lasting(relayed(HEALTHY, **_WAITING)),
     "relay_dead_letters": lasting(relayed(HEALTHY, dead_letters=3, blocking=1)),
     "relay_not_running": lasting(relayed(HEALTHY, workers=0, held=frozenset(), **_WAITING)),

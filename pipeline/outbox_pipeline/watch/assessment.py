@@ -221,6 +221,11 @@ def _warnings(facts: Facts) -> Iterator[str]:
     """Yield the notes that bear on any verdict, such as a failover or a doubt about its figures."""
     sample = facts.sample
     yield from facts.notes
+    if facts.postgres is not None and facts.postgres.lock_holder is not None:
+        yield (
+            f"a session of {facts.postgres.lock_holder} holds the pipeline's lock; "
+            "other commands that change the pipeline wait until it is released"
+        )
     if connector.may_be_frozen(facts):
         yield "the reader's last status update is old, or its clock is behind: the next samples will tell"
     if facts.connect is not None and facts.connect.too_old:

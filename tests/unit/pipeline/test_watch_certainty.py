@@ -12,6 +12,7 @@ import pytest
 from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 from outbox_connectors.findings import Severity
 from outbox_pipeline.connect.transport import NotKafkaConnect
+from outbox_pipeline.handle import LockHolder
 from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past import history
@@ -183,5 +184,8 @@ def test_a_recovery_that_only_resumes_the_connector_is_no_worse_than_its_stop(
     offset: dict[str, Any], stopped_seconds: float, severity: Severity
 ) -> None:
     stopped = with_connect(down(HEALTHY), state="STOPPED", tasks=(), **offset)
-    answer = verdict(with_postgres(with_slot(stopped, inactive_seconds=stopped_seconds), recovering_pid=7))
+    recovery = LockHolder(7, "shop_owner", "outboxctl recover", None)
+    answer = verdict(
+        with_postgres(with_slot(stopped, inactive_seconds=stopped_seconds), lock_holder=recovery)
+    )
     assert (answer.key, answer.severity) == ("recovery_running", severity)

@@ -10,7 +10,7 @@ from typing import Final
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.provision.tables import DAYS_AHEAD
-from outbox_pipeline.servers.postgres.positions import judge
+from outbox_pipeline.servers.postgres.positions import RECOVER, judge
 from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.history import DAY_SECONDS
 from outbox_pipeline.watch.rules import NO_TASK, Diagnosis, Effect, Setup, VerdictKind
@@ -44,21 +44,21 @@ def recovery_running(facts: Facts) -> Diagnosis | None:
     repair, which stays critical until events flow again, in case it hangs. While no events flow, the warning
     also becomes critical if the slot has been unused for too long, or if little time is left.
     """
-    pid = facts.postgres.recovering_pid if facts.postgres else None
-    if pid is None:
+    holder = facts.postgres.lock_holder if facts.postgres else None
+    if holder is None or holder.application != RECOVER:
         return None
 
     status = facts.sample.reconciliation
     delivers = relayed(facts) or (facts.slot is not None and facts.slot.active)
     is_intact = (delivers or _can_resume(facts)) and not (status and status.missing)
 
-    cause = f"outboxctl recover is running (pid {pid} on the database server)"
+    cause = f"outboxctl recover is running (pid {holder.pid} on the database server)"
     if not delivers:
         cause += ", and new events wait until the connector starts again"
     return Diagnosis(
         cause,
         NextStep("wait until it has finished, and leave the connector alone meanwhile"),
-        evidence={"pid": pid},
+        evidence={"pid": holder.pid},
         severity=Severity.WARNING if is_intact else Severity.CRITICAL,
         stalled=None if delivers else down_seconds(facts),  # never below connector_stopped, which it hides
         details=wal_figures(facts),

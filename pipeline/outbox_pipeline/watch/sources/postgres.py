@@ -20,13 +20,13 @@ from outbox_connectors.errors import AccessDenied, Refused, Unreachable
 from outbox_connectors.findings import Finding
 from outbox_pipeline import sql
 from outbox_pipeline.connect import source_server
-from outbox_pipeline.handle import lock_key
+from outbox_pipeline.handle import LockHolder, lock_key
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, shard_layout, trust
 from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges, SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, publication_statement
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
-from outbox_pipeline.servers.postgres.positions import RECOVER, publication_of
+from outbox_pipeline.servers.postgres.positions import publication_of
 from outbox_pipeline.servers.state import gap_table, origin
 from outbox_pipeline.servers.state.gap_table import parse_gaps
 from outbox_pipeline.servers.state.relay_names import RelayNames
@@ -264,7 +264,7 @@ class PostgresSource(_ConnectedSource):
         self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
         sample = replace(sample, gap_table=self._check_gap_table(conn, first(gap_table_lookup), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
-        return replace(sample, relay=relay, recovering_pid=_recovering_pid(lock_holder))
+        return replace(sample, relay=relay, lock_holder=_lock_holder(lock_holder))
 
     def _with_shards(self, sample: PostgresSample, comments: Any, row_filter: str | None) -> PostgresSample:
         """Return a copy of `sample` with information about shards added.
@@ -306,10 +306,9 @@ class PostgresSource(_ConnectedSource):
         return composed.SQL(sql.get("gap_read_open")).format(gap=gap_table.name_of(self._table))
 
 
-def _recovering_pid(lock_holder: psycopg.Cursor[Any]) -> int | None:
-    """Return the pid of the `outboxctl recover` that holds the pipeline's lock, or None."""
-    holders = lock_holder.fetchall() if lock_holder.description else []
-    return next((pid for pid, _, application, _ in holders if application == RECOVER), None)
+def _lock_holder(cursor: psycopg.Cursor[Any]) -> LockHolder | None:
+    row = cursor.fetchone() if cursor.description else None
+    return LockHolder(*row) if row else None
 
 
 @cache

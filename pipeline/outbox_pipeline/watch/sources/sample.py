@@ -14,6 +14,7 @@ from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_connectors.findings import Finding
 from outbox_pipeline.destinations.protocol import DestinationNames, DestinationSample
+from outbox_pipeline.handle import LockHolder
 from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges, SkippedTables
@@ -260,7 +261,7 @@ class PostgresSample:
     relay: RelaySample | None = None  # None: not looked for
     layout: ShardLayout = field(default_factory=ShardLayout)
     other_origin: str | None = None  # says that the pipeline was set up on another database
-    recovering_pid: int | None = None  # the session of an `outboxctl recover` that holds the pipeline's lock
+    lock_holder: LockHolder | None = None  # the session that holds the pipeline's lock
 
     @property
     def needed_wal_bytes(self) -> int:
