@@ -356,6 +356,11 @@ class Kafka:
         """Return the name of the topic for events of this aggregate type."""
         return self.topic.replace("{aggregate_type}", aggregate_type)
 
+    def spec_of(self, topic: str) -> TopicSpec:
+        """Return the settings with which a topic is created: its aggregate type's, or else the defaults."""
+        declared = {spec.name: spec for spec in self.aggregates.values()}
+        return declared.get(topic) or replace(self.defaults, name=topic)
+
 
 @dataclass(frozen=True, slots=True)
 class ConnectAuth:

@@ -26,6 +26,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, record_sample
 from outbox_pipeline.provision import captured_table, delivery_check, tables
 from outbox_pipeline.provision.debezium_connector import HALTED
+from outbox_pipeline.provision.pipeline import create_missing_topics
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.relay.worker_session import read_highest_position
 from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
@@ -112,6 +113,7 @@ def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | N
     connector was stopped or paused, this also runs `provision.apply`, which takes the pipeline's lock,
     creates or updates any of its objects, and so registers the missing connectors.
     """
+    create_missing_topics(pipeline)  # a connector would wait forever for its heartbeat topic
     resumed = [resume(shard, outdated) for shard in pipeline.shards]
     if not all(resumed):
         provision.apply(pipeline)

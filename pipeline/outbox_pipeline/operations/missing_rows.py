@@ -210,13 +210,11 @@ def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: O
     """Create the topics of these rows that do not exist, except those whose names Kafka would refuse."""
     kafka = definition.kafka
     names = topics.TopicNames(open_administrator(kafka))
-    declared = {spec.name: spec for spec in kafka.aggregates.values()}
     needed = dict.fromkeys(row.topic for row in rows)
     possible = [name for name in needed if not names.why_impossible(name)]
     absent = [name for name, state in topics.inspect(kafka, possible).items() if state is None]
 
-    specs = [declared.get(name) or replace(kafka.defaults, name=name) for name in absent]
-    for name in topics.create(kafka, specs):
+    for name in topics.create(kafka, [kafka.spec_of(name) for name in absent]):
         on_progress(f"topic {name}: created")
 
 

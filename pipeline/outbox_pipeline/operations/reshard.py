@@ -31,6 +31,7 @@ from outbox_pipeline import provision
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration, restart_guard
 from outbox_pipeline.connect.client import ConnectClient
+from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, missing_rows, recover, switch
 from outbox_pipeline.operations.cutover import detach
@@ -193,6 +194,8 @@ def _check_new(live: Pipeline, wanted: Definition) -> None:
     )
     refuse_blocked((server.plan_shards(conn, wanted), room, *objects), Refused)
     preflight.check_slot_rights(conn, wanted)
+    topic_steps = (step for step in steps(live.of(wanted)) if step.kind == event_topics.KIND)
+    event_topics.validate(wanted, [step.plan() for step in topic_steps])
     for name in (shard.connect.connector for shard in wanted.shards):
         if live.client.config(name) is not None:
             problem = "already exists and could deliver new events before older ones"

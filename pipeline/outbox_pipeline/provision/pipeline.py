@@ -346,6 +346,13 @@ def apply_while_stopped(pipeline: Pipeline) -> None:
     debezium_connector.register(pipeline, start=False)
 
 
+def create_missing_topics(pipeline: Pipeline) -> None:
+    """Create those topics of the definition that do not exist, and leave the others as they are."""
+    for step in _topic_steps(pipeline.definition, add_partitions=False):
+        if step.plan().state is State.MISSING:
+            _apply_step(step, pipeline)
+
+
 def apply_slots_and_topics(pipeline: Pipeline) -> None:
     """Create the topics and each shard's slot, and add the heartbeat table to the publications.
 
@@ -397,6 +404,7 @@ def check(
       definition, or would restart the connector at a moment when that could lose rows.
     - Failed is raised if Kafka Connect rejects the connector's configuration. Connect needs the table and the
       connector's role to validate it, so this check is skipped until they are ready.
+    - AccessDenied or Failed is raised if Kafka would not create or change a topic.
     - Unsupported is raised if Debezium or Kafka Connect is too old.
     - Unreachable is raised if a server does not answer.
     """
@@ -411,6 +419,7 @@ def check(
         if not debezium_connector.halted(planned) and not repaired_before(planned)
     )
     refuse_blocked(to_apply, error)
+    event_topics.validate(definition, objects)
     wide_publications.refuse_new_tables(pipeline.conn, definition.outbox.table, "gap")
 
     # Connect can validate the configuration only once the table and the connector's role are ready.

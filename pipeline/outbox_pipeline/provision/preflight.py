@@ -15,7 +15,7 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaExcep
 from confluent_kafka.admin import AclOperation, ConfigResource, ResourceType
 from psycopg import sql
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, Kafka, TopicSpec
 from outbox_connectors.errors import AccessDenied, OutboxError, Refused, Unreachable
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
@@ -25,7 +25,7 @@ from outbox_pipeline.reconciliation.checkpoint import Checkpoint
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka import Administrator, open_administrator, topic_reader
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
-from outbox_pipeline.servers.kafka.topics import TopicNames
+from outbox_pipeline.servers.kafka.topics import BROKER_DEFAULT, TopicNames, validate_creation
 from outbox_pipeline.servers.postgres import catalog, outbox_shape, wide_publications
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.state.local_state import find_temporary_folder
@@ -156,9 +156,11 @@ def check_event_topics(
     )
 
     missing = sorted(name for name in written if allowed[name] is None)
-    if missing and not (creates or brokers_may_create_topics(admin)):
+    if creates:
+        validate_creation(definition.kafka, [definition.kafka.spec_of(name) for name in missing])
+    elif missing and not (brokers_may_create_topics(admin) and _may_create(definition.kafka, missing)):
         raise Refused(
-            f"topic {missing[0]} does not exist, and the broker does not create topics automatically",
+            f"topic {missing[0]} does not exist, and the broker does not create it for this user",
             where=admin.servers,
             remedy="make sure that kafka.aggregates lists its aggregate type, and run outboxctl apply "
             "(for a relay, outboxctl relay --init)",
@@ -173,6 +175,15 @@ def check_event_topics(
                 where=admin.servers,
                 remedy="grant the operation to the user of kafka.client",
             )
+
+
+def _may_create(kafka: Kafka, names: Sequence[str]) -> bool:
+    """Return whether this user has the ACL without which a broker creates no topic for its producer."""
+    try:
+        validate_creation(kafka, [TopicSpec(name, BROKER_DEFAULT, BROKER_DEFAULT, {}) for name in names])
+    except AccessDenied:
+        return False
+    return True
 
 
 def list_existing_topics(admin: Administrator, definition: Definition) -> set[str]:

@@ -13,9 +13,12 @@ import requests
 from fixtures.secured import PASSWORD, SecuredShop, add_property, apply_page, await_delivery
 from local_stack import acls, credentials
 from local_stack.exports import variables
+from outbox_pipeline.handle import lock_key
 from support import secured_page as page
 from support.free_port import free_port
 from support.waiting import PATIENCE_SECONDS, until
+
+HEARTBEATS = "shop.public.outbox_heartbeat"
 
 pytestmark = pytest.mark.slow
 
@@ -76,6 +79,25 @@ def test_status_sees_every_server(shop: SecuredShop) -> None:
     assert document["notes"] == []
     assert [group["name"] for group in document["groups"]] == ["billing"]
     assert document["heartbeat"]["allowed"]
+
+
+def test_status_names_the_session_that_holds_the_lock(secured_shop: SecuredShop) -> None:
+    with secured_shop.connect("shop_app", application_name="a forgotten shell") as conn:
+        conn.execute("SELECT pg_advisory_lock(hashtextextended(%s, 0))", [lock_key("shop")])
+        shown = " ".join(secured_shop.attempt("status --interval 0.2 --wait 0 --no-history").out.split())
+        holder = f"shop_app (a forgotten shell, pid {conn.info.backend_pid}, 127.0.0.1)"
+    assert f"{holder} holds the pipeline's lock" in shown
+    until(lambda: "lock" not in " ".join(status(secured_shop)["notes"]), "the end of the session")
+
+
+def test_doctor_names_a_role_that_may_always_delete_rows(secured_shop: SecuredShop) -> None:
+    secured_shop.sql("ALTER ROLE shop_app SET outbox.allow_delete = on")
+    try:
+        findings = secured_shop.attempt("--json doctor").document()["findings"]
+    finally:
+        secured_shop.sql("ALTER ROLE shop_app RESET outbox.allow_delete")
+    causes = {finding["code"]: finding["cause"] for finding in findings}
+    assert "always on for role shop_app" in causes["delete_always_allowed"]
 
 
 def test_an_address_on_the_command_line_gets_the_definitions_logins(secured_shop: SecuredShop) -> None:
@@ -146,6 +168,14 @@ def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.C
                 assert denied.code == 6, denied
                 assert acl.operation in denied.err.splitlines()[-1], denied
         assert "rdkafka" not in capfd.readouterr().err
+
+        # A pipeline that began with the relay has no topic for heartbeats.
+        shop.admin.delete_topics([HEARTBEATS])[HEARTBEATS].result()
+        until(lambda: HEARTBEATS not in shop.admin.list_topics().topics, "the deletion of the topic")
+        without = page.acls_in(f"CREATE on topic `{HEARTBEATS}`")
+        denied = replace(shop, without=without).attempt("switch --to cdc")
+        assert (denied.code, shop.sql("SELECT slot_name FROM pg_replication_slots")) == (6, []), denied.err
+        assert "grant this user CREATE on it" in denied.err
     finally:
         shop.run("switch --to cdc")
     shop.send()
@@ -160,7 +190,18 @@ def test_recover_publishes_what_a_dropped_slot_missed(secured_shop: SecuredShop)
     drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active"
     until(lambda: shop.sql(drop), "the release of the slot", pause_seconds=0.3)
     shop.send()
+    shop.run("send refund 1 Refunded {}")  # its topic does not exist
+
+    denied = replace(shop, without=page.acls_in("CREATE on topic `shop.event.*`")).attempt("recover")
+    slots_afterwards = shop.sql("SELECT slot_name FROM pg_replication_slots")
+    replayed = shop.attempt("replay --aggregate refund 1 --reason test")
     shop.run("recover")
+
+    assert (denied.code, slots_afterwards) == (6, []), denied.err
+    assert "topic shop.event.refund" in denied.err
+    assert "grant this user CREATE on it" in denied.err
+    assert replayed.code == 7, replayed.err
+    assert "topic shop.event.refund does not exist" in replayed.err
     assert shop.run("--json audit").document()["missing"] == []
 
 

@@ -56,6 +56,7 @@ def test_the_connector_runs_with_the_tightest_set_up(secured_shop: SecuredShop) 
         secured_shop.sql(DECODE, "shop_cdc")
 
 
+@pytest.mark.usefixtures("open_billing")
 def test_doctor_finds_open_logins_and_its_advice_closes_them(secured_shop: SecuredShop) -> None:
     shop, logins = secured_shop, ({"database": "billing"}, {"replication": "true"})
     with configured(shop, "pg_hba.conf", OPEN):
@@ -72,6 +73,7 @@ def test_doctor_finds_open_logins_and_its_advice_closes_them(secured_shop: Secur
                 shop.connect("shop_cdc", **login)
 
 
+@pytest.mark.usefixtures("open_billing")
 def test_without_a_superuser_doctor_goes_by_the_right_to_connect(secured_shop: SecuredShop) -> None:
     [found] = role_findings(secured_shop, "shop_owner").values()
     assert "billing, postgres, template1 (pg_hba.conf was not checked" in found["cause"]

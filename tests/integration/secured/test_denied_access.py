@@ -88,6 +88,7 @@ def test_postgres_accepts_no_connection_without_tls(secured_shop: SecuredShop) -
         ("inbox init --table public.other", "shop_watch"),
     ],
 )
+@pytest.mark.usefixtures("open_billing")
 def test_a_missing_grant(secured_shop: SecuredShop, command: str, role: str) -> None:
     assert re.search("permission denied|missing rights", refusal(replace(secured_shop, role=role), command))
 
@@ -170,6 +171,31 @@ def test_a_missing_acl_is_named(secured_shop: SecuredShop, command: str, acl: st
     line = refusal(replace(secured_shop, without=without), command)
     assert f" {missing.operation} on " in line
     assert f"{missing.resource.lower()} {missing.name.removesuffix('*')}" in line
+
+
+@pytest.mark.parametrize(
+    ("operation", "kafka"),
+    [
+        ("CREATE", {"aggregates": {"invoice": {}}}),
+        ("ALTER", {"defaults": {"partitions": 12}}),
+        ("ALTER_CONFIGS", {"defaults": {"config": {"segment.ms": "86400000"}}}),
+    ],
+    ids=["create", "partitions", "config"],
+)
+def test_apply_asks_for_the_acls_of_its_changes_before_its_first_step(
+    secured_shop: SecuredShop, operation: str, kafka: dict[str, object]
+) -> None:
+    without = page.acls_in(f"{operation} on topic `shop.event.*`")
+    shop = replace(secured_shop, without=without, sections={"kafka": kafka})
+    assert f"grant this user {operation} on it" in refusal(shop, "apply --add-partitions")
+
+
+def test_reshard_asks_for_the_acl_for_its_new_topics_before_its_first_step(
+    secured_shop: SecuredShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rights = page.CommandRights("shop_owner", page.acls_in("READ, DESCRIBE_CONFIGS on topic `shop*`"))
+    monkeypatch.setitem(page.RIGHTS, "reshard", rights)
+    assert "grant this user CREATE on it" in refusal(secured_shop, "reshard 2 --dry-run")
 
 
 @pytest.mark.parametrize(

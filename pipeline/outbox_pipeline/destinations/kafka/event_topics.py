@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -109,11 +109,34 @@ def create_or_alter(kafka: Kafka, spec: TopicSpec, planned: ObjectPlan) -> None:
     if planned.state is State.MISSING:
         topics.create(kafka, [spec])
         return
-    fields = {change.field: change.want for change in planned.changes}
-    if "partitions" in fields:
-        topics.add_partitions(kafka, {spec.name: int(fields.pop("partitions"))})
-    if fields:
-        topics.alter_config(kafka, {spec.name: fields})
+    counts, properties = _requested_changes([planned])
+    topics.add_partitions(kafka, counts)
+    topics.alter_config(kafka, properties)
+
+
+def validate(definition: Definition, objects: Iterable[ObjectPlan]) -> None:
+    """Ask Kafka whether it would create or change the topics among `objects` as planned. Changes nothing.
+
+    Raises what `create_or_alter` would raise, such as AccessDenied for a missing ACL.
+    """
+    plans = [planned for planned in objects if planned.kind == KIND]
+    missing = {planned.name for planned in plans if planned.state is State.MISSING}
+    topics.validate_creation(definition.kafka, [spec for spec in specs(definition) if spec.name in missing])
+
+    counts, properties = _requested_changes(planned for planned in plans if planned.state is State.DIFFERENT)
+    topics.validate_changes(definition.kafka, counts, properties)
+
+
+def _requested_changes(plans: Iterable[ObjectPlan]) -> tuple[dict[str, int], dict[str, dict[str, str]]]:
+    """Return the new numbers of partitions and the new properties, each by the name of the topic."""
+    counts: dict[str, int] = {}
+    properties: dict[str, dict[str, str]] = {}
+    for planned in plans:
+        fields = {change.field: change.want for change in planned.changes}
+        if "partitions" in fields:
+            counts[planned.name] = int(fields.pop("partitions"))
+        properties[planned.name] = fields
+    return counts, properties
 
 
 def remove(definition: Definition, name: str) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from threading import Lock
 from typing import Any, Final
 
@@ -147,8 +147,7 @@ class TopicLimits:
         try:
             found = topics.inspect(kafka, [name])[name]
             if found is None:
-                known = {spec.name: spec for spec in kafka.aggregates.values()}
-                topics.create(kafka, [known.get(name) or replace(kafka.defaults, name=name)])
+                topics.create(kafka, [kafka.spec_of(name)])
                 found = topics.inspect(kafka, [name])[name]
         except AccessDenied as error:
             raise RefusedBatch(Fault.TOPIC, f"{error.problem}; {error.remedy}", at) from error

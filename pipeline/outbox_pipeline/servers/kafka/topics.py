@@ -31,6 +31,7 @@ from outbox_connectors.shared.service import backoff
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, Result, open_administrator
 
+BROKER_DEFAULT = -1  # as the number of partitions or replicas of a new topic (KIP-464)
 POLL_SECONDS = 0.05
 SECONDS = time_limits.KAFKA_ADMIN
 _UNKNOWN = KafkaError.UNKNOWN_TOPIC_OR_PART
@@ -103,6 +104,12 @@ def inspect(
     }
 
 
+def validate_creation(kafka: Kafka, specs: Sequence[TopicSpec]) -> None:
+    """Raise the error that `create` would raise, such as AccessDenied. Creates nothing."""
+    if specs:
+        _request_creation(open_administrator(kafka), specs, validate_only=True)
+
+
 def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
     """Create topics, wait until they are writable, and return the names of the newly created ones.
 
@@ -113,15 +120,7 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
         return ()
 
     admin = open_administrator(kafka)
-    wanted = [
-        NewTopic(
-            spec.name, spec.partitions, replication_factor=spec.replication_factor, config=dict(spec.config)
-        )
-        for spec in specs
-    ]
-    answers = admin.client.create_topics(wanted, request_timeout=SECONDS)
-    created = _await_results(admin, answers, "CREATE", "created", ignored=KafkaError.TOPIC_ALREADY_EXISTS)
-
+    created = _request_creation(admin, specs, validate_only=False)
     _await_ready(
         admin,
         [spec.name for spec in specs],
@@ -129,7 +128,20 @@ def create(kafka: Kafka, specs: Sequence[TopicSpec]) -> tuple[str, ...]:
             state is not None and all(partition.leader is not None for partition in state.partitions)
         ),
     )
-    return tuple(created)
+    return created
+
+
+def _request_creation(
+    admin: Administrator, specs: Sequence[TopicSpec], *, validate_only: bool
+) -> tuple[str, ...]:
+    wanted = [
+        NewTopic(
+            spec.name, spec.partitions, replication_factor=spec.replication_factor, config=dict(spec.config)
+        )
+        for spec in specs
+    ]
+    answers = admin.client.create_topics(wanted, request_timeout=SECONDS, validate_only=validate_only)
+    return tuple(_await_results(admin, answers, "CREATE", "created", ignored=KafkaError.TOPIC_ALREADY_EXISTS))
 
 
 def add_partitions(kafka: Kafka, counts: Mapping[str, int]) -> None:
@@ -141,9 +153,7 @@ def add_partitions(kafka: Kafka, counts: Mapping[str, int]) -> None:
     if not counts:
         return
     admin = open_administrator(kafka)
-    wanted = [NewPartitions(name, total) for name, total in counts.items()]
-    for name, future in admin.client.create_partitions(wanted, request_timeout=SECONDS).items():
-        _await_results(admin, {name: future}, "ALTER", f"expanded to {counts[name]} partitions")
+    _request_partitions(admin, counts, validate_only=False)
     _await_ready(
         admin,
         list(counts),
@@ -160,16 +170,41 @@ def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str]]) -> None
         return
 
     admin = open_administrator(kafka)
-    resources = [_alter_request(name, properties) for name, properties in changes.items() if properties]
-    answers = admin.client.incremental_alter_configs(resources, request_timeout=SECONDS)
-    _await_results(
-        admin, {resource.name: future for resource, future in answers.items()}, "ALTER_CONFIGS", "changed"
-    )
+    _request_config(admin, changes, validate_only=False)
 
     for _ in backoff.pace_attempts(SECONDS, POLL_SECONDS):
         if _has_changes(read_configs(admin, list(changes), SECONDS), changes):
             return
     raise Failed("the broker accepted the new topic properties but does not report them", where=admin.servers)
+
+
+def validate_changes(
+    kafka: Kafka, counts: Mapping[str, int], changes: Mapping[str, Mapping[str, str]]
+) -> None:
+    """Raise the error that `add_partitions` or `alter_config` would raise. Changes nothing."""
+    if counts:
+        _request_partitions(open_administrator(kafka), counts, validate_only=True)
+    if any(changes.values()):
+        _request_config(open_administrator(kafka), changes, validate_only=True)
+
+
+def _request_partitions(admin: Administrator, counts: Mapping[str, int], *, validate_only: bool) -> None:
+    wanted = [NewPartitions(name, total) for name, total in counts.items()]
+    answers = admin.client.create_partitions(wanted, request_timeout=SECONDS, validate_only=validate_only)
+    for name, future in answers.items():
+        _await_results(admin, {name: future}, "ALTER", f"expanded to {counts[name]} partitions")
+
+
+def _request_config(
+    admin: Administrator, changes: Mapping[str, Mapping[str, str]], *, validate_only: bool
+) -> None:
+    resources = [_alter_request(name, properties) for name, properties in changes.items() if properties]
+    answers = admin.client.incremental_alter_configs(
+        resources, request_timeout=SECONDS, validate_only=validate_only
+    )
+    _await_results(
+        admin, {resource.name: future for resource, future in answers.items()}, "ALTER_CONFIGS", "changed"
+    )
 
 
 def _alter_request(name: str, properties: Mapping[str, str]) -> ConfigResource:
