@@ -20,7 +20,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Final, TypeAlias
 
-from outbox_connectors.errors import OutboxError
+from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_connectors.shared.service.health_port import Monitored, open_health_port
 from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, require_posix, trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
@@ -85,8 +85,8 @@ class Fleet:
     def run(self, stop: threading.Event) -> None:
         """Run the child processes until `stop` is set or SIGTERM or SIGINT arrives, then stop them.
 
-        Raises Failed if a child reports a fatal error. An unreachable database or broker is fatal only when
-        a child starts for the first time. If a restarted child cannot connect, it is restarted again later.
+        Raises Failed if a child reports a fatal error, and Unreachable if a child cannot use the database or
+        the broker at its first start. If a restarted child cannot connect, it is restarted again later.
         """
         supervisor = Supervisor(
             list(self._places),
@@ -117,14 +117,15 @@ class Fleet:
         self._places[place].reason, self._places[place].temporary = str(reason), bool(temporary)
 
     def handle_exit(self, ended: ProcessExit) -> bool:
-        """Return whether to restart a child that has exited. Raises Failed if it reported a fatal error."""
+        """Return whether to restart a child that has exited. Raises as `run` for a fatal error."""
         member = self._places[ended.place]
         if ended.stopping:
             if ended.code != 0:
                 self._report_exit(member.name)
             return False
         if member.reason and not (member.temporary and member.crashes):
-            raise Failed(f"{ended.place} cannot work: {member.reason}")
+            kind = Unreachable if ended.code == ExitCode.UNREACHABLE else Failed
+            raise kind(f"{ended.place} cannot work: {member.reason}")
         member.crashes += 1
         self._report_exit(member.name)
         outcome = f"cannot work: {member.reason}" if member.reason else f"ended with {_described(ended.code)}"

@@ -73,7 +73,8 @@ def check_before_cutover(
         try:
             check()
         except OutboxError as error:
-            errors.append(error)
+            if str(error) not in map(str, errors):  # two checks may meet the same outage
+                errors.append(error)
 
     if errors:
         first, *rest = errors

@@ -158,8 +158,7 @@ class KafkaClients(Topics):
 
     def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
         """Return each topic's id and offsets. Raises KafkaException if a topic is just coming or going."""
-        self._admin.client.poll(0)
-        self._admin.reasons.clear()
+        self._admin.forget_reasons()
         self._offsets.forget_reasons()
 
         legal = [name for name in names if _LEGAL_TOPIC.fullmatch(name)]

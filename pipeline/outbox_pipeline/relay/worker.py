@@ -20,7 +20,7 @@ from typing import Any, Final
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import AccessDenied, Failed, Unreachable
+from outbox_connectors.errors import AccessDenied, Failed, LoginFailed, Unreachable
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.protocol import Abandoned, Fenced, RefusedBatch, UnconfirmedBatch
@@ -298,6 +298,11 @@ class RelayWorker:
     def _wait_for_broker(self, owned: StripePublisher, error: Unreachable) -> None:
         if owned.phase is Phase.TAKING or isinstance(error, AccessDenied):
             raise error
+        if isinstance(error, LoginFailed):
+            # Without transactions, the first batch is the first use of the login.
+            if not self.counters.batches:
+                raise error
+            self._on_progress(f"{error}; trying again")
         if isinstance(error, UnconfirmedBatch):
             self.counters.refused += 1
             owned.attempts = error.attempts_to_count(owned.attempts)

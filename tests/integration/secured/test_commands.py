@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import requests
 
-from fixtures.secured import PASSWORD, SecuredShop, add_property, apply_page, await_delivery
+from fixtures.secured import MARK, PASSWORD, SecuredShop, add_property, apply_page, await_delivery
 from local_stack import acls, credentials
 from local_stack.exports import variables
 from outbox_pipeline.handle import lock_key
@@ -162,6 +162,11 @@ def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.C
             assert shop.sql("TABLE outbox") == []
         assert until(lambda: status(shop)["relay"], "a sample of the relay")["dead_letters"] == 0
         shop.send()
+        wrong_secret = replace(shop, login="oidc", environ={"OUTBOX_KAFKA_PASSWORD": MARK})
+        for options in ("", "--transactions off"):
+            with wrong_secret.started(f"relay {options} --until-empty --mode archive") as (process, log):
+                assert process.wait(PATIENCE_SECONDS) == 6
+            assert "the login failed" in log.read_text().splitlines()[-1]
         for acl in sorted(page.RIGHTS["relay"].acls):
             if acl.name.startswith("shop.relay"):
                 denied = replace(shop, without=frozenset({acl})).attempt("relay --until-empty --mode archive")

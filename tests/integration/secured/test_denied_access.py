@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import shutil
 import time
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +16,8 @@ import pytest
 
 from fixtures.secured import MARK, SecuredShop
 from local_stack import certificates
+from outbox_connectors.errors import LoginFailed
+from outbox_pipeline.watch.sources.kafka import KafkaSource
 from support import secured_page as page
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -22,6 +25,7 @@ TAIL = f"tail --from-beginning --max 1 --timeout {PATIENCE_SECONDS}"
 PROGRESS = re.compile(r"reading shop\..*|comparing the rows with the topics")
 MAINTAIN = "inbox maintain billing:app"
 CONSUME = "consume billing:app --log-level warning"
+DURABLE = "consume billing:durable --log-level warning"
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +47,7 @@ def faults(secured_shop: SecuredShop, tmp_path_factory: pytest.TempPathFactory) 
 
 def refusal(shop: SecuredShop, command: str) -> str:
     """Return the one line of a command that must end with exit code 6."""
-    if command == CONSUME:  # it sets up logging for its whole process
+    if command in (CONSUME, DURABLE):  # it sets up logging for its whole process
         with shop.started(command) as (process, log):
             code, said = process.wait(PATIENCE_SECONDS), log.read_text()
     else:
@@ -124,13 +128,37 @@ def test_kafka_refuses(
 
 @pytest.mark.parametrize(
     ("login", "command"),
-    [("scram", CONSUME), ("oidc", CONSUME), ("oidc", TAIL), ("oauth_cb", "audit"), ("oauth_cb", CONSUME)],
+    [
+        ("scram", CONSUME),
+        *(("oidc", command) for command in (CONSUME, DURABLE, TAIL, MAINTAIN, "audit", "apply", "recover")),
+        ("oidc", "switch --to relay"),
+        ("oidc", "replay --since 2026-01-01T00:00:00Z --reason test"),
+        ("oauth_cb", "audit"),
+        ("oauth_cb", CONSUME),
+    ],
 )
 def test_a_wrong_secret_names_the_properties_of_its_login(
     secured_shop: SecuredShop, login: str, command: str
 ) -> None:
     line = refusal(replace(secured_shop, login=login, environ={"OUTBOX_KAFKA_PASSWORD": MARK}), command)
     assert ("sasl.password" if login == "scram" else "sasl.oauthbearer.* or oauth_cb") in line
+
+
+@pytest.mark.parametrize("login", ["scram", "oidc"])
+def test_status_names_a_wrong_secret(secured_shop: SecuredShop, login: str) -> None:
+    shop = replace(secured_shop, login=login, environ={"OUTBOX_KAFKA_PASSWORD": MARK})
+    command = "--json status --interval 0.2 --wait 0 --no-history"
+    # On a busy machine the refusal may come later than status waits for any server.
+    until(lambda: "the login failed" in shop.attempt(command).document()["cause"], "the refusal")
+
+
+def test_a_wrong_oidc_secret_is_named_in_every_sample(secured_shop: SecuredShop) -> None:
+    """The client reports it only every ten seconds."""
+    shop = replace(secured_shop, login="oidc", environ={"OUTBOX_KAFKA_PASSWORD": MARK})
+    with closing(KafkaSource(shop.definition("watch").kafka, ["billing"])) as source:
+        for _ in range(3):
+            with pytest.raises(LoginFailed, match="invalid_client"):
+                source.look()
 
 
 @pytest.mark.parametrize(

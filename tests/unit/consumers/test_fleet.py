@@ -51,9 +51,9 @@ threading.Thread(target=watch, daemon=True).start()
 roles = {name: fleet.Role(run, told.set, None) for name, run in (("a", first), ("b", second))}
 try:
     fleet.Fleet(roles, lambda name: None, grace=60.0).run(stop)
-except Failed as error:
+except (Failed, Unreachable) as error:
     print(error)
-    sys.exit(1)
+    sys.exit(error.exit_code)
 """
 
 
@@ -62,7 +62,7 @@ except Failed as error:
     [
         ("killed", 0, 2),
         ("killed,away,standby,away", 0, 5),  # the others wait for the servers, and so does who comes anew
-        ("away", 1, 1),  # at the first start it is the settings that are wrong
+        ("away", 6, 1),  # at the first start it is the settings that are wrong
         ("killed,cannot", 1, 2),
     ],
 )
@@ -80,7 +80,7 @@ def test_a_restarted_process_may_find_a_server_unreachable(
     assert done.returncode == code, done.stdout + done.stderr
     assert len(list(tmp_path.glob("first.*"))) == begun
     assert len(list(tmp_path.glob("second.*"))) == 1
-    assert ("cannot work" in done.stdout) == (code == 1)
+    assert ("cannot work" in done.stdout) == (code != 0)
 
 
 SLOW_START = """

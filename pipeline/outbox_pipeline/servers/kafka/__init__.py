@@ -58,6 +58,7 @@ TO_THE_END: Final[Mapping[str, Any]] = {
 
 # Only a changed configuration fixes these errors, so waiting for the time-out is pointless.
 PERMANENT_ERRORS = frozenset({KafkaError._AUTHENTICATION, KafkaError._SSL, KafkaError._RESOLVE})
+_LOGIN_ATTEMPTS: Final = 3  # a consumer reports its errors only between two requests
 # Without a definition file, `kafka.client` is empty if no address was given and none was found.
 UNKNOWN_ADDRESS = "Kafka's address is not known"
 GIVE_ADDRESS = "set OUTBOX_KAFKA_BOOTSTRAP to the brokers' address"
@@ -94,6 +95,16 @@ class Administrator:
     client: AdminClient
     clock: Callable[[], float]
     reasons: list[KafkaError] = field(default_factory=list)
+    has_answered: bool = False
+
+    def forget_reasons(self) -> None:
+        """Discard the errors from before the next request. Those of a client without an answer yet stay.
+
+        A client logs in when it is created, and reports a refused OIDC secret only every ten seconds.
+        """
+        if self.has_answered:
+            self.client.poll(0)  # runs the error callback
+            self.reasons.clear()
 
     def wait(
         self,
@@ -119,11 +130,14 @@ class Administrator:
         error = future.exception()
         if not isinstance(error, KafkaException):
             note_answer()
+            self.has_answered = True
             return future.result()
 
         code = error.args[0].code()
         if code in UNREACHABLE_ERRORS:
             raise unreachable(self.servers, self.reasons) from error
+
+        self.has_answered = True
         if code in AUTHORIZATION_ERRORS:
             raise missing_acl(operation, resource, self.servers) from error
         # A copy: the future's own would form a cycle with its traceback, which keeps this client, its threads
@@ -233,12 +247,15 @@ def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> 
     Without this check, the consumer's first request would fail only after a long time-out. Call this before
     assigning partitions: it polls the consumer and would discard any record that it gets.
     """
-    try:
-        consumer.list_topics(timeout=time_limits.KAFKA_LOGIN)
-    except KafkaException as error:
-        consumer.poll(0)  # runs the error callback
-        if any(reason.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) for reason in reasons):
-            raise unreachable(servers, reasons) from error
+    for _ in range(_LOGIN_ATTEMPTS):
+        try:
+            consumer.list_topics(timeout=time_limits.KAFKA_LOGIN / _LOGIN_ATTEMPTS)
+        except KafkaException as error:
+            consumer.poll(0)  # runs the error callback
+            if any(reason.code() in (KafkaError._AUTHENTICATION, KafkaError._SSL) for reason in reasons):
+                raise unreachable(servers, reasons) from error
+        else:
+            return
 
 
 def list_readable_topics(

@@ -29,6 +29,7 @@ from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,
     UNREACHABLE_ERRORS,
+    await_login,
     is_forbidden,
     list_readable_topics,
     open_groupless_consumer,
@@ -75,14 +76,22 @@ class OffsetReader:
         self._clock, self._sleep = clock, sleep
         self._servers = place(kafka)
         self._reasons: list[KafkaError] = []
+        self._logs_in = kafka.client.get("security.protocol", "plaintext").lower() != "plaintext"
+        self._is_connected = False  # its last request was answered
         # Return the end of the log, not of the last finished transaction, without waiting for one.
         settings = {"isolation.level": "read_uncommitted"}
         self._consumer = open_groupless_consumer(kafka, group, settings, self._reasons)
 
     def forget_reasons(self) -> None:
-        """Discard recorded connection errors so they are not reported as the cause of a later failure."""
+        """Discard recorded connection errors so they are not reported as the cause of a later failure.
+
+        A failed login stays while it is the latest error of a client that is not connected, because a refused
+        OIDC secret is reported only every ten seconds.
+        """
         self._collect_reasons()
-        self._reasons.clear()
+        del self._reasons[:-1]
+        if self._is_connected or all(reason.code() != KafkaError._AUTHENTICATION for reason in self._reasons):
+            self._reasons.clear()
 
     def read_partitions(self, expected: Collection[str] = ()) -> dict[str, list[int]]:
         """Return every topic with its partitions.
@@ -139,6 +148,9 @@ class OffsetReader:
 
     def _ask_once(self, call: Callable[[], Answer]) -> Answer:
         """Make a request. Raises AccessDenied or Unreachable, and KafkaException for any other error."""
+        if self._logs_in and not self._is_connected:
+            await_login(self._consumer, self._reasons, self._servers)
+
         try:
             answer = call()
         except KafkaException as error:
@@ -151,10 +163,12 @@ class OffsetReader:
                     remedy="grant this user DESCRIBE on the topics and the groups",
                 ) from error
             if reason.code() in UNREACHABLE_ERRORS:
+                self._is_connected = False
                 raise unreachable(self._servers, self._reasons or [reason]) from error
             raise
 
         note_answer()
+        self._is_connected = True
         return answer
 
     def _collect_reasons(self) -> None:

@@ -204,7 +204,7 @@ class KafkaSource:
         if not self._groups:
             return ()
         with clients.admins.borrow(lambda: open_administrator(self._kafka, clock=self._clock)) as admin:
-            admin.reasons.clear()
+            admin.forget_reasons()
             described = admin.client.describe_consumer_groups(list(self._groups))
             return tuple(
                 self._read_group(admin, name, described[name], reader)
