@@ -392,11 +392,7 @@ def _ask_status(connect: ConnectTarget, target: Target) -> _StatusAnswer:
 
 def _find_uncreated_topics(definition: Definition, facts: Facts) -> list[str]:
     """Return the topics of the captured tables that are missing, if the brokers are known to create none."""
-    if facts.kafka is None or facts.postgres is None or facts.postgres.listing is None:
-        return []
-
-    needed = {topic for table in facts.postgres.listing.asked if not table.unknown for topic in table.topics}
-    missing = sorted(needed - facts.kafka.totals().keys())
+    missing = facts.missing_table_topics()
     if not missing or preflight.brokers_may_create_topics(open_administrator(definition.kafka)):
         return []
     return missing

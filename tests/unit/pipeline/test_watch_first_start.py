@@ -11,7 +11,7 @@ from outbox_pipeline.connect.source_server import on_same_slot
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables, ConnectorPrivileges, SourceTable
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
-from outbox_pipeline.watch.sources.sample import DiskSample, TaskSample, WatchedNames
+from outbox_pipeline.watch.sources.sample import DiskSample, SentTable, TaskSample, WatchedNames
 from support import watch_samples as samples
 from support.watch_samples import MIB, later, verdict, with_connect, with_postgres, with_slot
 
@@ -157,11 +157,13 @@ def test_an_unpublished_signal_table_is_named() -> None:
 def test_a_topic_that_nobody_creates_is_named(heartbeat: str, topic: str) -> None:
     config = {**(samples.CONNECT.config or {}), "topic.prefix": "shop", "heartbeat.interval.ms": heartbeat}
     blocked = with_connect(TABLES, config=config, offset_lsn=None)
-    blocked = with_postgres(blocked, written_tables=("public.orders",))
+    tables = (("public.orders", True), ("public.empty", False), ("public.größen", True))
+    blocked = with_postgres(blocked, sent_tables=tuple(SentTable(*table) for table in tables))
     blocked = replace(blocked, kafka=replace(samples.KAFKA, heartbeat_topic=False))
     answer = verdict(blocked, later(blocked, 2))
     assert answer.key == "kafka_not_acking"
     assert topic in answer.cause
+    assert answer.evidence["missing_topics"] == list(dict.fromkeys([topic, "shop.public.orders"]))
 
 
 @pytest.mark.parametrize("names", [samples.NAMES, NAMES], ids=["outbox", "tables"])

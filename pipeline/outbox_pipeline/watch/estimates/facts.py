@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise, takewhile
 
+from outbox_connectors.connector.table_topics import table_topics
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_pipeline.destinations.protocol import DestinationSample
 from outbox_pipeline.servers.kafka.unread_records import COUNTED, Unread
@@ -175,6 +176,26 @@ class Facts:
         """The sample of the relay's destination; empty if it has no source or did not answer."""
         answer = self.sample.destination
         return answer if isinstance(answer, DestinationSample) else DestinationSample()
+
+    def missing_table_topics(self, *, only_with_rows: bool = False) -> list[str]:
+        """Return the sorted names of the topics that a connector of ordinary tables needs and Kafka lacks.
+
+        A topic is left out unless its name is certain. With `only_with_rows`, empty tables do not count.
+        """
+        if self.connect is None or self.kafka is None or self.postgres is None:
+            return []
+        config = self.connect.config or {}
+        topics = table_topics(config)
+        if topics.unknown or not config.get("topic.prefix"):
+            return []
+
+        needed = set()
+        for table in self.postgres.sent_tables:
+            # The topic for a name that is not ASCII depends on the worker's character set.
+            topic = topics.topic_of(table.name) if table.name.isascii() else None
+            if topic and (table.may_have_rows or not only_with_rows):
+                needed.add(topic)
+        return sorted(needed - self.kafka.totals().keys())
 
     def unreachable(self, source: str) -> UnreachableSource | None:
         """Return the reason why the server `source` counts as unreachable, or None if it does not.

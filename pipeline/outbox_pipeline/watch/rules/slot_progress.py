@@ -168,9 +168,8 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
     no_offset = connect.offset_known and connect.offset_lsn is None
     in_snapshot = no_offset and view.get("snapshot.mode", "initial") == "initial"
     is_stalled = bool(facts.waiting.count) and unacknowledged_seconds(facts) >= facts.thresholds.stuck
-    if (in_snapshot or is_stalled) and view.get("topic.prefix") and not topics.unknown:
-        needed = filter(None, map(topics.topic_of, postgres.written_tables))
-        missing += sorted(set(needed) - set(kafka.totals()))
+    if in_snapshot or is_stalled:
+        missing += facts.missing_table_topics(only_with_rows=True)
     if not missing:
         return None
 

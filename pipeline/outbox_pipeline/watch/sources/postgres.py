@@ -23,7 +23,7 @@ from outbox_pipeline.connect import source_server
 from outbox_pipeline.handle import LockHolder, lock_key
 from outbox_pipeline.provision import captured_table
 from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, shard_layout, trust
-from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges, SkippedTables
+from outbox_pipeline.servers.postgres.captured_tables import OF_POSTGIS, ConnectorPrivileges, SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, publication_statement
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.positions import publication_of
@@ -36,6 +36,7 @@ from outbox_pipeline.watch.sources.sample import (
     GapTable,
     OutboxSample,
     PostgresSample,
+    SentTable,
     ServerSample,
     ServerSettings,
     TableListing,
@@ -402,7 +403,7 @@ class TablesSource(_ConnectedSource):
         self._reconfigured_at = -inf
         self._first_live_config: Mapping[str, str] | None = None
         self._no_heartbeat: Finding | None = None
-        self._written: tuple[str, ...] = ()
+        self._sent: tuple[SentTable, ...] = ()
         self._moved: list[str] = []  # the properties of _SOURCE that differ from it
 
     def follow(
@@ -444,7 +445,7 @@ class TablesSource(_ConnectedSource):
                 self._conn.execute(sql.get("watch_session"), TIMEOUTS)
                 self._next_listing_at = -inf  # this may be a new server, with other oids
             sample = self._look(self._conn)
-            return replace(sample, no_heartbeat=self._no_heartbeat, written_tables=self._written)
+            return replace(sample, no_heartbeat=self._no_heartbeat, sent_tables=self._sent)
         except psycopg.Error as error:
             self.close()
             raise Unreachable(_describe_failure(error)) from error
@@ -511,9 +512,13 @@ class TablesSource(_ConnectedSource):
         self._other_counts = self._read_row_counts(conn, self._listing.others)
         self._no_heartbeat = captured_table.missing_heartbeat(live) if self._config else None
 
-        oids = set(self._tables)
-        written = (table for table in live.tables if table.oid in oids and table.may_have_rows)
-        self._written = tuple(table.root if live.via_root else table.name for table in written)
+        # No change is expected of an empty table that nobody asks for, such as the signal table.
+        asked_oids = {oid for table in self._listing.asked for oid in table.oids}
+        self._sent = tuple(
+            SentTable(table.root if live.via_root else table.name, table.may_have_rows)
+            for table in live.captured
+            if (table.may_have_rows or table.oid in asked_oids) and not table.name.endswith(OF_POSTGIS)
+        )
 
         took = time.monotonic() - began
         shortest, longest = LISTING_SECONDS

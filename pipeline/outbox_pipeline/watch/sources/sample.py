@@ -212,6 +212,14 @@ class AskedTable:
 
 
 @dataclass(frozen=True, slots=True)
+class SentTable:
+    """A table whose changes reach the connector."""
+
+    name: str  # schema.table, under which they are sent; for a partition, that may be its root
+    may_have_rows: bool
+
+
+@dataclass(frozen=True, slots=True)
 class TableListing:
     """The tables of a database, divided by whether a connector asks for them."""
 
@@ -255,7 +263,7 @@ class PostgresSample:
     counts: Mapping[int, TableStatistics] = field(default_factory=dict)
     no_heartbeat: Finding | None = None  # without an outbox: that finding of `doctor`
     router_mistakes: tuple[Finding, ...] = ()  # the columns that the Event Router needs in vain
-    written_tables: tuple[str, ...] = ()  # without an outbox: the captured tables with rows, as sent
+    sent_tables: tuple[SentTable, ...] = ()  # without an outbox: the captured tables
     privileges: ConnectorPrivileges | None = None  # without an outbox, and only while nobody reads the slot
     gap_table: GapTable | None = None  # None: no such table
     relay: RelaySample | None = None  # None: not looked for
