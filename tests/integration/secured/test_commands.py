@@ -192,14 +192,15 @@ def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.C
 def test_recover_publishes_what_a_dropped_slot_missed(secured_shop: SecuredShop) -> None:
     shop = secured_shop
     shop.run("connectors stop")
-    drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE NOT active"
-    until(lambda: shop.sql(drop), "the release of the slot", pause_seconds=0.3)
-    shop.send()
+    released = "SELECT slot_name FROM pg_replication_slots WHERE NOT active"
+    until(lambda: shop.sql(released), "the release of the slot", pause_seconds=0.3)
     shop.run("send refund 1 Refunded {}")  # its topic does not exist
+    replayed = shop.attempt("replay --aggregate refund 1 --reason test")
+    shop.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+    shop.send()
 
     denied = replace(shop, without=page.acls_in("CREATE on topic `shop.event.*`")).attempt("recover")
     slots_afterwards = shop.sql("SELECT slot_name FROM pg_replication_slots")
-    replayed = shop.attempt("replay --aggregate refund 1 --reason test")
     shop.run("recover")
 
     assert (denied.code, slots_afterwards) == (6, []), denied.err
