@@ -340,17 +340,19 @@ def forget(
     values = {
         "consumer": consumer,
         "parked": consumer + sql.PARKED_SUFFIX,
+        "webhooks": sql.WEBHOOKS_CONSUMER,
         "ids": list(ids) or None,
         "first": first_id(since) if since else UUID(int=0),
         "behind": first_id(until) if until else UUID(int=2**128 - 1),
     }
 
-    forgotten = conn.execute(sql.of(table)["forget_ids"], values, prepare=False).rowcount
+    cursor = psycopg.Cursor(conn, row_factory=tuple_row)
+    ((forgotten,),) = cursor.execute(sql.of(table)["forget_ids"], values, prepare=False)
     what = f"{len(ids)} ids" if ids else f"from {since or 'the beginning'} to {until or 'now'}"
     detail = f"{forgotten} events of {consumer} ({what}): {reason}"
     note = {"action": "forgotten", "before": None, "detail": detail, "consumer": consumer}
     conn.execute(sql.of(table)["add_journal"], note)
-    return forgotten
+    return int(forgotten)
 
 
 def read_last_forgotten(conn: psycopg.Connection[Any], table: str) -> list[dict[str, Any]]:

@@ -70,6 +70,7 @@ class InboxMaintenance:
     kafka: Mapping[str, Any]
     topics: Sequence[str]
     id_retention: IdRetention
+    also: tuple[str, ...] = ()  # other names under which the application writes to the inbox
 
     def __post_init__(self) -> None:
         is_span = isinstance(self.id_retention, timedelta) and timedelta(0) < self.id_retention <= _CENTURY
@@ -152,7 +153,8 @@ class InboxMaintenance:
         with suppress(*_BUSY):
             for day in days:
                 steps.run(partial(conn.execute, retention.create_day_statement(table, day)))
-        self._remove_expired(steps, retention.plan(partitions, now, window, [self.consumer]), sample)
+        todo = retention.plan(partitions, now, window, [self.consumer, *self.also])
+        self._remove_expired(steps, todo, sample)
 
     def _remove_expired(self, steps: _Steps, todo: RetentionPlan, sample: BlockSample) -> None:
         """Renew the ids that are still needed, drop expired partitions, and delete the other expired ids.
@@ -162,14 +164,17 @@ class InboxMaintenance:
         """
         conn = steps.conn
         table = steps.table
-        steps.run(partial(retention.renew_claims, conn, table, self.consumer))
+        for consumer in todo.consumers:
+            steps.run(partial(retention.renew_claims, conn, table, consumer))
 
         with suppress(*_BUSY, errors.UndefinedTable):  # the latter: another process has dropped the day
             for partition in retention.spare_others(conn, table, todo).drop:
                 steps.run(partial(retention.drop_day, conn, table, partition, todo))
                 log.info("%s: dropped the expired partition %s", self.consumer, partition.name)
 
-        total = retention.prune(conn, table, self.consumer, todo.before, sample, steps.run)
+        total = 0
+        for consumer in todo.consumers:
+            total += retention.prune(conn, table, consumer, todo.before, sample, steps.run)
         if total:
             log.info("%s: deleted %d expired ids from the inbox", self.consumer, total)
 

@@ -35,13 +35,23 @@ ORDER BY 1
 -- Delete the claims of these ids, or else of the UUIDv7 ids of a time range, so that the consumer handles their events again.
 -- Other ids contain no time, although they may sort into the range. The version is the upper half of byte 6 (RFC 9562).
 -- An event that still waits in a table keeps its claim: it would be handled from there and again from Kafka.
-DELETE FROM {inbox} AS claim
-WHERE consumer = %(consumer)s AND event_id >= %(first)s AND event_id < %(behind)s
-  AND CASE WHEN %(ids)s::uuid[] IS NULL THEN get_byte(uuid_send(event_id), 6) >> 4 = 7 ELSE event_id = ANY(%(ids)s) END
-  AND NOT EXISTS (SELECT FROM {dead_letter} WHERE consumer = %(consumer)s AND event_id = claim.event_id)
-  AND NOT EXISTS (
-      SELECT FROM {job} WHERE consumer IN (%(consumer)s, %(parked)s) AND event_id = claim.event_id AND state <> 'done'
-  )
+-- A consumer that sends webhooks will queue the deliveries again, so its events no longer count as discarded either.
+-- Returns the number of claims.
+WITH forgotten AS (
+    DELETE FROM {inbox} AS claim
+    WHERE consumer = %(consumer)s AND event_id >= %(first)s AND event_id < %(behind)s
+      AND CASE WHEN %(ids)s::uuid[] IS NULL THEN get_byte(uuid_send(event_id), 6) >> 4 = 7 ELSE event_id = ANY(%(ids)s) END
+      AND NOT EXISTS (SELECT FROM {dead_letter} WHERE consumer = %(consumer)s AND event_id = claim.event_id)
+      AND NOT EXISTS (
+          SELECT FROM {job} WHERE consumer IN (%(consumer)s, %(parked)s) AND event_id = claim.event_id AND state <> 'done'
+      )
+    RETURNING event_id
+), discarded_webhooks AS (
+    DELETE FROM {inbox}
+    WHERE consumer = %(webhooks)s AND event_id = ANY(ARRAY(TABLE forgotten))
+      AND EXISTS (SELECT FROM {group} WHERE consumer = %(consumer)s AND handlers -> '*' ->> 'path' = %(webhooks)s)
+)
+SELECT count(*) FROM forgotten
 
 -- name: list_inbox_partitions
 -- List the partitions of the inbox with their bounds, size in bytes and estimated rows.

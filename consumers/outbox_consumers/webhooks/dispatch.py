@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from datetime import timedelta
 from importlib.util import find_spec
 from itertools import islice
@@ -99,6 +100,9 @@ class Webhooks(JobApplication):
         self._clock = clock
         self._counts = DeliveryCounts(self.counters)
         self._fan_out = FanOut(table, notify)
+
+        # The inbox records a discarded delivery under the name CONSUMER. That row expires like our ids.
+        self._maintenance_without_topics = replace(self._maintenance_without_topics, also=(CONSUMER,))
         if kafka is not None or topics:
             self._receiver = Consumer(
                 name,
@@ -113,6 +117,7 @@ class Webhooks(JobApplication):
                 timeouts=timeouts,
             )
             self._receiver._application = self
+            self._receiver._maintenance = replace(self._receiver._maintenance, also=(CONSUMER,))
             self._receiver._routes.add_fallback(Route(ALL_EVENTS, self._fan_out.enqueue, EVENTS_AT_ONCE))
 
     def __repr__(self) -> str:

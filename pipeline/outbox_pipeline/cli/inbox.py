@@ -303,7 +303,8 @@ def maintain(reference: str, duration: str | None, also: tuple[str, ...], dry_ru
     pruned = 0
     with consumer_database.open_inbox_session(app.dsn.value, "inbox maintain", app.table) as conn:
         partitions = retention.read_partitions(conn, app.table)
-        todo = retention.plan(partitions, datetime.now(UTC), window, (app.name, *also))
+        names = (app.name, *app._maintenance.also, *also)
+        todo = retention.plan(partitions, datetime.now(UTC), window, names)
         todo = retention.spare_others(conn, app.table, todo)
         if not dry_run:
             pruned = retention.maintain(conn, app.table, todo)

@@ -20,6 +20,7 @@ from outbox_consumers import DurableInbox, Timeouts, claim
 from outbox_consumers.errors import UsageError
 from outbox_consumers.inbox import job_tables, retention, row_security, schema
 from outbox_consumers.loop import maintenance
+from outbox_consumers.webhooks import Webhooks, webhook_tables
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -105,6 +106,20 @@ def test_a_role_that_does_not_own_the_inbox_deletes_its_rows(
         bench.flush()
         until(lambda: app.counters.dead_letters == 1)
     assert (bench.effects(), ages(bench, "ledger"), days(bench)) == ([], list(AGES), before)
+
+
+@pytest.mark.parametrize("daily", [False, True])
+def test_the_records_of_discarded_webhooks_expire_with_the_ids(bench: Bench, daily: bool) -> None:
+    age_inbox(bench, "billing", "ledger", webhook_tables.CONSUMER, daily=daily)
+    with bench.database.connect() as conn:
+        schema.apply(conn, [*job_tables.steps(), *webhook_tables.steps()])
+
+    kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
+    app = Webhooks("billing", dsn=bench.dsn, kafka=kafka, topics=[bench.topic])
+    assert app._receiver is not None
+    with running(app._receiver):
+        until(lambda: ages(bench) == ages(bench, webhook_tables.CONSUMER) == [10, 0])
+    assert ages(bench, "ledger") == list(AGES)
 
 
 def test_an_open_transaction_on_the_inbox_holds_up_neither_the_deletion_nor_the_handlers(

@@ -308,3 +308,18 @@ def test_an_event_is_applied_only_when_all_its_webhooks_are_delivered(
     with bench.database.connect() as conn:
         Endpoints(conn).remove("globex")
     expect(0, "waiting 0  dead letter 0  discarded 2")
+
+    # An event that is forgotten and then delivered is no longer discarded. Another consumer has no say in it.
+    refused = bench.sent[1]
+    bench.query("INSERT INTO inbox (event_id, consumer) VALUES (%s, 'ledger') RETURNING 1", refused)
+    forget = f"inbox forget --dsn {inbox} --id {refused} --reason test --yes --consumer"
+    shop.on_app(None, f"{forget} ledger")
+    assert "discarded 2" in shop.audit(app, 0)
+
+    shop.on_app(None, f"{forget} billing")
+    shop.on_app(app, "rewind billing:app --to 2020-01-01 --yes")
+    with running(app._receiver):
+        until(lambda: bench.query("SELECT 1 FROM inbox_job WHERE state <> 'done'"))
+    bench.run("UPDATE inbox_job SET ended_at = now(), state = 'done'")
+    report = shop.audit(app, 0)
+    assert "applied 2  passed over 0  unknown type 0  waiting 0  dead letter 0  discarded 1" in report
