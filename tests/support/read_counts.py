@@ -23,7 +23,7 @@ _SESSIONS: Final = """
     WHERE datname = current_database() AND backend_type = 'client backend'
 """
 _BLOCKS: Final = """
-    SELECT coalesce(sum(heap_blks_read + heap_blks_hit + coalesce(idx_blks_read + idx_blks_hit, 0)), 0)
+    SELECT relid, heap_blks_read + heap_blks_hit + coalesce(idx_blks_read + idx_blks_hit, 0)
     FROM pg_statio_user_tables WHERE relname LIKE %s
 """
 
@@ -43,7 +43,8 @@ def count_reads(
     """Count the reads of the block, in the tables whose names are LIKE `tables`. Look at them afterwards.
 
     A session reports its reads when it ends, so this waits for those that the block has opened. Pass as
-    `open_sessions` those that it uses and that stay open. Records are counted in this process only.
+    `open_sessions` those that it uses and that stay open. Records are counted in this process only. The
+    blocks of a table that the block drops are not counted.
     """
     counts = ReadCounts()
     take = records._Reading.take
@@ -58,15 +59,14 @@ def count_reads(
             ((pids,),) = conn.execute(_SESSIONS)
             return set(pids)
 
-        def read_blocks() -> int:
+        def read_blocks() -> dict[int, int]:
             for session in open_sessions:
                 session.execute("SELECT pg_stat_force_next_flush()")
                 session.execute("SELECT")  # the flush has happened once the next statement runs
-            ((blocks,),) = conn.execute(_BLOCKS, (tables,))
-            return int(blocks)
+            return dict(conn.execute(_BLOCKS, (tables,)).fetchall())
 
         sessions_before, blocks_before = read_sessions(), read_blocks()
         with mock.patch.object(records._Reading, "take", count_and_take):
             yield counts
         until(lambda: read_sessions() <= sessions_before, "the end of the sessions that have read")
-        counts.blocks = read_blocks() - blocks_before
+        counts.blocks = sum(blocks - blocks_before.get(oid, 0) for oid, blocks in read_blocks().items())

@@ -25,7 +25,7 @@ from outbox_pipeline.reconciliation.records import (
     TopicOffsets,
     Topics,
 )
-from outbox_pipeline.reconciliation.rows import RowGroup, Rows, ServerState
+from outbox_pipeline.reconciliation.rows import OldRows, RowGroup, Rows, ServerState
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 from outbox_pipeline.servers.postgres.delete_trigger import DeleteTrigger
 
@@ -102,9 +102,12 @@ class Servers:
 class ModelRows(Rows):
     """The queries of the reconciliation, answered from the model."""
 
-    def __init__(self, servers: Servers) -> None:
-        self.servers = servers
+    def __init__(self, servers: Servers, before: float = inf) -> None:
+        self.servers, self._before = servers, before
         self.refresh()
+
+    def only(self, old: OldRows) -> Rows:
+        return ModelRows(self.servers, old.before.timestamp())
 
     def refresh(self) -> None:
         servers, name = self.servers, DEFINITION.postgres.slot
@@ -175,7 +178,7 @@ class ModelRows(Rows):
             for position, row in self.servers.rows.items()
             if first <= position <= last
             and (only is None or position in only)
-            and (before is None or row.occurred_at < before)
+            and row.occurred_at < min(self._before, inf if before is None else before)
         ]
         if rows:
             numbers = PositionSet.of(row.position for row in rows)
@@ -199,7 +202,11 @@ class ModelRows(Rows):
         former_template: str = "",
     ) -> Matches:
         matches = Matches([], [], [])
-        rows = {(row.id, row.key.encode()): row for row in self.servers.rows.values()}
+        rows = {
+            (row.id, row.key.encode()): row
+            for row in self.servers.rows.values()
+            if row.occurred_at < self._before
+        }
         for index, identity in enumerate(zip(ids, keys, strict=True)):
             if (row := rows.get(identity)) and span[0] <= row.position <= span[1]:
                 matches.numbers.append(row.position)

@@ -5,6 +5,8 @@ off. What only the checkpoint remembers counts if `outbox.prune_expired` says so
 
 A partitioned outbox is pruned by dropping daily partitions. Otherwise rows are deleted in small batches, to
 avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snapshot exists.
+
+A run reads the old rows, which it finds by their partitions or by an index, and the records of their time.
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ from outbox_connectors.shared.text.formatting import RunningTotal
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery
-from outbox_pipeline.operations.spool import read_page_ranges
 from outbox_pipeline.provision import auxiliary, preflight, tables
-from outbox_pipeline.reconciliation import Reconciler, compare
+from outbox_pipeline.reconciliation import OldRows, Reconciler, compare
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.rows import Rows
+from outbox_pipeline.reconciliation.status import ONCE_DELIVERED, UNRESOLVED
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import catalog, delete_trigger, outbox_shape, shard_layout, snapshots
@@ -104,30 +106,52 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     history = [run.names.history] if live.history else []
     wanted = dict.fromkeys((run.names.outbox, *history), ("SELECT", "DELETE"))
     preflight.check_table_rights(conn, run.names.schema, wanted)
-    old_history = live.history and run.has_old(run.names.history, RELAYED_AT)
-    old_outbox = not relayed and run.has_old(run.names.outbox, run.occurred_at)
-    if old_outbox:
+
+    old_tables = _find_old_tables(run, run.names.history) if live.history else []
+    if not relayed and (of_outbox := _find_old_tables(run, run.names.outbox)):
         tables.refuse_referenced(conn, definition.outbox.table)
         shard_layout.refuse_other(conn, definition)
-    if not (old_history or old_outbox):
+        old_tables += of_outbox
+    if not old_tables:
         return run.done
-    deletable = _find_deletable(run)
-    run = replace(run, deletable=deletable)
-    for name, _, _ in _read_partitions(run, run.names.history) if old_history else ():
-        _delete(run, name, RELAYED_AT)
-    if old_outbox:
-        _prune_outbox(run)
+
+    undelivered = _read_undelivered(run)
+    old_tables = [table for table in old_tables if not _keep_partition(run, table, undelivered)]
+    if old_tables:
+        _remove_old_rows(run, old_tables, undelivered)
+
     done = run.done
-    done.expired = min(done.expired, done.unverified)  # a daily partition is not looked at before its end
+    if done.unverified and not (done.rows or done.partitions or done.stopped):
+        raise _nothing_verified(done, f"table {definition.outbox.table}")
+    return done
+
+
+def _remove_old_rows(run: _Run, old_tables: Sequence[_OldTable], undelivered: PositionSet) -> None:
+    """Compare the old rows of these tables with Kafka, and remove those that may go."""
+    pipeline, definition, dry_run = run.pipeline, run.pipeline.definition, run.dry_run
+    old = OldRows(
+        run.before,
+        outbox_tables=[table.name for table in old_tables if not table.of_history],
+        history_tables=[table.name for table in old_tables if table.of_history],
+        ignored=undelivered,
+    )
+    deletable = _find_deletable(run, old)
+    run = replace(run, deletable=deletable)
+
+    for table in old_tables:
+        if table.dropped_bytes is None:
+            _delete(run, table)
+        elif not run.done.stopped:
+            _drop(run, table.name, table.dropped_bytes)
+
+    done = run.done
+    done.expired = min(done.expired, done.unverified)  # the run may have stopped early
     if done.rows and not dry_run and deletable.rows.state.sequence is not None:
         with Reconciler(definition) as reconciler:
             reconciler.note_pruned(deletable.numbers)
     if done.unverified and deletable.rows_have_moved():
         done.stopped = "the table was rewritten after its rows were compared; run outboxctl prune again"
         pipeline.on_progress(f"stopped: {done.stopped}")
-    if done.unverified and not (done.rows or done.partitions or done.stopped):
-        raise _nothing_verified(done, f"table {definition.outbox.table}")
-    return done
 
 
 def _nothing_verified(done: PruneResult, where: str) -> Refused:
@@ -137,6 +161,17 @@ def _nothing_verified(done: PruneResult, where: str) -> Refused:
         return Refused(problem, where=where, remedy=EXPIRED_REMEDY)
     remedy = "run outboxctl audit to see why; outboxctl recover publishes those that are missing"
     return Refused(f"{old}, and none of them is known to be delivered", where=where, remedy=remedy)
+
+
+@dataclass(frozen=True, slots=True)
+class _OldTable:
+    """A table or partition that has old rows, or a partition whose whole day is old."""
+
+    name: str
+    of_history: bool
+    dropped_bytes: int | None = None  # the size of a partition that is dropped as a whole
+    first_pages: Sequence[int] = ()  # otherwise, where each range of BATCH_PAGES with old rows begins
+    files: Mapping[int, int] = field(default_factory=dict)  # that these pages belong to
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,11 +204,22 @@ class _Run:
     def occurred_at(self) -> sql.Composable:
         return self.shape.places()["occurred_at"]
 
-    def has_old(self, table: str, moment: sql.Composable) -> bool:
-        identifiers = {"table": self.names.qualified(table), "moment": moment}
-        query = statements.compose("prune_has_old_rows", **identifiers)
-        row = self.pipeline.conn.execute(query, {"before": self.before}).fetchone()
-        return bool(row and row[0])
+    def moment(self, table: _OldTable) -> sql.Composable:
+        """Return the expression for the time by which a row of this table is old."""
+        return RELAYED_AT if table.of_history else self.occurred_at
+
+    def read_files(self, table: _OldTable) -> Mapping[int, int]:
+        return snapshots.read_files(self.pipeline.conn, [self.names.qualified(table.name).as_string(None)])
+
+    def with_old_pages(self, table: _OldTable) -> _OldTable:
+        """Read where a table has old rows."""
+        files = self.read_files(table)
+        places = {"table": self.names.qualified(table.name), "moment": self.moment(table)}
+        query = statements.compose("prune_read_old_pages", **places)
+        pages = self.pipeline.conn.execute(
+            query, {"before": self.before, "pages": BATCH_PAGES}, prepare=False
+        )
+        return replace(table, first_pages=[page for (page,) in pages], files=files)
 
     def run_on_old(
         self, name: LiteralString, table: str, moment: sql.Composable, pages: Pages, **places: sql.Composable
@@ -191,34 +237,80 @@ class _Run:
         return old, rows.among(numbers) if numbers else None
 
 
-@snapshots.repeated_after_rewrite
-def _find_deletable(run: _Run) -> _Deletable:
-    """Compare the old rows with Kafka. The comparison holds a snapshot, so it ends before any is deleted."""
-    conn, definition, on_progress = run.pipeline.conn, run.pipeline.definition, run.pipeline.on_progress
+def _find_old_tables(run: _Run, parent: str) -> list[_OldTable]:
+    """Return the parts of the outbox or of the history from which something can be removed now."""
+    of_history = parent == run.names.history
+    old_tables = []
+    for name, end, size in _read_partitions(run, parent):
+        if end is None or of_history:  # without an end, it is a plain table or the default partition
+            table = run.with_old_pages(_OldTable(name, of_history))
+            if table.first_pages:
+                old_tables.append(table)
+        elif end <= run.before:
+            old_tables.append(_OldTable(name, of_history, dropped_bytes=size))
+    return old_tables
+
+
+def _read_undelivered(run: _Run) -> PositionSet:
+    """Bring the checkpoint up to date, and return the positions that it calls missing or unknown.
+
+    Such rows are kept without a search, which would read their topics to the end in every run. The checkpoint
+    goes on looking for their records. It is believed here because that can only prevent a delete.
+    """
+    conn, definition = run.pipeline.conn, run.pipeline.definition
     if definition.has_kafka:
         preflight.check_event_topics(definition)
-    send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
+
     with Reconciler(definition, store=not run.dry_run) as reconciler:
-        if reconciler.status().stored:  # or the checkpoint would see rows vanish that it has not compared
-            delivery.catch_up(reconciler, SETTLE_SECONDS, on_progress, send_heartbeat)
-        on_progress("comparing the old rows with the topics")
-        with compare(
-            definition, before=run.before, wait=SETTLE_SECONDS, send_heartbeat=send_heartbeat
-        ) as comparison:
-            comparison.update_checkpoint(reconciler)
+        status = reconciler.status()
+        # A stored checkpoint must not see rows vanish that it has not compared.
+        if status.stored or status.missing or status.unknown:
+            send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
+            delivery.catch_up(reconciler, SETTLE_SECONDS, run.pipeline.on_progress, send_heartbeat)
+        checkpoint = reconciler.load_checkpoint()
+    return checkpoint.positions(*UNRESOLVED) if checkpoint else PositionSet()
+
+
+def _keep_partition(run: _Run, table: _OldTable, undelivered: PositionSet) -> bool:
+    """Return whether a partition cannot be dropped because of an undelivered row, and report it if so."""
+    if table.dropped_bytes is None or not undelivered:
+        return False
+
+    query = run.shape.statement("prune_count_positions", table=run.names.qualified(table.name))
+    values = {"first": undelivered.first, "last": undelivered.last, "only": undelivered.multirange()}
+    ((count,),) = run.pipeline.conn.execute(query, values, prepare=False)
+    if count:
+        _report_kept(run, table.name, count)
+    return bool(count)
+
+
+def _report_kept(run: _Run, partition: str, unverified: int) -> None:
+    run.done.unverified += unverified
+    run.pipeline.on_progress(f"{partition} is kept: {unverified:,} of its rows are not known to be delivered")
+
+
+@snapshots.repeated_after_rewrite
+def _find_deletable(run: _Run, old: OldRows) -> _Deletable:
+    """Compare the old rows with Kafka. The comparison holds a snapshot, so it ends before any is deleted."""
+    conn, definition = run.pipeline.conn, run.pipeline.definition
+    send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
+    run.pipeline.on_progress("comparing the old rows with the topics")
+
+    with Reconciler(definition, store=not run.dry_run) as reconciler:
+        with compare(definition, old=old, wait=SETTLE_SECONDS, send_heartbeat=send_heartbeat) as comparison:
+            is_stored = comparison.update_checkpoint(reconciler)
             numbers = comparison.numbers(*delivery.DELETABLE)
             if not definition.outbox.prune_expired:
                 numbers -= comparison.delivered_earlier
                 run.done.expired = len(comparison.delivered_earlier)
-            return _Deletable(comparison.session(conn), numbers, comparison.session().snapshot)
+            deletable = _Deletable(comparison.session(conn), numbers, comparison.session().snapshot)
 
-
-def _prune_outbox(run: _Run) -> None:
-    for name, end, size in _read_partitions(run, run.names.outbox):
-        if end is None:  # a plain table or the default partition
-            _delete(run, name, run.occurred_at)
-        elif end <= run.before and not run.done.stopped:
-            _drop(run, name, size)
+        # What has removed these records may have removed those of younger rows too. They are all found now,
+        # so that one incident gives one warning, and not another in each run.
+        if is_stored and any(group.reason in ONCE_DELIVERED for group in comparison.status.groups):
+            with compare(definition, wait=SETTLE_SECONDS, send_heartbeat=send_heartbeat) as of_all_rows:
+                of_all_rows.update_checkpoint(reconciler)
+    return deletable
 
 
 def _read_partitions(run: _Run, table: str) -> Sequence[tuple[str, datetime | None, int]]:
@@ -242,10 +334,7 @@ def _drop(run: _Run, name: str, size: int) -> None:
 
     count, deletable = counts()
     if deletable < count:
-        run.done.unverified += count - deletable
-        run.pipeline.on_progress(
-            f"{name} is kept: {count - deletable:,} of its rows are not known to be delivered"
-        )
+        _report_kept(run, name, count - deletable)
         return
 
     def drop() -> bool:
@@ -270,9 +359,14 @@ def _drop(run: _Run, name: str, size: int) -> None:
     run.done.freed_bytes += size
 
 
-def _delete(run: _Run, name: str, moment: sql.Composable) -> None:
-    """Delete from an unpartitioned table, a few pages at a time. `moment` gives the time of a row."""
-    for pages in read_page_ranges(run.pipeline.conn, run.names.qualified(name).as_string(None), BATCH_PAGES):
+def _delete(run: _Run, table: _OldTable) -> None:
+    """Delete from an unpartitioned table, a few pages at a time."""
+    if run.read_files(table) != table.files:  # a rewrite has moved the rows to other pages
+        table = run.with_old_pages(table)
+
+    name, moment = table.name, run.moment(table)
+    for page in table.first_pages:
+        pages = {"from_row": f"({page},0)", "to_row": f"({page + BATCH_PAGES},0)"}
         old, condition = run.select(name, moment, pages)
         if condition is None:
             run.done.unverified += old

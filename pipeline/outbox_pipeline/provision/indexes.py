@@ -14,7 +14,7 @@ from typing import Final, LiteralString
 
 from psycopg import sql
 
-from outbox_connectors.definition import Outbox, TableName
+from outbox_connectors.definition import Outbox, Partitioning, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, text_of
@@ -136,6 +136,7 @@ class WantedIndex:
     suffix: str
     column: str
     brin: bool
+    only_for_pruning: bool = False
 
     @property
     def name(self) -> str:
@@ -149,14 +150,21 @@ class WantedIndex:
 
 
 def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
-    """Yield the index by which new rows are found, unless the column `position` is somebody else's."""
-    if outbox.columns is None or outbox.add_position:
-        yield WantedIndex(outbox.table, "position", "position", brin=True)
+    """Yield the indexes by which new and old rows are found, unless their columns are somebody else's."""
+    yield from _position_index(outbox, outbox.table)
+    # A BRIN index would not do: once the space of pruned rows is reused, every range seems to have old rows.
+    if outbox.columns is None and outbox.partition is Partitioning.NONE:
+        yield WantedIndex(outbox.table, "age", "occurred_at", brin=False, only_for_pruning=True)
 
 
 def history_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
-    """Yield the indexes by which the relay's archived rows are found: by position, and by id."""
+    """Yield the indexes by which the relay's archived rows are found: by position, by id and by age."""
     history = auxiliary_tables.name(outbox.table, "history")
-    for index in outbox_indexes(outbox):
-        yield WantedIndex(history, index.suffix, index.column, index.brin)
+    yield from _position_index(outbox, history)
     yield WantedIndex(history, "id", outbox.column("id"), brin=False)
+    yield WantedIndex(history, "age", "relayed_at", brin=False)
+
+
+def _position_index(outbox: Outbox, table: TableName) -> Iterator[WantedIndex]:
+    if outbox.columns is None or outbox.add_position:
+        yield WantedIndex(table, "position", "position", brin=True)

@@ -94,7 +94,8 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
         yield step(shard_layout.KIND, definition.pipeline, server.plan_shards)
 
     yield step(roles.KIND, user, roles.read_and_plan_role)
-    outbox_step, *other_table_steps = table_steps(pipeline)
+    # Delivery must not wait for the build of an index that only `prune` uses.
+    outbox_step, *other_table_steps = table_steps(pipeline, pruned=not pipeline.recovering)
     yield outbox_step
     yield step(roles.GRANTS, user, roles.plan_connector_grants)
     yield from other_table_steps
@@ -112,8 +113,11 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
         yield ProvisioningStep(slots.KIND, shard.slot, partial(_plan_slot, shard), partial(_make_slot, shard))
 
 
-def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
-    """Yield the steps that connector and relay both need: the outbox, writers' grants, further tables."""
+def table_steps(pipeline: Pipeline, *, pruned: bool = False) -> Iterator[ProvisioningStep]:
+    """Yield the steps that connector and relay both need: the outbox, writers' grants, further tables.
+
+    An outbox that is `pruned` also gets the index for that. A relay removes the rows itself.
+    """
     definition = pipeline.definition
     step = partial(_sql_step, pipeline)
 
@@ -127,7 +131,8 @@ def table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
 
     if definition.ownership.our_connector:  # the plan of an adopted one lists only what loses events
         for index in indexes.outbox_indexes(definition.outbox):
-            yield index_step(pipeline, index)
+            if pruned or not index.only_for_pruning:
+                yield index_step(pipeline, index)
         yield step(auxiliary.CHECKPOINT, f"{definition.outbox.table}_checkpoint", auxiliary.plan_checkpoint)
 
 

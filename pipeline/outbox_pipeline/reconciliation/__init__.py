@@ -6,7 +6,7 @@
 from outbox_pipeline.reconciliation.comparison import Comparison, compare
 from outbox_pipeline.reconciliation.reconciler import Reconciler
 from outbox_pipeline.reconciliation.resume_point import NoResumePoint, ResumePoint, read_resume_point
-from outbox_pipeline.reconciliation.rows import find_in_outbox
+from outbox_pipeline.reconciliation.rows import OldRows, find_in_outbox
 from outbox_pipeline.reconciliation.status import (
     OutboxRow,
     Outcome,
@@ -18,6 +18,7 @@ from outbox_pipeline.reconciliation.status import (
 __all__ = [
     "Comparison",
     "NoResumePoint",
+    "OldRows",
     "OutboxRow",
     "Outcome",
     "OutcomeCount",

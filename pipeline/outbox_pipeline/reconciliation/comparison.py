@@ -29,7 +29,7 @@ from outbox_pipeline.reconciliation.reconciler import APPLICATION, Reconciler
 from outbox_pipeline.reconciliation.records import OnRecords, RecordIds, Topics
 from outbox_pipeline.reconciliation.resume_point import ResumePoint, look_back
 from outbox_pipeline.reconciliation.rounds import Round, Routing, kafka_lender, poll_until
-from outbox_pipeline.reconciliation.rows import Rows, open_session, read_state
+from outbox_pipeline.reconciliation.rows import OldRows, Rows, open_session, read_state
 from outbox_pipeline.reconciliation.status import (
     UNRESOLVED,
     OutboxRow,
@@ -113,7 +113,7 @@ def compare(
     definition: Definition,
     *,
     since: datetime | None = None,
-    before: datetime | None = None,
+    old: OldRows | None = None,
     after: int | None = None,
     shard: CaptureShard | None = None,
     wait: float = 0.0,
@@ -128,8 +128,8 @@ def compare(
 ) -> Iterator[Comparison]:
     """Compare the rows of the outbox and its history with their topics. Stores nothing.
 
-    The rows are those that occurred from `since` on, occurred or were relayed before `before`, lie above the
-    position `after`, and belong to one `shard`. They are read from one snapshot, held until the block ends.
+    The rows are those that occurred from `since` on, are among the `old` ones, lie above the position
+    `after`, and belong to one `shard`. They are read from one snapshot, held until the block ends.
     The tables are locked only during each query. If one is rewritten in between, the next query raises
     TableRewritten, also inside the block: see `snapshots.repeated_after_rewrite`.
 
@@ -163,13 +163,7 @@ def compare(
                 form = replace(form, since=time_text(since).encode())
             routing = replace(routing, form=form)
 
-            run = ComparisonRun(whole, rows, routing, stored, on_progress)
-            renumbered = rows.detect_renumbering(share_positions=run.shares_positions)
-            if renumbered is not rows:  # the stored checkpoint knows rows only by their positions
-                run = ComparisonRun(whole, renumbered, routing, None, on_progress)
-
-            if before:
-                run.select_older(before.timestamp())
+            run = _begin_run(whole, rows, routing, stored, old, on_progress)
             if on_records:
                 run.observe(on_records, other_topics, messages=messages)
 
@@ -190,6 +184,30 @@ def _load_checkpoint(definition: Definition) -> Checkpoint | None:
             reconciler.step()
             stored = reconciler.load_checkpoint()
     return stored
+
+
+def _begin_run(
+    definition: Definition,
+    rows: Rows,
+    routing: Routing,
+    stored: Checkpoint | None,
+    old: OldRows | None,
+    on_progress: OnProgress | None,
+) -> ComparisonRun:
+    """Read which rows take part. If only `old` ones are judged, others are left out where that is safe."""
+    if old and rows.state.ids_indexed and rows.detect_renumbering(share_positions=False) is rows:
+        run = ComparisonRun(definition, rows.only(old), routing, stored, on_progress)
+        if not run.depends_on_others(rows):
+            run.select_old(old)
+            return run
+
+    run = ComparisonRun(definition, rows, routing, stored, on_progress)
+    renumbered = rows.detect_renumbering(share_positions=run.shares_positions)
+    if renumbered is not rows:  # the stored checkpoint knows rows only by their positions
+        run = ComparisonRun(definition, renumbered, routing, None, on_progress)
+    if old:
+        run.select_old(old)
+    return run
 
 
 def _take_snapshot(
@@ -226,7 +244,7 @@ def _condition(
 
 
 class ComparisonRun:
-    """One comparison. All rows take part, since a record may be that of another row with the same id."""
+    """One comparison. All of `rows` take part, since a record may be that of another one with the same id."""
 
     def __init__(
         self,
@@ -262,11 +280,36 @@ class ComparisonRun:
         self._resumed = False
         self._matched = 0
         self._delivered_earlier = PositionSet()
+        self._before: float | None = None  # the epoch time that the wanted rows precede
 
-    def select_older(self, before: float) -> None:
-        """Judge only the rows from before an epoch time."""
-        groups = self._rows.read_groups(-MAX_BIGINT, MAX_BIGINT, before=before)
+    def depends_on_others(self, every: Rows) -> bool:
+        """Read whether the outcome of these rows can depend on the others among `every` row.
+
+        Another row may supersede one in a compacted topic, or own the record with its id. If the stored
+        checkpoint can permit a delete, it also matters whether another row has the same position.
+        """
+        if self.shares_positions:
+            return True
+        with kafka_lender(self._definition)() as kafka:
+            existing = [name for name, state in kafka.describe(self._by_topic).items() if state.id]
+            if any(kafka.read_retention(name).tombstones_ms is not None for name in existing):
+                return True
+
+        if self._all and self._definition.outbox.prune_expired and self._stored.position:
+            groups = every.read_groups(self._all.first, self._all.last, only=self._all)
+            if sum(group.count for group in groups) > len(self._all):
+                return True
+        return every.repeats_an_id_of(self._rows)
+
+    def select_old(self, old: OldRows) -> None:
+        """Judge only the `old` rows."""
+        considered = self._all - old.ignored if self._rows.state.sequence else self._all
+        only = None if considered == self._all else considered
+        groups = list(self._rows.only(old).read_groups(-MAX_BIGINT, MAX_BIGINT, only=only))
+
         self._wanted = PositionSet.union(group.numbers for group in groups)
+        self._earliest = min((group.earliest for group in groups if group.earliest is not None), default=None)
+        self._before = old.before.timestamp()
 
     def observe(self, on_records: OnRecords, other_topics: Iterable[str], *, messages: bool) -> None:
         """Read the whole of the rows' topics and of `other_topics`, and pass on their records."""
@@ -370,7 +413,7 @@ class ComparisonRun:
         checkpoint = self._checkpoint
         if first and not (self._on_records or self._resumed):
             self._read_recent_first(round_, mark)
-        round_.read(mark)
+        round_.read(self._still_needed(mark))
         if checkpoint.unresolved & self._wanted:  # otherwise the reading may have ended early
             round_.judge(mark)
 
@@ -382,6 +425,14 @@ class ComparisonRun:
                 round_.note_written_off(name, numbers & checkpoint.unresolved & self._wanted)
             if checkpoint.has_read(name, mark):
                 self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)
+
+    def _still_needed(self, mark: Mark) -> Mark:
+        """Return `mark`; if only old rows are judged, without the topics in which all of them were found."""
+        if self._before is None:
+            return mark
+        unfound = self._checkpoint.unresolved & self._wanted
+        needed = [name for name, numbers in self._by_topic.items() if numbers & unfound]
+        return replace(mark, ends={name: ends for name, ends in mark.ends.items() if name in needed})
 
     def _read_recent_first(self, round_: Round, mark: Mark) -> None:
         """Read from the time of the oldest row on, and then the skipped records if rows are still unfound."""
@@ -402,8 +453,16 @@ class ComparisonRun:
             if progress.start < offset <= mark.ends[name][index]:
                 progress.offset = skipped_to[name][index] = offset
 
-        round_.read(mark)
-        self._read_skipped(round_, replace(mark, ends=skipped_to), first_reading)
+        if self._before is not None:  # the records of old rows are usually old too
+            later = round_.kafka.read_offsets_at(first_reading, self._before + MARGIN_SECONDS)
+            old_ends = {
+                name: [min(end, later.get((name, index), end)) for index, end in enumerate(ends)]
+                for name, ends in mark.ends.items()
+            }
+            round_.read(self._still_needed(replace(mark, ends=old_ends)))
+
+        round_.read(self._still_needed(mark))
+        self._read_skipped(round_, self._still_needed(replace(mark, ends=skipped_to)), first_reading)
 
     def _read_skipped(
         self, round_: Round, skipped: Mark, first_reading: dict[Partition, expiry.PartitionProgress]
@@ -413,6 +472,7 @@ class ComparisonRun:
         `skipped.ends` has those offsets. `first_reading` says how far that reading came.
         """
         topics = self._checkpoint.topics
+        first_reading = {key: first for key, first in first_reading.items() if key[0] in skipped.ends}
         if self._checkpoint.unresolved & self._wanted:
             for (name, index), first in first_reading.items():
                 if skipped.ends[name][index]:
@@ -428,7 +488,8 @@ class ComparisonRun:
     def _retention_overtook(self, kafka: Topics, mark: Mark) -> bool:
         """Return whether retention has removed records while they were about to be read."""
         topics = self._checkpoint.topics
-        unfinished = [name for name in mark.ends if not self._checkpoint.has_read(name, mark)]
+        needed = self._still_needed(mark).ends
+        unfinished = [name for name in needed if not self._checkpoint.has_read(name, mark)]
         if not unfinished:
             return False
 
@@ -513,8 +574,7 @@ class ComparisonRun:
     def _find_once_delivered(self) -> list[tuple[str, ReasonCode, PositionSet]]:
         """Return, by topic and reason, the rows that are not missing if the stored checkpoint is right.
 
-        It is not believed, so they are unknown. They include the rows that were not asked for, so that one
-        incident gives one warning, and not another at each `prune`.
+        It is not believed, so they are unknown. They include the rows that were not asked for.
         """
         groups = []
         for name in self._by_topic:

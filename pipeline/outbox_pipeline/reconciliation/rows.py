@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from copy import copy
+from dataclasses import dataclass, field, replace
+from datetime import datetime
 from decimal import Decimal
 from itertools import chain, islice
 from typing import Any, Final, LiteralString
@@ -86,6 +88,16 @@ class RowGroup:
     earliest: float | None  # the time of the oldest row
 
 
+@dataclass(frozen=True, slots=True)
+class OldRows:
+    """The rows of some tables or partitions that occurred (in the history: were relayed) `before` a time."""
+
+    before: datetime
+    outbox_tables: Sequence[str]  # names in the outbox's schema
+    history_tables: Sequence[str] = ()
+    ignored: PositionSet = field(default_factory=PositionSet)  # positions whose records are not looked for
+
+
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
     """Read the server's state. Three queries, on catalogs."""
     outbox = definition.outbox.table
@@ -159,10 +171,6 @@ class Rows:
         self.number = number
         self._condition = condition or sql.SQL("true")
 
-        tables = [(self._outbox, sql.SQL("NULL::timestamptz"))]
-        if "history" in state.present:
-            tables.append((names.qualified(names.history), sql.SQL("relayed_at")))
-
         payload = shape.live.get(shape.columns.get("payload", ""))
         compared = shape.id_kind is IdKind.NUMBER and self.compares_keys
         content = sql.SQL(_CONTENT.get(payload.base_type if payload and compared else "", "NULL::bytea"))
@@ -172,16 +180,40 @@ class Rows:
             rank = shape.statement("reconcile_rank_by_time")
         self.has_ranks = self.has_times or ("position" in shape.columns and not renumbered)
 
-        placeholders = {
-            "number": number,
-            "rank": rank,
-            "content": content.format(**shape.places()),
-            "condition": self._condition,
-        }
-        self._rows = sql.SQL(" UNION ALL ").join(
-            shape.statement("reconcile_rows", table=table, relayed_at=relayed_at, **placeholders)
-            for table, relayed_at in tables
-        )
+        self._columns = {"number": number, "rank": rank, "content": content.format(**shape.places())}
+        self._select([names.outbox], [names.history] if "history" in state.present else [], None)
+
+    def _select(self, outbox: Sequence[str], history: Sequence[str], before: datetime | None) -> None:
+        """Compose the queries for the rows of these tables: one for scans, and one for lookups by id."""
+        tables = [(name, self.shape.places()["occurred_at"], "NULL::timestamptz") for name in outbox]
+        tables += [(name, sql.SQL("relayed_at"), "relayed_at") for name in history]
+
+        def union(form: LiteralString) -> sql.Composed:
+            selects = []
+            for name, moment, relayed_at in tables:
+                is_old = sql.SQL("{} < {}").format(moment, before) if before else sql.SQL("true")
+                places = {
+                    "table": self.names.qualified(name),
+                    "relayed_at": sql.SQL(relayed_at),
+                    "condition": sql.SQL(form).format(self._condition, is_old),
+                }
+                selects.append(self.shape.statement("reconcile_rows", **places, **self._columns))
+            return sql.SQL(" UNION ALL ").join(selects)
+
+        self._rows = union("{} AND {}")
+        # IS TRUE hides the condition from the planner. If its statistics say that the table is empty, it
+        # might otherwise scan the index on the position or the time once for each id.
+        self._rows_by_id = union("({} AND {}) IS TRUE") if self.state.ids_indexed else self._rows
+
+    def only(self, old: OldRows) -> Rows:
+        """Return the old ones of these rows, with the same numbers."""
+        selected = copy(self)
+        selected._select(old.outbox_tables, old.history_tables, old.before)
+        return selected
+
+    def repeats_an_id_of(self, some: Rows) -> bool:
+        """Read whether two of these rows have the id of one of `some`. Makes one lookup for each of them."""
+        return bool(self._fetch_one("reconcile_read_repeated_id", {}, some=some._rows)[0])
 
     def detect_renumbering(self, *, share_positions: bool) -> Rows:
         """Return `self`, or the same rows numbered by physical location if the sequence was set back.
@@ -486,7 +518,8 @@ class Rows:
 
     def _statement(self, name: LiteralString, **placeholders: sql.Composable) -> sql.Composed:
         id_type = sql.SQL(self.shape.id_kind.value)
-        return statements.compose(name, rows=self._rows, id_type=id_type, **placeholders)
+        rows = {"rows": self._rows, "rows_by_id": self._rows_by_id}
+        return statements.compose(name, id_type=id_type, **rows, **placeholders)
 
     def _reading(self) -> AbstractContextManager[None]:
         """Return the context in which a query sees the snapshot, if there is one. It may be nested."""

@@ -28,7 +28,7 @@ RETURNING version
 SELECT array_agg(o.number), array_agg(r.place - 1), array_agg(date_part('epoch', o.occurred_at))
 FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
     WITH ORDINALITY AS r (id, key, digest, place)
-CROSS JOIN LATERAL (SELECT number, kind, key, content, occurred_at FROM ({rows}) AS o WHERE o.id = r.id {fence}) AS o
+CROSS JOIN LATERAL (SELECT number, kind, key, content, occurred_at FROM ({rows_by_id}) AS o WHERE o.id = r.id {fence}) AS o
 WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint
     AND replace(%(template)s::text, '{{aggregate_type}}', coalesce(o.kind, '')) = %(topic)s::text
     AND (r.key IS NULL OR r.key = encode(convert_to(coalesce(o.key, ''), 'UTF8'), 'hex'))
@@ -142,6 +142,10 @@ SELECT r.place - 1, o.rank
 FROM unnest(%(ids)s::{id_type}[]) WITH ORDINALITY AS r (id, place)
 JOIN ({rows}) AS o ON o.id = r.id
 WHERE o.rank IS NOT NULL
+
+-- name: reconcile_read_repeated_id
+-- Read whether the id of one of some rows occurs more than once. An aggregate, unlike EXISTS, lets the planner use an index for those rows.
+SELECT bool_or((SELECT count(*) FROM ({rows_by_id}) AS o WHERE o.id = given.id) > 1) FROM ({some}) AS given
 
 -- name: reconcile_read_rows
 -- Read the id, position, aggregate type and key of some rows, in the order in which they were written.

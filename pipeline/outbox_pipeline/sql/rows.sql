@@ -32,16 +32,21 @@ WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
 GROUP BY 1
 
 -- name: prune_count
--- Count the rows in a range of pages that are older than a time, and those of them that may be deleted.
+-- Count the rows in a range of pages that are older than a time, and those of them that may be deleted. IS TRUE keeps the planner from reading all old rows by an index, here and below.
 SELECT count(*) AS old, count(*) FILTER (WHERE {deletable}) AS deletable
 FROM {table}
-WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {moment} < %(before)s
+WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND ({moment} < %(before)s) IS TRUE
+
+-- name: prune_count_positions
+-- Count the rows that have one of some positions.
+SELECT count(*) FROM {table}
+WHERE {position} BETWEEN %(first)s::bigint AND %(last)s::bigint AND {position}::bigint <@ %(only)s::int8multirange
 
 -- name: prune_delete
 -- Delete the old rows that may be deleted from a range of pages, and return their number and their total size in bytes.
 WITH gone AS (
     DELETE FROM {table} AS o
-    WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {moment} < %(before)s AND ({deletable})
+    WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND ({moment} < %(before)s) IS TRUE AND ({deletable})
     RETURNING pg_column_size(o.*) AS bytes
 )
 SELECT count(*) AS rows, coalesce(sum(bytes), 0)::bigint AS bytes FROM gone
@@ -50,10 +55,6 @@ SELECT count(*) AS rows, coalesce(sum(bytes), 0)::bigint AS bytes FROM gone
 -- Drop a partition whose rows have all been delivered. Holds ACCESS EXCLUSIVE on the outbox briefly.
 DROP TABLE {partition}
 
--- name: prune_has_old_rows
--- Read whether a table has rows older than a time.
-SELECT EXISTS (SELECT FROM {table} WHERE {moment} < %(before)s) AS there
-
 -- name: prune_lock_partition
 -- Keep new rows out of a partition that is about to be dropped. Readers pass: they hold the parent, which the DROP needs.
 LOCK TABLE {partition} IN SHARE MODE
@@ -61,6 +62,13 @@ LOCK TABLE {partition} IN SHARE MODE
 -- name: prune_read_clock
 -- Read the time of the server.
 SELECT now()
+
+-- name: prune_read_old_pages
+-- Read the first page of each range of pages that has rows older than a time. Reads the whole table unless the time has an index.
+SELECT DISTINCT (ctid::text::point)[0]::bigint / %(pages)s::integer * %(pages)s::integer AS page
+FROM {table}
+WHERE {moment} < %(before)s
+ORDER BY 1
 
 -- name: prune_read_partitions
 -- Read the daily partitions of a table, each with the end of its day and its size; the default partition has no day.
@@ -77,7 +85,7 @@ ORDER BY 1
 -- Count the rows in a range of pages that are older than a time, and read the lowest and the highest of their numbers.
 SELECT count(*), min({number})::bigint, max({number})::bigint
 FROM {table}
-WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND {moment} < %(before)s
+WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND ({moment} < %(before)s) IS TRUE
 
 -- name: replay_begin
 -- Log the start of a replay.

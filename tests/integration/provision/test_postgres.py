@@ -78,10 +78,10 @@ def test_everything_is_made_in_order_and_nothing_differs_after(site: Site) -> No
         done = provision.apply_postgres(Pipeline(conn, site.definition))
         again = provision.apply_postgres(Pipeline(conn, site.definition))
     assert [found.kind for found in done.objects] == [
-        "server", "role", "table", "grants", "grants", "dedup", "index", "checkpoint",
+        "server", "role", "table", "grants", "grants", "dedup", "index", "index", "checkpoint",
         "publication", "heartbeat", "slot",
     ]  # fmt: skip
-    assert [found.state for found in done.objects[1:]] == [State.MISSING] * 10
+    assert [found.state for found in done.objects[1:]] == [State.MISSING] * 11
     assert {found.state for found in again.objects} == {State.PRESENT}
     assert set(states(site).values()) == {"present"}
 

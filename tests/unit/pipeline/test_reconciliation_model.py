@@ -6,6 +6,7 @@ import json
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from random import Random
 from typing import Final
 
@@ -13,13 +14,22 @@ import pytest
 
 from outbox_connectors.definition import Encoding
 from outbox_pipeline.operations.delivery import DELETABLE
-from outbox_pipeline.reconciliation import Comparison, Outcome, ReasonCode, doubt, kept_rows, stored_form
+from outbox_pipeline.reconciliation import (
+    Comparison,
+    OldRows,
+    Outcome,
+    ReasonCode,
+    doubt,
+    kept_rows,
+    stored_form,
+)
 from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
 from outbox_pipeline.reconciliation.comparison import ComparisonRun
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.records import RecordForm
 from outbox_pipeline.reconciliation.resume_point import not_found_by
 from outbox_pipeline.reconciliation.rounds import SKEW_SECONDS, Round, Routing
+from outbox_pipeline.reconciliation.status import ONCE_DELIVERED
 from outbox_pipeline.servers.postgres.outbox_shape import HeaderNames
 from support.reconciliation_model import (
     DEFINITION,
@@ -278,9 +288,11 @@ class Life:
 
     def _compare(self, before: float | None = None, *, whole_topic: bool = False) -> Comparison:
         checkpoint = self.checkpoint()
-        run = ComparisonRun(DEFINITION, ModelRows(self.servers), self._routing(), checkpoint)
-        if before:
-            run.select_older(before)
+        old = OldRows(datetime.fromtimestamp(before, UTC), ["outbox"]) if before else None
+        rows = ModelRows(self.servers)
+        run = ComparisonRun(DEFINITION, rows.only(old) if old else rows, self._routing(), checkpoint)
+        if old:
+            run.select_old(old)
         if whole_topic:
             run.observe(lambda records, with_row: None, (), messages=False)
         comparison = run.compare(ModelTopics(self.servers), 0.0, None, None, final=False)
@@ -292,6 +304,8 @@ class Life:
             checkpoint = self.checkpoint()
         checkpoint.apply_comparison(comparison.checkpoint, comparison.found, self.servers.now)
         self._store(checkpoint)
+        if old and any(group.reason in ONCE_DELIVERED for group in comparison.status.groups):
+            self._compare()  # as `prune` does
         return comparison
 
     def _check_comparison(self, comparison: Comparison, row: Event) -> None:
