@@ -35,6 +35,7 @@ from outbox_pipeline.servers.postgres import (
     catalog,
     open_writers,
     outbox_shape,
+    position_column,
     row_format,
     slot_events,
     slots,
@@ -70,7 +71,7 @@ def establish(
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
-    shape.require("the cutover", "position")
+    position_column.require(conn, shape, "the cutover")
 
     # A transaction that wrote before the table was published must not commit after the cutover.
     await_writers(pipeline, new_slot=False)

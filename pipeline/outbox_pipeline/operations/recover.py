@@ -47,6 +47,7 @@ from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.postgres import (
     lsn,
     outbox_shape,
+    position_column,
     row_format,
     shard_layout,
     slot_events,
@@ -169,7 +170,16 @@ def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
     else:
         plans = [_diagnose_external(pipeline)]
     _preflight(pipeline, broken=any(shard.broken for shard in plans), moved=moved)
-    return _with_missing_events(pipeline, _combined(plans))
+    return _with_missing_events(pipeline, _with_added_position(pipeline, _combined(plans)))
+
+
+def _with_added_position(pipeline: Pipeline, recovery: RecoveryPlan) -> RecoveryPlan:
+    """Name the one step for which writers wait, if `outbox.add_position` is still to be carried out."""
+    outbox = pipeline.definition.outbox
+    if not tables.adds_position(tables.read(pipeline.conn, outbox.table), outbox):
+        return recovery
+    step = f"apply outbox.add_position: {position_column.estimate_rewrite(pipeline.conn, outbox.table)}"
+    return replace(recovery, steps=(step, *recovery.steps))
 
 
 def _combined(plans: Sequence[RecoveryPlan]) -> RecoveryPlan:
@@ -328,7 +338,7 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
         return
 
     row_format.read(conn, definition)  # only for its refusal, if records cannot be made of the rows
-    outbox_shape.read_planned(conn, definition.outbox).require("outboxctl recover", "position")
+    position_column.require(conn, outbox_shape.read_planned(conn, definition.outbox), "outboxctl recover")
     preflight.check_before_cutover(
         pipeline,
         rights,

@@ -622,6 +622,8 @@ def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
     days_in_default = tables.read_days_in_default(conn, live, definition.outbox, today)
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     planned = tables.plan(live, definition.outbox, rights, today, days_in_default)
+    if tables.adds_position(live, definition.outbox):
+        planned = tables.check_added_position(conn, definition.outbox, planned)
     return dotted_types.with_check(conn, definition, live, planned)
 
 

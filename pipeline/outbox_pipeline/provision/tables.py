@@ -38,7 +38,7 @@ from outbox_pipeline.servers.plan import (
     quoted,
     text_of,
 )
-from outbox_pipeline.servers.postgres import catalog, delete_trigger, read_rows, server_major
+from outbox_pipeline.servers.postgres import catalog, delete_trigger, position_column, read_rows, server_major
 from outbox_pipeline.servers.postgres.catalog import Publication, Rights
 from outbox_pipeline.servers.postgres.trust import Untrusted
 from outbox_pipeline.servers.state.relay_names import relay_names
@@ -422,7 +422,7 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     not check existing rows.
     """
     table = outbox.table
-    if outbox.add_position and all(column["name"] != "position" for column in live.columns):
+    if adds_position(live, outbox):
         yield _missing_column("position", "bigint"), _position_column(live, outbox)
 
     if not outbox.add_constraints:
@@ -440,6 +440,26 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
                 limit=limit,
             )
             yield FieldChange(f"check {check}", "missing", "NOT VALID"), added
+
+
+def adds_position(live: LiveTable | None, outbox: Outbox) -> bool:
+    """Return whether `apply` would add the column `position` to an adopted table. Pure."""
+    if live is None or outbox.columns is None or not outbox.add_position:
+        return False
+    return all(column["name"] != "position" for column in live.columns)
+
+
+def check_added_position(conn: Connection, outbox: Outbox, planned: ObjectPlan) -> ObjectPlan:
+    """Return a plan that adds `position` with a warning about its duration, and blocked if it would fail."""
+    estimate = position_column.estimate_rewrite(conn, outbox.table)
+    planned = replace(planned, warnings=(*planned.warnings, estimate))
+
+    obstacle = position_column.find_obstacle(conn, outbox.table)
+    if obstacle is None or (obstacle.lacks_right and planned.state is State.BLOCKED):
+        return planned
+    if obstacle.lacks_right:
+        return not_permitted(planned, obstacle.why, obstacle.remedy)
+    return blocked(KIND, planned.name, obstacle.why, obstacle.remedy, changes=planned.changes)
 
 
 def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:

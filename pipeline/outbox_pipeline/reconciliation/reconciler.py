@@ -40,7 +40,7 @@ from outbox_pipeline.reconciliation.status import PUBLISHER, OutboxRow, Outcome,
 from outbox_pipeline.reconciliation.stored_form import MalformedCheckpoint
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
-from outbox_pipeline.servers.postgres import auxiliary_tables, delete_trigger
+from outbox_pipeline.servers.postgres import auxiliary_tables, delete_trigger, position_column
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.positions import APPLY
 from outbox_pipeline.servers.postgres.shell_commands import psql
@@ -93,8 +93,13 @@ class _Database:
     routing: Routing
 
 
-def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -> Blocker | None:
-    """Return why rows cannot be compared step by step, if there is a reason. Pure."""
+def blocker_of(
+    state: ServerState, definition: Definition, shape: OutboxShape, rewrite: str = ""
+) -> Blocker | None:
+    """Return why rows cannot be compared step by step, if there is a reason. Pure.
+
+    `rewrite` says what `outbox.add_position` would cost, for a table without a position.
+    """
     table = definition.outbox.table
     if "" not in state.present:  # the outbox itself has no suffix
         return Blocker(f"table {table} does not exist", "run outboxctl plan to see what is missing")
@@ -117,7 +122,7 @@ def blocker_of(state: ServerState, definition: Definition, shape: OutboxShape) -
         return Blocker(why, "take its cache away", (repair,))
     if state.sequence is None:
         why = f"table {table} has no column that a sequence fills in the order of the INSERTs"
-        remedy = "set outbox.add_position: true and run outboxctl apply"
+        remedy = f"set outbox.add_position: true and run outboxctl apply; {rewrite}"
         if definition.observed:
             remedy = f"write a definition with outboxctl adopt, {remedy}"
         if "position" in shape.columns:
@@ -215,6 +220,7 @@ class Reconciler:
         self._version: UUID | None = None  # of the stored checkpoint from which this one descends
         self._saved: dict[str, Any] = {}  # what was last stored, without its times
         self._blocker: Blocker | None = None
+        self._rewrite = ""  # what `outbox.add_position` would cost, if the table has no position
         self._table_usable = True
         self._idle_checked_at = -inf  # of time.monotonic
         self._missing = _MissingRows(PositionSet())
@@ -397,7 +403,9 @@ class Reconciler:
         try:
             rows = self._connect()
             state = rows.state
-            self._blocker = blocker_of(state, self._definition, rows.shape)
+            if "position" not in rows.shape.columns:
+                self._rewrite = position_column.estimate_rewrite(rows.conn, rows.shape.table)
+            self._blocker = blocker_of(state, self._definition, rows.shape, self._rewrite)
             self._load(rows)
             self._checkpoint.follow_server(state.server)
             if self._definition.has_kafka:
@@ -558,7 +566,7 @@ class Reconciler:
         return replace(
             status,
             kept_since=kept_rows.kept_since(state.trigger, checkpoint.late_trigger),
-            before_recovery=_before_recovery(self._definition, rows.shape),
+            before_recovery=_before_recovery(self._definition, rows.shape, self._rewrite),
             missing_without_row=status.missing - with_row,
             missing_ids=self._missing.first_ids if missing else (),
             by_batch_numbers=not self._definition.has_kafka or unarchived,
@@ -586,11 +594,11 @@ def _read_missing_rows(rows: Rows, missing: PositionSet, known: _MissingRows) ->
     return _MissingRows(missing, first_ids, existing, known.due_at)
 
 
-def _before_recovery(definition: Definition, shape: OutboxShape) -> str:
+def _before_recovery(definition: Definition, shape: OutboxShape, rewrite: str) -> str:
     """Return what must be done before a recovery, which adds a position only if the definition asks it to."""
     if "position" in shape.columns or definition.outbox.add_position or definition.observed or not shape.live:
         return ""
-    return "set outbox.add_position: true, with which recover rewrites the table to give its rows an order"
+    return f"set outbox.add_position: true, with which recover gives the rows an order; {rewrite}"
 
 
 def _needs_another_round(checkpoint: Checkpoint) -> bool:

@@ -41,7 +41,7 @@ from outbox_pipeline.servers.plan import (
     blocked,
     text_of,
 )
-from outbox_pipeline.servers.postgres import outbox_shape, row_format, wide_publications
+from outbox_pipeline.servers.postgres import outbox_shape, position_column, row_format, wide_publications
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.row_format import RowFormat
 from outbox_pipeline.servers.state import origin, publisher
@@ -172,7 +172,7 @@ def check_adopted(conn: Connection, definition: Definition, shape: OutboxShape) 
     """Raise Refused if an adopted outbox table (one not created by `apply`) is unsuitable for the relay."""
     registration.refuse_other_form(definition, None)
     row_format.read(conn, definition)
-    shape.require("the relay", "position")
+    position_column.require(conn, shape, "the relay")
     live = tables.read(conn, shape.table)
     if live is not None and shape.columns["id"] not in live.unique_columns:
         raise Refused(

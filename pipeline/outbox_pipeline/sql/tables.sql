@@ -150,6 +150,38 @@ TRUNCATE {tables}
 -- Enable a disabled trigger. Holds SHARE ROW EXCLUSIVE briefly; needs ownership of the table.
 ALTER TABLE {table} ENABLE TRIGGER {trigger}
 
+-- name: estimate_row_count
+-- Estimate the rows of a table and its descendants from the catalogs. Needs no privilege, and does not wait for a rewrite.
+WITH RECURSIVE tree AS (
+    SELECT c.oid
+    FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = %(schema)s AND c.relname = %(name)s
+    UNION
+    SELECT i.inhrelid FROM pg_inherits AS i JOIN tree AS t ON i.inhparent = t.oid
+),
+sized AS (
+    SELECT
+        c.reltuples, c.relpages,
+        pg_stat_get_live_tuples(c.oid) AS live, pg_stat_get_tuples_inserted(c.oid) AS inserted,
+        CASE
+            WHEN c.oid IN (SELECT relation FROM pg_locks WHERE mode = 'AccessExclusiveLock') THEN c.relpages
+            ELSE pg_relation_size(c.oid) / current_setting('block_size')::integer
+        END AS pages
+    FROM tree
+    JOIN pg_class AS c USING (oid)
+    WHERE c.relkind = 'r'
+)
+SELECT coalesce(sum(
+    CASE
+        WHEN relpages > 0 AND reltuples >= 0 THEN greatest(reltuples / relpages * pages, live)
+        -- Without an ANALYZE there is only the counter, unless it was reset. Then a row is taken to have 200 bytes.
+        WHEN inserted >= pages THEN live
+        ELSE pages * current_setting('block_size')::integer / 200
+    END
+), 0)::bigint AS rows
+FROM sized
+
 -- name: list_tables
 -- List the tables of the database that a connector could capture, without system tables, each with its partition root or itself.
 SELECT n.nspname, c.relname, rn.nspname AS root_schema, r.relname AS root_name, c.relkind = 'r' AS holds_rows
@@ -330,6 +362,18 @@ SELECT
         JOIN pg_class AS p ON p.oid = h.inhrelid
         WHERE h.inhparent = c.oid
     ), '{}') AS partitions
+FROM pg_class AS c
+JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE n.nspname = %(schema)s AND c.relname = %(name)s
+
+-- name: read_position_conditions
+-- Read what decides whether the current role can run add_position on a table.
+SELECT
+    current_database()::text AS database,
+    has_database_privilege(current_database(), 'TEMPORARY') AS may_create_temporary,
+    row_security_active(c.oid) AS row_security,
+    c.relkind = 'p' AS partitioned,
+    EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid) AS has_children
 FROM pg_class AS c
 JOIN pg_namespace AS n ON n.oid = c.relnamespace
 WHERE n.nspname = %(schema)s AND c.relname = %(name)s

@@ -110,7 +110,11 @@ def _set_up_relay(existing: ExistingOutbox) -> None:
     if existing.setup is not MIXED_CASE_AVRO:
         refused = existing.run(*command, exits=ExitCode.REFUSED)
         assert "set outbox.add_position: true and run the command again" in refused.err
+        assert "blocks its readers and writers for less than a second" in refused.err
         existing.edit("add_position: false", "add_position: true")
+        for previewing in (("plan",), ("recover", "--dry-run")):
+            preview = existing.run(*previewing, exits=None)
+            assert "blocks its readers and writers for" in preview.out + preview.err
         assert "ACCESS EXCLUSIVE" in existing.run("plan", "--sql", exits=ExitCode.DIFFERENT).out
     existing.run(*command)
 

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import date
 from typing import LiteralString
 
 import psycopg
 import pytest
+from psycopg import sql
 
-from fixtures.provision import Site
-from outbox_connectors.definition import OutboxColumns, TableName
+from fixtures.provision import PASSWORD, Site
+from fixtures.stack import Stack
+from outbox_connectors.definition import Definition, OutboxColumns, RowPolicy, TableName
+from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
-from outbox_pipeline.provision.pipeline import execute_sql
+from outbox_pipeline.provision.pipeline import execute_sql, table_steps
+from outbox_pipeline.reconciliation import Reconciler
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import catalog, server_major
+from outbox_pipeline.servers.plan import ObjectPlan, State
+from outbox_pipeline.servers.postgres import catalog, outbox_shape, position_column, server_major
+from support.waiting import until
 
 pytestmark = pytest.mark.matrix
 
@@ -50,6 +58,22 @@ def add_position(conn: Connection, site: Site, time_column: str = TIME) -> None:
     rights = catalog.read_rights(conn, TABLE.schema)
     planned = tables.plan(tables.read(conn, TABLE), outbox, rights, date(2026, 12, 31))
     execute_sql(Pipeline(conn, replace(site.definition, captured=outbox)), planned)
+
+
+def of_events(site: Site, *, add_position: bool) -> Definition:
+    columns = OutboxColumns(occurred_at=TIME)
+    outbox = replace(
+        site.definition.outbox,
+        table=TABLE,
+        columns=columns,
+        add_position=add_position,
+        rows=RowPolicy.DELETED,
+    )
+    return replace(site.definition, captured=outbox)
+
+
+def plan_table(conn: Connection, site: Site) -> ObjectPlan:
+    return next(table_steps(Pipeline(conn, of_events(site, add_position=True)))).plan()
 
 
 def assert_numbered_as_written(conn: Connection, rows: int) -> None:
@@ -113,5 +137,60 @@ def test_partitions_are_numbered_together_where_they_can_share_an_identity(site:
             add_position(conn, site)
             assert_numbered_as_written(conn, 6)
         else:
+            assert "PostgreSQL 17 or later" in plan_table(conn, site).why
             with pytest.raises(psycopg.Error, match="identity column"):
                 add_position(conn, site)
+
+
+def test_every_advice_estimates_the_wait_also_without_statistics(site: Site) -> None:
+    expected = "blocks its readers and writers for about 2 s (an estimated 100,000 rows)"
+    definition = of_events(site, add_position=False)
+    with site.admin() as conn:
+        create(conn, "timestamptz", "WITH (autovacuum_enabled = false)")
+        assert "for less than a second" in position_column.estimate_rewrite(conn, TABLE)
+        with site.admin() as writer:  # a session reports its counts when it ends
+            writer.execute('INSERT INTO public."Events" (written) SELECT generate_series(1, 100000)')
+        until(lambda: expected in position_column.estimate_rewrite(conn, TABLE), "the count of the rows")
+
+        conn.execute("SELECT pg_stat_reset()")
+        until(lambda: expected not in position_column.estimate_rewrite(conn, TABLE), "the reset")
+        assert re.search(r"estimated [23]\d,000 rows", position_column.estimate_rewrite(conn, TABLE))
+
+        conn.execute('ANALYZE "Events"')
+        assert expected in plan_table(conn, site).warnings[0]
+        with pytest.raises(Refused) as refusal:
+            position_column.require(conn, outbox_shape.read(conn, definition.outbox), "the relay")
+        assert expected in refusal.value.remedy
+
+        with Reconciler(definition, store=False) as reconciler:
+            assert expected in reconciler.status().remedy
+
+        with conn.transaction(), site.admin() as other:
+            conn.execute('LOCK TABLE "Events"')  # as during the rewrite
+            assert expected in position_column.estimate_rewrite(other, TABLE)
+
+
+def test_what_would_make_it_fail_blocks_the_plan_until_the_remedy_is_followed(
+    site: Site, server: Stack, own_roles: Callable[[Stack, str], None]
+) -> None:
+    owner = f"{site.database.name}_owner"
+    own_roles(server, owner)
+    with site.database.connect() as admin:
+        create(admin, "timestamptz")
+        write(admin, 1)
+        for statement in (
+            "CREATE USER {owner} PASSWORD {password}",
+            "GRANT CREATE ON SCHEMA public TO {owner}",
+            "REVOKE TEMPORARY ON DATABASE {database} FROM PUBLIC",
+            'ALTER TABLE "Events" OWNER TO {owner}, ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY',
+        ):
+            names = {"owner": sql.Identifier(owner), "database": sql.Identifier(site.database.name)}
+            admin.execute(sql.SQL(statement).format(password=PASSWORD, **names))
+
+        with site.connect(owner) as conn:
+            for cause in ("needs a temporary table", "row-level security applies"):
+                planned = plan_table(conn, site)
+                assert (planned.state, cause in planned.why) == (State.BLOCKED, True)
+                admin.execute(planned.remedy.rpartition("or run ")[2].encode())
+            execute_sql(Pipeline(conn, of_events(site, add_position=True)), plan_table(conn, site))
+            assert_numbered_as_written(conn, 1)

@@ -63,7 +63,7 @@ _COMMENTS: Final = {
     "outbox.columns": "From the Event Router's options. event_type and occurred_at are guessed by name.",
     "outbox.rows": ROWS_COMMENT,
     "outbox.add_position": "relay, switch and recover need to sort the rows, by a numeric id or by this "
-    "column. Adding it rewrites the table.",
+    "column. Adding it blocks readers and writers; outboxctl plan estimates for how long.",
     "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
     "record": "The format of the records that consumers receive today. apply refuses to change it.",
     "kafka.aggregates": "The existing topics that hold events.",

@@ -25,7 +25,7 @@ from outbox_pipeline.provision import auxiliary, external_connector, publication
 from outbox_pipeline.provision.debezium_connector import check_versions
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State
-from outbox_pipeline.servers.postgres import delete_trigger, lsn, row_format, trust
+from outbox_pipeline.servers.postgres import delete_trigger, lsn, position_column, row_format, trust
 from outbox_pipeline.servers.postgres.outbox_shape import read_planned
 
 FOREIGN_CODE = "foreign_code"
@@ -158,6 +158,8 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
         if planned.kind == tables.KIND
         else f"{title} differs from the file"
     )
+    if planned.kind == tables.KIND and planned.warnings:  # for how long the writers will wait
+        causes["column position"] = "; ".join((usual, *planned.warnings))
     for change in planned.changes:
         yield causes.get(change.field, usual), f"{title}: {change.field}: {change.have} -> {change.want}"
 
@@ -202,7 +204,10 @@ def _find_limits(conn: Connection, survey: Survey, definition: Definition) -> tu
     found = [f"relay, switch, replay, recover: {reason}" for reason in reasons]
     columns = read_planned(conn, definition.outbox).columns
     if "position" not in columns and not reasons:
-        found.append("relay, switch, recover: the rows have no order until you set outbox.add_position: true")
+        found.append(
+            "relay, switch, recover: the rows have no order until you set outbox.add_position: true; "
+            + position_column.estimate_rewrite(conn, definition.outbox.table)
+        )
     if "occurred_at" not in columns:
         found.append(
             "prune, --since: no column with the event's time was found; set outbox.columns.occurred_at"

@@ -49,10 +49,6 @@ _STANDARD: Final = {
 }
 _NUMBER: Final = re.compile(rb"-?\d{1,19}")
 
-_ADD_POSITION: Final = (
-    "set outbox.add_position: true and run the command again; adding the column rewrites the table and "
-    "numbers its rows by their times and transactions"
-)
 # How error messages describe each column.
 _MEANING: Final[Mapping[str, str]] = {
     "id": "the id of an event",
@@ -61,7 +57,6 @@ _MEANING: Final[Mapping[str, str]] = {
     "event_type": "the type of an event",
     "payload": "the payload of an event",
     "occurred_at": "the time of an event",
-    "position": "a number that increases with each row",
 }
 _UUID: Final = re.compile(
     rb"(?:urn:uuid:)?\{?([0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12})\}?", re.IGNORECASE
@@ -169,14 +164,16 @@ class OutboxShape:
             raise UsageError(f"id {text[:60]!r} is not {expected}") from None
 
     def require(self, command: str, *names: str) -> None:
-        """Raise Refused if a column that `command` needs is missing or has an unsuitable type."""
+        """Raise Refused if a column that `command` needs is missing or has an unsuitable type.
+
+        The position is required by `position_column.require`.
+        """
         for name in names:
             if name not in self.columns:
-                choose = f"set outbox.columns.{name} to one of: {', '.join(self.live)}"
                 raise Refused(
                     f"{command} needs {_MEANING.get(name, name)}, but outbox.columns.{name} is not set",
                     where=f"table {self.table}",
-                    remedy=_ADD_POSITION if name == "position" else choose,
+                    remedy=f"set outbox.columns.{name} to one of: {', '.join(self.live)}",
                 )
 
         is_no_timestamp = self.type_of("occurred_at") not in (_TIME, _LOCAL_TIME)

@@ -1,0 +1,91 @@
+"""What `outbox.add_position` would cost on a table, and what would make it fail.
+
+Every message that advises that key takes its estimate from here.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from outbox_connectors.definition import TableName
+from outbox_connectors.errors import Refused
+from outbox_connectors.shared.text.formatting import count, duration
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.plan import quoted
+from outbox_pipeline.servers.postgres import catalog, read_rows, server_major
+from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
+
+SECONDS_PER_MILLION_ROWS: Final = 20.0  # measured with small rows on two cores
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why the column cannot be added. `lacks_right` is True if another role could add it."""
+
+    why: str
+    remedy: str
+    lacks_right: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Conditions:
+    database: str
+    may_create_temporary: bool
+    row_security: bool
+    partitioned: bool
+    has_children: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Size:
+    rows: int
+
+
+def describe_rewrite(rows: int) -> str:
+    """Return a clause that says for how long adding the column blocks a table with so many rows. Pure."""
+    rounded = int(float(f"{rows:.2g}"))
+    seconds = rounded * SECONDS_PER_MILLION_ROWS / 1_000_000
+    how_long = f"about {duration(seconds)}" if seconds >= 1 else "less than a second"
+    return (
+        f"adding column position rewrites the table, and blocks its readers and writers for {how_long} "
+        f"(an estimated {count(rounded, 'row')})"
+    )
+
+
+def estimate_rewrite(conn: Connection, table: TableName) -> str:
+    """Return `describe_rewrite` for a table and its partitions. Reads only catalogs, with any role."""
+    (size,) = read_rows(conn, _Size, "estimate_row_count", schema=table.schema, name=table.name)
+    return describe_rewrite(size.rows)
+
+
+def require(conn: Connection, shape: OutboxShape, command: str) -> None:
+    """Raise Refused if the rows have no position, which `command` needs."""
+    if "position" not in shape.columns:
+        raise Refused(
+            f"{command} needs a number that increases with each row, but outbox.columns.position is not set",
+            where=f"table {shape.table}",
+            remedy="set outbox.add_position: true and run the command again; "
+            + estimate_rewrite(conn, shape.table),
+        )
+
+
+def find_obstacle(conn: Connection, table: TableName) -> Obstacle | None:
+    """Return why this session could not add the column to an existing table that it owns, if so."""
+    (found,) = read_rows(conn, _Conditions, "read_position_conditions", schema=table.schema, name=table.name)
+    rights = catalog.read_rights(conn, table.schema)
+
+    if found.has_children and not (found.partitioned and server_major(conn) >= 17):
+        why = "child tables cannot share the identity column of outbox.add_position"
+        remedy = "add a column that one sequence fills yourself, and name it in outbox.columns.position"
+        return Obstacle(f"{why}, except partitions on PostgreSQL 17 or later", remedy, lacks_right=False)
+    if not found.may_create_temporary:
+        why = f"outbox.add_position needs a temporary table, which {rights.role} may not create"
+        grant = f"GRANT TEMPORARY ON DATABASE {quoted(found.database)} TO {quoted(rights.role)}"
+        return Obstacle(why, rights.remedy(grant), lacks_right=True)
+    if found.row_security:
+        why = f"outbox.add_position must number every row, and row-level security applies to {rights.role}"
+        name = f"{quoted(table.schema)}.{quoted(table.name)}"
+        remedy = f"use a role with BYPASSRLS, or run ALTER TABLE {name} NO FORCE ROW LEVEL SECURITY"
+        return Obstacle(why, remedy, lacks_right=True)
+    return None
