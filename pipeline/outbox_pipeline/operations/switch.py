@@ -35,8 +35,9 @@ from outbox_pipeline.connect import registration
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach
-from outbox_pipeline.provision import preflight, tables
+from outbox_pipeline.provision import indexes, preflight, tables
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
+from outbox_pipeline.provision.pipeline import apply_steps, table_steps
 from outbox_pipeline.reconciliation import Comparison, Outcome, compare, find_in_outbox
 from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
@@ -297,7 +298,11 @@ def move_to_cdc(pipeline: Pipeline) -> int:
     conn, definition, on_progress = pipeline.conn, pipeline.definition, pipeline.on_progress
     check_to_cdc(pipeline)
     if slots.find_any(conn, definition) is None:
-        cutover.await_writers(pipeline, new_slot=True)  # the relay goes on meanwhile
+        # The relay goes on meanwhile.
+        cutover.await_writers(pipeline, new_slot=True)
+        apply_steps(
+            pipeline, [step for step in table_steps(pipeline, pruned=True) if step.kind == indexes.KIND]
+        )
     with pipeline.hold_lock(), keep_workers_out(conn, relay_names(definition)):
         until = _read_cutover(pipeline)
         slot = slots.find_any(conn, definition)
