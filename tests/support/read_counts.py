@@ -20,7 +20,7 @@ from support.waiting import until
 
 _SESSIONS: Final = """
     SELECT array_agg(pid) FROM pg_stat_activity
-    WHERE datname = current_database() AND backend_type = 'client backend'
+    WHERE datname = current_database() AND backend_type = 'client backend' AND usename = current_user
 """
 _BLOCKS: Final = """
     SELECT relid, heap_blks_read + heap_blks_hit + coalesce(idx_blks_read + idx_blks_hit, 0)

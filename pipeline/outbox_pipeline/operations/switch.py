@@ -2,9 +2,9 @@
 
 To switch to the relay:
 
-1. Stop the connector.
-2. Move the rows that are already in Kafka from the outbox to the relay's history table. The relay
-   will publish the remaining rows.
+1. Move the rows that are already in Kafka from the outbox to the relay's history table. Repeat that for the
+   rows that were written meanwhile, until these are few.
+2. Stop the connector, and move the last rows that it has published. The relay will publish the others.
 3. Drop the replication slot.
 
 To switch to the connector:
@@ -21,6 +21,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
+from math import inf
 from threading import Event
 from typing import LiteralString
 
@@ -38,14 +40,27 @@ from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import indexes, preflight, tables
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
 from outbox_pipeline.provision.pipeline import apply_steps, table_steps
-from outbox_pipeline.reconciliation import Comparison, Outcome, compare, find_in_outbox
+from outbox_pipeline.reconciliation import (
+    Comparison,
+    Outcome,
+    Reconciler,
+    ResumePoint,
+    compare,
+    find_in_outbox,
+)
+from outbox_pipeline.reconciliation.checkpoint import Checkpoint, TopicProgress
+from outbox_pipeline.reconciliation.expiry import PartitionProgress
+from outbox_pipeline.reconciliation.position_set import PositionSet
+from outbox_pipeline.reconciliation.rounds import kafka_lender
 from outbox_pipeline.relay import Mode, RelaySettings, admission, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
 from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.kafka import open_administrator
 from outbox_pipeline.servers.postgres import (
     catalog,
     delete_trigger,
+    open_writers,
     outbox_shape,
     row_format,
     shard_layout,
@@ -59,8 +74,10 @@ from outbox_pipeline.servers.state import gap_table, publisher
 from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
+_Offsets = dict[str, TopicProgress]  # by topic
 BATCH_ROWS = 5000
 WORKERS_EXIT_SECONDS = 180.0
+OPEN_WRITERS_SECONDS = 5.0  # waiting for them only shortens the pause, so a switch goes on after this time
 NO_CUTOVER_YET = -1  # stored instead of a position while a switch has begun but has no cutover yet
 
 
@@ -82,7 +99,8 @@ def move_to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> 
     with pipeline.hold_lock():
         shard_layout.refuse_other(conn, definition)  # a reshard may have held the lock
         moved = 0 if delivered_until is None else _archive_until(pipeline, delivered_until)
-        moved += _archive_published(pipeline, refuses=True)
+        swept, read_until = _archive_while_connector_runs(pipeline)
+        moved += swept
         on_progress(f"{moved:,} delivered, superseded or written-off rows moved to the history table")
         if not is_relayed(pipeline):
             # The offset belongs to the slot, which is dropped too.
@@ -90,7 +108,7 @@ def move_to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> 
                 detach(shard, shard.client.reset_offsets, again="switch")
                 on_progress(f"connector {shard.connector} is stopped")
                 _record_events_without_rows(shard)
-            moved += _archive_published(pipeline, refuses=False)  # the connector publishes nothing any more
+            moved += _archive_published(pipeline, read_until, refuses=False)  # nothing is published any more
             on_progress(
                 f"{moved:,} delivered, superseded or written-off rows in all; the relay publishes the others"
             )
@@ -244,22 +262,91 @@ def _archive_until(pipeline: Pipeline, position: int) -> int:
     return moved
 
 
+def _archive_while_connector_runs(pipeline: Pipeline) -> tuple[int, _Offsets | None]:
+    """Move published rows until few are written meanwhile. Return their number, and the offsets read.
+
+    The sweep that follows, while delivery pauses, then reads neither the rows nor the records of the past.
+    """
+    if is_relayed(pipeline):
+        return _archive_published(pipeline, None, refuses=True), None
+
+    total, previous = 0, inf
+    read_until: _Offsets | None = None
+    while True:
+        ends = _read_topic_ends(pipeline)
+        moved = _archive_published(pipeline, read_until, refuses=True)
+        total += moved
+        read_until = ends or read_until
+        if moved <= BATCH_ROWS or moved > previous / 2:  # another sweep would gain little
+            return total, read_until
+
+        previous = moved
+        pipeline.on_progress(f"{total:,} rows moved so far; vacuuming, then moving those written meanwhile")
+        # Otherwise the relay's first query, too, would step over each of them before it publishes anything.
+        names = relay_names(pipeline.definition)
+        vacuumed = {"history": names.qualified(names.history), "table": names.qualified(names.outbox)}
+        pipeline.conn.execute(_statement(pipeline, "switch_vacuum", **vacuumed))
+
+
+def _read_topic_ends(pipeline: Pipeline) -> _Offsets | None:
+    """Return offsets before which every record has a visible row, or None if a writer stays open.
+
+    A sweep that begins afterwards finds all these records. The stored checkpoint has such offsets too, but if
+    it were wrong, the relay would publish events a second time.
+    """
+    definition = pipeline.definition
+    names = preflight.list_existing_topics(open_administrator(definition.kafka), definition)
+    with kafka_lender(definition)() as kafka:
+        described = kafka.describe(names)
+
+    try:  # a commit can be published before it is visible, while it waits for a standby
+        table = definition.outbox.table
+        open_writers.wait(pipeline.conn, table, pipeline.on_progress, seconds=OPEN_WRITERS_SECONDS)
+    except TransactionStaysOpen:
+        return None
+    return {
+        name: TopicProgress(topic.id, list(map(PartitionProgress, topic.starts, topic.ends)))
+        for name, topic in described.items()
+    }
+
+
 @snapshots.repeated_after_rewrite
-def _archive_published(pipeline: Pipeline, *, refuses: bool) -> int:
+def _archive_published(pipeline: Pipeline, read_until: _Offsets | None, *, refuses: bool) -> int:
     """Move the rows that the relay must not publish to the history table, and return their number.
 
-    If it `refuses`, an unknown row raises Refused. That is decided before the connector is stopped.
+    The records before `read_until`, which an earlier sweep has seen, are skipped. If it `refuses`, an unknown
+    row raises Refused. That is decided before the connector is stopped.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
-    ((first,),) = conn.execute(shape.statement("switch_read_first_position"), {})
-    if first is None:
+    left = _read_positions(conn, shape)
+    if not left:
         return 0
-    with compare(definition, after=first - 1, final=True, lock_holder=conn.info.backend_pid) as found:
+
+    resume_at = None
+    if read_until is not None:
+        with Reconciler(definition, store=False) as reconciler:
+            stored = reconciler.load_checkpoint() or Checkpoint()
+        resume_at = ResumePoint(replace(stored, topics=read_until, position=left.last, in_flight=left), left)
+    with compare(
+        definition,
+        after=left.first - 1,
+        final=True,
+        lock_holder=conn.info.backend_pid,
+        resume_at=resume_at,
+        on_progress=pipeline.on_progress,
+    ) as found:
         if refuses and not is_relayed(pipeline):
             _refuse_unknown(pipeline, shape, found)
         batches = ([row.id for row in rows] for rows in found.rows(*delivery.DELETABLE))
         return sum(_archive(pipeline, shape, ids) for ids in batches)
+
+
+def _read_positions(conn: Connection, shape: OutboxShape) -> PositionSet:
+    with conn.transaction(), conn.cursor(binary=True) as cursor:
+        conn.execute(statements.get("switch_set_index_scan"))
+        chunks = cursor.stream(shape.statement("switch_read_positions"), {})
+        return PositionSet.union(PositionSet.of(positions) for (positions,) in chunks)
 
 
 def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -> None:

@@ -137,10 +137,6 @@ WHERE locktype = 'advisory' AND objsubid = 2 AND objid = 0 AND pid <> pg_backend
 -- Read the cutover position, up to which the relay publishes; NULL when no switch is running.
 SELECT until_position FROM {settings}
 
--- name: switch_read_first_position
--- Read the lowest position in the outbox; NULL if it is empty.
-SELECT min({position}) FROM {table}
-
 -- name: switch_read_ids_among
 -- Read those of some ids whose rows are up to a position.
 SELECT {id} FROM {table} WHERE {id} = ANY (%(ids)s::{id_type}[]) AND {position} <= %(until)s::bigint
@@ -148,6 +144,18 @@ SELECT {id} FROM {table} WHERE {id} = ANY (%(ids)s::{id_type}[]) AND {position} 
 -- name: switch_read_ids_until
 -- Read some ids of the rows up to a position.
 SELECT {id} FROM {table} WHERE {position} <= %(until)s::bigint LIMIT %(limit)s
+
+-- name: switch_read_positions
+-- Read the positions of all rows in the outbox, at most 65,536 in each result row. The relay's index has them.
+SELECT array_agg({position}) FROM {table} WHERE {position} IS NOT NULL GROUP BY {position}::bigint >> 16
+
+-- name: switch_set_index_scan
+-- Read by an index in this transaction. The table keeps the pages of the rows that have left it, and a scan would read them all.
+SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true)
+
+-- name: switch_vacuum
+-- Clear away the rows that were moved, and update indexes and statistics. Blocks no writer; does nothing unless the role owns the tables.
+VACUUM (ANALYZE, INDEX_CLEANUP on, TRUNCATE off) {history}, {table}
 
 -- name: switch_write_cutover
 -- Store the cutover position, up to which the relay publishes.

@@ -25,7 +25,7 @@ QUIET_SECONDS: Final = 1.0  # a shorter wait is not mentioned
 
 
 class TransactionStaysOpen(Failed):
-    """A transaction did not end within PATIENCE_SECONDS."""
+    """A transaction did not end in time."""
 
     def __init__(self, transaction: object, where: str) -> None:
         super().__init__(
@@ -48,18 +48,25 @@ class _Writer:
         return str(OpenTransaction(self.pid, self.gid, self.user, self.application, self.seconds))
 
 
-def wait(conn: Connection, table: TableName, on_progress: OnProgress, *, whole_server: bool = False) -> None:
+def wait(
+    conn: Connection,
+    table: TableName,
+    on_progress: OnProgress,
+    *,
+    whole_server: bool = False,
+    seconds: float | None = None,
+) -> None:
     """Return once the transactions that have written to `table` or its partitions so far have ended.
 
     What they committed is visible then: PostgreSQL releases locks last. With `whole_server`, waits for every
     transaction that has written anything, as the creation of a slot does. Takes no lock and needs no right.
-    Raises TransactionStaysOpen.
+    Raises TransactionStaysOpen after `seconds`, by default PATIENCE_SECONDS.
     """
     name = sql.Identifier(table.schema, table.name).as_string(None)
     awaited: set[str] | None = None
     began, announced = time.monotonic(), False
 
-    for _ in backoff.pace_attempts(PATIENCE_SECONDS, POLL_SECONDS):
+    for _ in backoff.pace_attempts(seconds or PATIENCE_SECONDS, POLL_SECONDS):
         writers = read_rows(conn, _Writer, "cutover_read_writers", table=name, whole_server=whole_server)
         if awaited is not None:
             writers = [writer for writer in writers if awaited.intersection(writer.keys)]
