@@ -157,7 +157,7 @@ def why_connector_is_elsewhere(
     if not _may_stream(client, shard):
         return None
     try:
-        is_streaming = _heartbeat_arrives(shard)
+        is_streaming = _heartbeat_arrives(shard, publisher.read_time_of_switch_to_relay(conn, shard))
     except OutboxError as error:
         if warn is not None and live is not None:
             warn(f"{NOT_CHECKED}: {error}")
@@ -244,8 +244,12 @@ def _may_stream(client: ConnectClient | None, shard: Definition) -> bool:
     return status is not None and any(task.state == "RUNNING" for task in status.tasks)
 
 
-def _heartbeat_arrives(shard: Definition) -> bool:
-    """Return whether a heartbeat reaches Kafka within one interval. Waits only if the last one is recent."""
+def _heartbeat_arrives(shard: Definition, stopped_at: float | None) -> bool:
+    """Return whether a heartbeat reaches Kafka within one interval. Waits only if the last one is recent.
+
+    `stopped_at` is the epoch time by which a switch in this database had stopped the connector. Earlier
+    heartbeats are no reason to wait, and no event would be delivered meanwhile.
+    """
     pause = (shard.watch.heartbeat_interval or _DEFAULT_INTERVAL) + _HEARTBEAT_DELAY
     topic = re.compile(re.escape(shard.heartbeat_topic))
     with Reader(shard.kafka) as reader:
@@ -258,6 +262,8 @@ def _heartbeat_arrives(shard: Definition) -> bool:
         while reader.behind() and time.monotonic() < deadline:
             times += [record.written_at for record in reader.read(0.2) if record.written_at]
         if not times or datetime.now(UTC) - max(times) > pause + _CLOCK_SKEW:
+            return False
+        if stopped_at is not None and max(times).timestamp() < stopped_at:
             return False
 
         return bool(reader.read(pause.total_seconds()))

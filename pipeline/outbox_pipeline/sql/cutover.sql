@@ -95,8 +95,8 @@ CREATE TABLE IF NOT EXISTS {publisher} (
 SELECT NOT EXISTS (SELECT FROM {table}) AS empty
 
 -- name: publisher_read
--- Read the stored publisher of the outbox, and the reason.
-SELECT publisher, why FROM {publisher}
+-- Read the stored publisher of the outbox, the reason, and when it was stored, in epoch seconds.
+SELECT publisher, why, extract(epoch FROM since)::float8 FROM {publisher}
 
 -- name: publisher_write
 -- Store which publisher the outbox has. The relay is not stored as the publisher while the connector's slot exists.

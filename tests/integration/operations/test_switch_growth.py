@@ -85,3 +85,18 @@ def test_the_pause_of_a_switch_does_not_grow_with_the_rows_that_are_kept(own_pip
     for few, many in zip(there_and_back(own_pipeline, FEW), there_and_back(own_pipeline, MANY), strict=True):
         assert many.blocks < 1.5 * few.blocks
         assert many.records < FEW
+
+
+def test_the_relay_does_not_wait_for_a_heartbeat_of_the_stopped_connector(own_pipeline: Pipeline) -> None:
+    """To tell a copy from the original, a relay waits for one interval if the last heartbeat is recent."""
+    pipeline = own_pipeline.changed(watch={"heartbeat_interval": "1h"})
+    run(pipeline, "apply")  # its canary is a heartbeat
+    run(pipeline, "relay", "--init", "--archive", "--stripes", "2")
+    run(pipeline, "switch", "--to", "relay")
+
+    with pipeline.start("relay", "--until-empty", "--mode", "archive") as relay:
+        try:
+            _, errors = relay.communicate(timeout=PATIENCE_SECONDS)
+        finally:
+            relay.kill()
+    assert relay.returncode == 0, errors

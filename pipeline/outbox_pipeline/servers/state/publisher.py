@@ -70,6 +70,14 @@ def read_reason(conn: Connection, definition: Definition) -> tuple[Why, str]:
     return parse_why(str(row[1]) if row else "")
 
 
+def read_time_of_switch_to_relay(conn: Connection, definition: Definition) -> float | None:
+    """Return the epoch time at which a switch made the relay the publisher, if that was the last change."""
+    row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
+    if row is None or parse_why(str(row[1]))[0] is not Why.SWITCH_TO_RELAY:
+        return None
+    return float(str(row[2]))
+
+
 def read_current(conn: Connection, definition: Definition) -> Publisher | None:
     """Return which publisher is in charge of the outbox.
 
