@@ -32,7 +32,7 @@ def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
     before = pipeline.run("plan")
     assert before.code == 3
     applied = pipeline.run("apply")
-    assert (applied.code, applied.err.count("created")) == (0, 13)
+    assert (applied.code, applied.err.count("created")) == (0, 14)
     assert re.search(r"proved: the task is running \(watched for \d+\.\d s\)", applied.out)
     assert "canary went from PostgreSQL to Kafka in" in applied.out
     assert pipeline.run("plan").code == 0
@@ -275,7 +275,7 @@ def test_two_at_once_take_turns(pipeline: Pipeline) -> None:
     assert (first.returncode, second.returncode) == (0, 0), said
     assert pipeline.plan() == {}
     created = [text.count(": created") for text in said]
-    assert sorted(created) == [0, 13]
+    assert sorted(created) == [0, 14]
 
 
 @pytest.mark.slow
