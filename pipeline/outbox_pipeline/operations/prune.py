@@ -216,9 +216,10 @@ class _Run:
         files = self.read_files(table)
         places = {"table": self.names.qualified(table.name), "moment": self.moment(table)}
         query = statements.compose("prune_read_old_pages", **places)
-        pages = self.pipeline.conn.execute(
-            query, {"before": self.before, "pages": BATCH_PAGES}, prepare=False
-        )
+        values = {"before": self.before, "pages": BATCH_PAGES}
+        with self.pipeline.conn.transaction():
+            self.pipeline.conn.execute(statements.get("prune_set_index_scan"))
+            pages = self.pipeline.conn.execute(query, values, prepare=False).fetchall()
         return replace(table, first_pages=[page for (page,) in pages], files=files)
 
     def run_on_old(

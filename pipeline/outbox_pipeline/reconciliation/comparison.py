@@ -22,6 +22,7 @@ from psycopg import sql
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import time_text
+from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, Mark, TopicProgress
 from outbox_pipeline.reconciliation.position_set import PositionSet
@@ -154,6 +155,8 @@ def compare(
         try:
             shape = open_session(conn, whole, 0)
             shape.require("comparing rows with Kafka", "id")
+            if old:  # once space has been reused, the planner does not know that old rows lie together
+                conn.execute(statements.get("reconcile_set_index_scans"))
             condition = _condition(shape, since, after, shard, resume_at)
             rows = _take_snapshot(keeper, conn, whole, shape, condition)
 

@@ -87,6 +87,10 @@ SELECT count(*), min({number})::bigint, max({number})::bigint
 FROM {table}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND ({moment} < %(before)s) IS TRUE
 
+-- name: prune_set_index_scan
+-- Prefer an index in this transaction. Once space has been reused, the planner does not know that old rows lie together.
+SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)
+
 -- name: replay_begin
 -- Log the start of a replay.
 INSERT INTO {replay_log} (reason, selection) VALUES (%(reason)s, %(selection)s) RETURNING id
