@@ -155,7 +155,7 @@ def compare(
         try:
             shape = open_session(conn, whole, 0)
             shape.require("comparing rows with Kafka", "id")
-            if old:  # once space has been reused, the planner does not know that old rows lie together
+            if old or resume_at:  # the planner may not know that such rows lie together
                 conn.execute(statements.get("reconcile_set_index_scans"))
             condition = _condition(shape, since, after, shard, resume_at)
             rows = _take_snapshot(keeper, conn, whole, shape, condition)
@@ -433,7 +433,7 @@ class ComparisonRun:
         """Return `mark`; if only old rows are judged, without the topics in which all of them were found."""
         if self._before is None:
             return mark
-        unfound = self._checkpoint.unresolved & self._wanted
+        unfound = (self._checkpoint.unresolved & self._wanted) - self._delivered_earlier
         needed = [name for name, numbers in self._by_topic.items() if numbers & unfound]
         return replace(mark, ends={name: ends for name, ends in mark.ends.items() if name in needed})
 
@@ -463,9 +463,17 @@ class ComparisonRun:
                 for name, ends in mark.ends.items()
             }
             round_.read(self._still_needed(replace(mark, ends=old_ends)))
+            if self._definition.outbox.prune_expired:
+                self._stop_looking_for_expired(round_)
 
         round_.read(self._still_needed(mark))
         self._read_skipped(round_, self._still_needed(replace(mark, ends=skipped_to)), first_reading)
+
+    def _stop_looking_for_expired(self, round_: Round) -> None:
+        """Leave out the rows whose records were found and have expired. They may be deleted in any case."""
+        for name, numbers in self._by_topic.items():
+            self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)
+        round_.wanted = self._wanted - self._delivered_earlier
 
     def _read_skipped(
         self, round_: Round, skipped: Mark, first_reading: dict[Partition, expiry.PartitionProgress]

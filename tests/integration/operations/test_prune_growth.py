@@ -9,13 +9,16 @@ from typing import Any, Final
 
 import pytest
 from confluent_kafka import Producer
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
 from fixtures.relay import NewRelayed
 from outbox_connectors.errors import Refused
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.provision import pipeline
+from outbox_pipeline.reconciliation import records
 from support.hand_published import HandPublished
+from support.kafka_admin import administrator
 from support.read_counts import ReadCounts, count_reads
 from support.waiting import PATIENCE_SECONDS
 
@@ -27,7 +30,7 @@ NOON: Final = datetime.combine(datetime.now(UTC), time(12), UTC)
 FOREVER: Final = {"retention.ms": "-1"}
 
 
-def new_outbox(new_relayed: NewRelayed, **outbox: str) -> HandPublished:
+def new_outbox(new_relayed: NewRelayed, **outbox: str | bool) -> HandPublished:
     by_hand = HandPublished(new_relayed(archive=True, outbox=outbox))
     with by_hand.relayed.site.admin() as conn:
         handle = Pipeline(conn, by_hand.definition)
@@ -111,6 +114,25 @@ def test_a_row_that_was_missing_is_pruned_once_it_is_published(new_relayed: NewR
     with by_hand.relayed.site.admin() as conn:
         handle = Pipeline(conn, by_hand.definition)
         assert [prune.prune(handle, NOON, dry_run=dry_run).rows for dry_run in (True, False)] == [1, 1]
+
+
+def test_rows_whose_records_have_expired_are_pruned_without_a_search(
+    new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The row that never had a record stays."""
+    monkeypatch.setattr(records, "BATCH_RECORDS", 500)  # one batch is read for the time of the oldest record
+    by_hand = new_outbox(new_relayed, prune_expired=True)
+    write(by_hand, OLD + 1, 9, lost={5})
+    write(by_hand, 10_000, 1)
+    by_hand.decided()
+
+    retention = ConfigEntry("retention.ms", str(7 * 86_400_000), incremental_operation=AlterConfigOpType.SET)
+    topic = ConfigResource(ResourceType.TOPIC, by_hand.topic("kept"), incremental_configs=[retention])
+    admin = administrator(by_hand.definition.kafka.client)
+    admin.incremental_alter_configs([topic])[topic].result(PATIENCE_SECONDS)
+    by_hand.trim("kept", OLD)
+
+    assert measure(by_hand, days_ago=0, removed=OLD).records < 5000
 
 
 def test_a_compacted_topic_does_not_make_a_run_read_the_others(new_relayed: NewRelayed) -> None:
