@@ -217,8 +217,7 @@ class _Run:
         places = {"table": self.names.qualified(table.name), "moment": self.moment(table)}
         query = statements.compose("prune_read_old_pages", **places)
         values = {"before": self.before, "pages": BATCH_PAGES}
-        with self.pipeline.conn.transaction():
-            self.pipeline.conn.execute(statements.get("prune_set_index_scan"))
+        with outbox_shape.preferring_indexes(self.pipeline.conn):
             pages = self.pipeline.conn.execute(query, values, prepare=False).fetchall()
         return replace(table, first_pages=[page for (page,) in pages], files=files)
 

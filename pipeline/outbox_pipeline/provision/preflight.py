@@ -55,7 +55,9 @@ def check_before_cutover(
         with Reconciler(definition, store=False) as reconciler:
             checkpoint = reconciler.load_checkpoint() or Checkpoint()
         shape = outbox_shape.read(conn, outbox)
-        types = read_aggregate_types(conn, shape, identifier(outbox.table), after=checkpoint.decided or None)
+        after = checkpoint.decided or None
+        with outbox_shape.preferring_indexes(conn):
+            types = read_aggregate_types(conn, shape, identifier(outbox.table), after=after)
         check_event_topics(definition, types, known_topics=checkpoint.topics_in_use, creates=creates_topics)
 
     def check_slots() -> None:

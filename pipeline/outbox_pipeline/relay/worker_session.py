@@ -28,6 +28,7 @@ from outbox_pipeline.servers.postgres.outbox_shape import (
     OutboxShape,
     beside_parameters,
     column_list,
+    preferring_indexes,
     without_parameters,
 )
 from outbox_pipeline.servers.postgres.row_format import RowFormat
@@ -230,7 +231,8 @@ def read_highest_position(conn: Connection, shape: OutboxShape) -> int:
 
     def read_highest(after: int | None) -> int:
         query = shape.statement("cutover_read_highest_position")
-        ((position,),) = conn.execute(query, {"after": after}, prepare=False)
+        with preferring_indexes(conn):
+            ((position,),) = conn.execute(query, {"after": after}, prepare=False)
         return int(position or 0)
 
     table = sql.Identifier(shape.table.schema, shape.table.name).as_string(conn)

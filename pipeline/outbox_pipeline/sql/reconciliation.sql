@@ -270,7 +270,7 @@ WHERE {condition}
 SELECT set_config('enable_nestloop', 'off', true)
 
 -- name: reconcile_set_index_scans
--- Forbid sequential scans in the session of the steps, which look for the newest rows. The planner would read the whole table instead of
+-- Forbid sequential scans in a session that looks only for the newest or the oldest rows. The planner would read the whole table instead of
 -- its BRIN index while it has no statistics, and whenever reused space brings the correlation of the positions close to zero.
 SELECT set_config('enable_seqscan', 'off', false)
 

@@ -31,6 +31,10 @@ WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
     AND (cardinality(%(types)s::text[]) = 0 OR {event_type} = ANY (%(types)s::text[]))
 GROUP BY 1
 
+-- name: prefer_indexes
+-- Avoid sequential scans in this transaction. Their penalty would make PostgreSQL compile the query.
+SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)
+
 -- name: prune_count
 -- Count the rows in a range of pages that are older than a time, and those of them that may be deleted. IS TRUE keeps the planner from reading all old rows by an index, here and below.
 SELECT count(*) AS old, count(*) FILTER (WHERE {deletable}) AS deletable
@@ -86,10 +90,6 @@ ORDER BY 1
 SELECT count(*), min({number})::bigint, max({number})::bigint
 FROM {table}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND ({moment} < %(before)s) IS TRUE
-
--- name: prune_set_index_scan
--- Prefer an index in this transaction. Once space has been reused, the planner does not know that old rows lie together.
-SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)
 
 -- name: replay_begin
 -- Log the start of a replay.

@@ -16,7 +16,8 @@ from __future__ import annotations
 import json
 import re
 from binascii import unhexlify
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hashlib import sha256
@@ -217,6 +218,17 @@ class OutboxShape:
         if name in _AS_TEXT and not is_text and (name != "id" or self.id_kind is IdKind.TEXT):
             return sql.SQL("CAST({column} AS text)").format(column=expression)
         return expression
+
+
+@contextmanager
+def preferring_indexes(conn: Connection) -> Iterator[None]:
+    """Run the block in a transaction in which the outbox's oldest or newest rows are found by an index.
+
+    Once the table's space has been reused, the planner does not know that such rows lie together.
+    """
+    with conn.transaction():
+        conn.execute(statements.get("prefer_indexes"))
+        yield
 
 
 def beside_parameters(part: sql.Composable) -> sql.SQL:
