@@ -40,7 +40,14 @@ from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.operations.identity import refuse_copy
 from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, tables
 from outbox_pipeline.provision.pipeline import apply_while_stopped
-from outbox_pipeline.reconciliation import NoResumePoint, OutboxRow, ResumePoint, compare, read_resume_point
+from outbox_pipeline.reconciliation import (
+    NoResumePoint,
+    OutboxRow,
+    Reconciler,
+    ResumePoint,
+    compare,
+    read_resume_point,
+)
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan
@@ -68,8 +75,12 @@ SETTLE_SECONDS = 150.0
 PREVIEW_SECONDS = 10.0
 _UNFINISHED = Gap(RECOVERY_UNFINISHED, "a recovery was unfinished")
 _NOT_RESUMED = "not_resumed"  # the code of a gap
+_RESUMED = (
+    "delivery has resumed; events flow while all rows are compared. If you interrupt that comparison, "
+    "nothing is verified until you run outboxctl recover again"
+)
 _PUBLISH_STEP = "publish the rows that are missing"
-_AUDIT_STEP = "compare the ids in the outbox and the topics to verify that no event is missing"
+_AUDIT_STEP = "while events flow, compare all rows with the topics to verify that no event is missing"
 
 
 @dataclass(frozen=True, slots=True)
@@ -458,7 +469,7 @@ def recover(
         if not relayed:
             _start(pipeline, recovery)
         if recovery.broken_shards:
-            pipeline.on_progress("delivery has resumed; events flow while all rows are compared")
+            pipeline.on_progress(_RESUMED)
         if recovery.broken_shards and not has_gap_table:
             # The gap table is created only now, so the first `_record_unread_slots` stored nothing. Until the
             # repair corrected it, an adopted connector might have captured that table.
@@ -468,6 +479,10 @@ def recover(
         if len(recovery.broken_shards) < len(definition.shards):
             _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
         report = _verify(pipeline, recovery, missing, settle_seconds)
+
+    if resume_at and missing.published:  # or `status` would still call these events undelivered
+        with Reconciler(definition) as reconciler:
+            delivery.catch_up(reconciler, 0.0, pipeline.on_progress)
     return RecoveryResult(recovery, missing.published, report, missing.dead_letters)
 
 
@@ -478,7 +493,7 @@ def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePo
         pipeline.on_progress(f"all rows are compared before any is published, because {point.cause}")
         return None
 
-    pipeline.on_progress("the rows that the checkpoint has not found on Kafka are compared first")
+    pipeline.on_progress("the rows that watch or status has not yet found on Kafka are compared first")
     return point
 
 

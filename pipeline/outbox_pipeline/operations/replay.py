@@ -131,10 +131,11 @@ def replay(
 
     producer = _RowProducer(record_format, undeliverable or _fail)
     sent = 0
+    of_total = f" of {len(selection.ids):,}" if selection.ids else ""
     started = time.monotonic()
     for chunk in chunks:
         sent += producer.publish(chunk)
-        pipeline.on_progress(RunningTotal(f"sent so far: {sent:,}"))
+        pipeline.on_progress(RunningTotal(f"sent so far: {sent:,}{of_total}"))
         time.sleep(max(0.0, sent / rate - (time.monotonic() - started)))
 
     conn.execute(statements.compose("replay_end", **log), {"events": sent, "id": entry_id})

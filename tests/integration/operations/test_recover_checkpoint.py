@@ -31,7 +31,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
 
-FROM_CHECKPOINT = "the rows that the checkpoint has not found on Kafka are compared first"
+FROM_CHECKPOINT = "the rows that watch or status has not yet found on Kafka are compared first"
 FROM_THE_START = "all rows are compared before any is published, because "
 RESUMED = "delivery has resumed"
 CORRECTED = "the audit has found further rows"
@@ -100,7 +100,10 @@ def test_a_checkpoint_that_is_current_stale_or_missing(own_pipeline: Pipeline, l
     )
     assert CORRECTED not in said
 
-    ledger.write(10, keys=3)  # no step has seen these, nor the recovered ones
+    with Reconciler(ledger.definition, store=False) as reconciler:
+        assert reconciler.status().delivered == 30
+
+    ledger.write(10, keys=3)  # no step has seen these
     until(lambda: not arrived(ledger).missing, "the new events")
     lose_slot(own_pipeline)
     ledger.write(10, keys=3)
