@@ -49,7 +49,7 @@ def describe_rewrite(rows: int) -> str:
     how_long = f"about {duration(seconds)}" if seconds >= 1 else "less than a second"
     return (
         f"adding column position rewrites the table, and blocks its readers and writers for {how_long} "
-        f"(an estimated {count(rounded, 'row')})"
+        f"(an estimated {count(rounded, 'row')}), or longer on a busy server"
     )
 
 

@@ -178,10 +178,11 @@ def refuse_relay_while_connected(conn: Connection, definition: Definition) -> No
     state = (
         "is running" if slot.active else "has a slot, so a relay would publish the same rows as the connector"
     )
+    switch = with_kafka(definition, "run outboxctl switch --to relay")
     raise Refused(
         f"the connector of pipeline {definition.pipeline} {state}",
         where=f"slot {slot.name}",
-        remedy=with_kafka(definition, "run outboxctl switch --to relay"),
+        remedy=f"if the connector is meant to publish, stop the relay's service; otherwise {switch}",
     )
 
 
