@@ -27,7 +27,8 @@ from support.waiting import until
 NOW: Final = datetime.now(UTC)
 DAY: Final = timedelta(days=1)
 IDS: Final = {
-    "random": "gen_random_uuid()",
+    # One digit is fixed, or now and then an id would pass for a recent UUIDv7, and expire some days later.
+    "random": "overlay(gen_random_uuid()::text PLACING '8' FROM 2)::uuid",
     "UUIDv7": "(lpad(to_hex((extract(epoch FROM at) * 1000)::bigint), 12, '0')"
     " || '7000a' || left(md5(n::text), 15))::uuid",
 }
