@@ -16,6 +16,7 @@ import psycopg
 from confluent_kafka import Message
 
 from outbox_pipeline.reconciliation import records
+from support.kept_sessions import close_sessions
 from support.waiting import until
 
 _SESSIONS: Final = """
@@ -34,6 +35,17 @@ class ReadCounts:
 
     blocks: int = 0
     records: int = 0
+
+
+def await_earlier_reads(conninfo: str) -> None:
+    """Close the kept sessions, and wait until no process is left that could report its reads late.
+
+    An idle session reports them up to ten seconds afterwards, and any other process when it has ended.
+    """
+    close_sessions(conninfo)
+    others = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    with psycopg.connect(conninfo, autocommit=True) as conn:
+        until(lambda: not conn.execute(others).fetchall(), "the end of the earlier sessions")
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from outbox_pipeline.provision import pipeline
 from outbox_pipeline.reconciliation import records
 from support.hand_published import HandPublished
 from support.kafka_admin import administrator
-from support.read_counts import ReadCounts, count_reads
+from support.read_counts import ReadCounts, await_earlier_reads, count_reads
 from support.waiting import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.slow
@@ -76,6 +76,7 @@ def measure(by_hand: HandPublished, *, days_ago: int, removed: int) -> ReadCount
     by_hand.run("VACUUM ANALYZE outbox")
     before = by_hand.relayed.left()
     site = by_hand.relayed.site
+    await_earlier_reads(site.database.conninfo)
     with count_reads(site.database.conninfo) as counts, site.admin() as conn, suppress(Refused):
         prune.prune(Pipeline(conn, by_hand.definition), NOON - timedelta(days=days_ago, minutes=1))
     assert before - by_hand.relayed.left() == removed
