@@ -21,6 +21,8 @@ from outbox_pipeline.watch.thresholds import Thresholds
 SILENCE_SECONDS = 2.5  # a server that gives no answer for this long counts as unreachable
 FRESH_SECONDS = 60.0  # one sample is enough if the last command took one within this time
 REPLY_POLL_SECONDS = 2.0
+# Waiting can end these faults: it finds records that came late, and its heartbeats advance an idle slot.
+_ENDED_BY_WAITING = frozenset({"events_missing", "heartbeat_missing"})
 
 
 def look(
@@ -97,6 +99,6 @@ def _is_undecided(assessment: Assessment) -> bool:
     """Return whether waiting for the reconciliation can change the verdict."""
     status, findings = assessment.facts.sample.reconciliation, assessment.verdict.all_findings
     critical = {finding.code for finding in findings if finding.severity is Severity.CRITICAL}
-    if status is None or status.unavailable or critical - {"events_missing"} or not comparing(findings):
+    if status is None or status.unavailable or critical - _ENDED_BY_WAITING or not comparing(findings):
         return False
     return bool(status.in_flight or status.waiting_for) or not delivery.is_current(assessment.facts)
