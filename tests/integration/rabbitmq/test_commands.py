@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from ipaddress import ip_address
@@ -33,7 +33,10 @@ pytestmark = NEEDS_RABBITMQ
 
 @pytest.mark.slow
 def test_the_server_listens_on_loopback_only(rabbitmq: Stack) -> None:
-    sockets = [one for process in processes_of(rabbitmq) for one in process.net_connections()]
+    sockets = []
+    for process in processes_of(rabbitmq):
+        with suppress(psutil.NoSuchProcess):  # the broker starts programs that end at once
+            sockets += process.net_connections()
     listening = [one.laddr for one in sockets if one.status == psutil.CONN_LISTEN]
     assert len({address.port for address in listening}) == 5
     assert all(ip_address(address.ip).is_loopback for address in listening)
