@@ -41,6 +41,7 @@ def service(pipeline: Pipeline, *command: str) -> Iterator[None]:
     process = pipeline.start(*command)
     try:
         yield
+        assert process.poll() is None, "the service has ended by itself"
     finally:
         process.terminate()
         process.communicate(timeout=PATIENCE_SECONDS)
