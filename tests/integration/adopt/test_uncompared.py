@@ -1,7 +1,8 @@
-"""An adopted outbox without an ordered column, whose connector is as defined and drops every event."""
+"""An outbox without an ordered column, whose rows cannot be compared and whose events do not arrive."""
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 from typing import Any
@@ -52,3 +53,25 @@ def test_rows_without_records_are_reported(
     audited = existing.run("--json", *shlex.split(command)[1:], exits=ExitCode.CRITICAL).document()
     assert set(audited["missing"]) == {event_id for _, event_id in existing.written[delivered:]}
     assert existing.run("--json", "status", exits=ExitCode.CRITICAL).document()["verdict"] == "events_missing"
+
+
+def test_a_connector_that_waits_for_its_first_topic_is_reported(existing: ExistingOutbox) -> None:
+    """The rows are older than the first sample, so the statistics show none that waits."""
+
+    def blocked() -> dict[str, Any] | None:
+        options = ("--connector", existing.name, "status", "--no-history", "--interval", "0.5")
+        found = existing.run("--json", *options, exits=None).document()
+        return found if found["verdict"] == "kafka_not_acking" else None
+
+    creation = ("topic.creation.default.partitions", "topic.creation.default.replication.factor")
+    properties = {**DEBEZIUM_DEFAULT.properties, **dict.fromkeys(creation)}
+    existing.start_tables(DEBEZIUM_DEFAULT.create, properties)
+    existing.write(5)
+
+    found = until(blocked, "the warning", pause_seconds=1.0)
+    assert found is not None
+    assert "has written no record" in found["cause"]
+
+    properties |= dict(re.findall(r'([a-z.]+)="(.*?)"', found["next_step"]["advice"]))
+    existing.client.put_config(existing.name, existing.config(properties))
+    existing.await_delivery()

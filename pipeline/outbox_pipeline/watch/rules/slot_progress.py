@@ -184,13 +184,13 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
 
 
 def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
-    """Report a connector of ordinary tables whose first snapshot had rows, but which has written no record.
+    """Report a connector that takes a snapshot and has written no record, although its tables have rows.
 
     The caller has seen that the slot is being read, so the snapshot is over. Connect lists a topic as soon as
     Kafka has acknowledged a record for it (KIP-558), so this rule does not need Kafka's address.
     """
-    connect, postgres = facts.connect, facts.postgres
-    if facts.names.capture is Capture.OUTBOX or connect is None or postgres is None or not facts.past:
+    connect = facts.connect
+    if connect is None or not facts.past:
         return None
     if connect.used_topics != () or not connect.offset_known or connect.offset_lsn is not None:
         return None
@@ -202,22 +202,40 @@ def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
     if is_partial or view.get("snapshot.mode", "initial") not in ("initial", "when_needed", "always"):
         return None
 
-    with_rows = {oid for oid, statistics in postgres.counts.items() if statistics.live}
-    asked = postgres.listing.asked if postgres.listing else ()
-    unsent = [table.name for table in asked if not table.is_filtered and with_rows.intersection(table.oids)]
+    unsent = _tables_that_must_have_records(facts, view)
     if not unsent:
         return None
 
+    # The topics of an outbox depend on its rows, so it is not known which of them Kafka should have.
+    are_topics_seen = facts.kafka is not None and facts.names.capture is not Capture.OUTBOX
     reason, step = _without_outbox(facts)
-    if facts.kafka is None and not any(key.startswith("topic.creation.default.") for key in view.config):
+    if not are_topics_seen and not any(key.startswith("topic.creation.default.") for key in view.config):
         advice = f"unless the brokers create topics on demand, {LET_CONNECT_CREATE}. Otherwise {step.advice}"
         step = NextStep(advice)
     return Diagnosis(
-        f"the connector has written no record, although its snapshot had rows of {some_of(unsent)}; {reason}",
+        f"the connector has written no record, although there are rows in {some_of(unsent)}; {reason}",
         step,
         stalled=unacknowledged_seconds(facts),
         details=wal_figures(facts),
     )
+
+
+def _tables_that_must_have_records(facts: Facts, view: View) -> list[str]:
+    """Return the captured tables that have rows, unless a filter may rightly keep these from Kafka."""
+    postgres = facts.postgres
+    if postgres is None:
+        return []
+
+    if facts.names.capture is Capture.OUTBOX:
+        # The very first event needs a moment to arrive.
+        had_rows = postgres.outbox is not None and postgres.outbox.live > 0 and facts.past[-1].inserted
+        has_row_filter = facts.names.shard or (postgres.publication and postgres.publication.row_filter)
+        is_filtered = has_row_filter or table_topics(view.config).may_drop
+        return [facts.names.table] if had_rows and not is_filtered else []
+
+    with_rows = {oid for oid, statistics in postgres.counts.items() if statistics.live}
+    asked = postgres.listing.asked if postgres.listing else ()
+    return [table.name for table in asked if not table.is_filtered and with_rows.intersection(table.oids)]
 
 
 def _why_not_taken(facts: Facts) -> str:
