@@ -206,7 +206,7 @@ def _find_tables_with_published_events(
     """Return the relay's history if there is one, and then the outbox unless a relay publishes it."""
     live = relay_objects.read(conn, names)
     tables = [names.history] if live.history else []
-    if not live.settings or publisher.read_current(conn, definition) is Publisher.CDC:
+    if not live.settings or publisher.read_current(conn, definition) is not Publisher.RELAY:
         tables.append(names.outbox)
     return tables
 

@@ -59,3 +59,15 @@ def test_replay_of_ids_an_aggregate_and_a_time(new_relayed: NewRelayed) -> None:
         ("unknown", 0),
     ]
     assert "aggregate order k3" in log[1][1]
+
+
+def test_the_outbox_is_read_until_a_relay_has_become_its_publisher(new_relayed: NewRelayed) -> None:
+    """This is the state after a connector has lost its slot, if the relay's tables were prepared."""
+    relayed = new_relayed(archive=True)
+    with relayed.connect() as conn:
+        conn.execute("DELETE FROM outbox_publisher")
+    relayed.write(5)
+    done = relayed.outboxctl(
+        "--json", "replay", "--since", "2020-01-01T00:00:00Z", "--reason", "x", "--dry-run"
+    )
+    assert json.loads(done.stdout)["events"] == 5, done.stderr
