@@ -128,6 +128,9 @@ def test_destroy_keeps_rows_and_whatever_others_use(to_rabbitmq: ToRabbitMQ) -> 
     with site.channel() as channel:
         channel.queue_unbind(QUEUE, EXCHANGE, "order")
     assert destroyed(declare=False)[EXCHANGE] == "keep"
+    site.permit(configure="^$")
+    assert destroyed()[EXCHANGE] == "keep"
+    site.permit()
     gone = {"url": "amqp://outbox@127.0.0.1:1"}
     assert "--skip rabbitmq" in site.run("destroy", "--yes", "--data", relay=gone).err
     assert destroyed("--skip", "rabbitmq", **gone)[EXCHANGE] == "keep"

@@ -185,19 +185,18 @@ class ExchangeClient:
                     raise StillUsed("a queue or another exchange is bound to it") from error
                 raise
 
-    def probe_difference(self) -> str:
+    def probe_difference(self) -> str | None:
         """Return the broker's error text if the existing exchange is not as `declare` would make it.
 
         AMQP cannot report an exchange's settings. So this method declares the exchange again with the
-        expected settings, and sees whether the broker objects. Returns "" if the settings match. Also returns
-        "" if the user lacks the `configure` permission, without which nothing can be checked.
+        expected settings, and sees whether the broker objects. Returns "" if the settings match, and None if
+        they cannot be checked, for which the user needs the `configure` permission.
         """
         with self._use_channel() as channel:
             try:
                 self._declare(channel)
             except exceptions.ChannelClosedByBroker as error:
-                if error.reply_code == spec.PRECONDITION_FAILED:
-                    return error.reply_text
+                return error.reply_text if error.reply_code == spec.PRECONDITION_FAILED else None
         return ""
 
     def probe_blocked(self) -> bool:
@@ -302,13 +301,13 @@ def plan(broker: RabbitMQ) -> ObjectPlan:
     except Unreachable as error:
         why = f"could not be read: {error.where}: {error.problem}"
         return blocked(KIND, name, why, error.remedy, unreachable=True)
-    if "arg 'type'" in difference or "arg 'durable'" in difference:
+    if difference and ("arg 'type'" in difference or "arg 'durable'" in difference):
         remedy = "set relay.declare: false to use it as it is, or choose another relay.exchange"
         return blocked(KIND, name, difference, remedy)
     return ObjectPlan(KIND, name, State.PRESENT)
 
 
-def _probe_difference(broker: RabbitMQ) -> str:
+def _probe_difference(broker: RabbitMQ) -> str | None:
     with closing(ExchangeClient(broker)) as client:
         client.require()
         return client.probe_difference() if broker.declare else ""
@@ -326,9 +325,13 @@ def plan_removal(broker: RabbitMQ) -> Removal:
     RabbitMQ does not tell who declared it. One with an alternate exchange routes without any binding.
     """
     try:
-        as_declared = not _probe_difference(broker) and broker.declare
+        difference = _probe_difference(broker)
     except ExchangeMissing:
         return removal_of(KIND, broker.exchange, exists=False)
+
+    if difference is None:
+        return removal_of(KIND, broker.exchange, True, "this user lacks the permission configure on it")
+    as_declared = broker.declare and not difference
     return removal_of(KIND, broker.exchange, True, "" if as_declared else "apply did not create it")
 
 
