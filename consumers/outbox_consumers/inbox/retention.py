@@ -333,10 +333,12 @@ def forget(
     Pass either `ids`, or a time range from `since` (inclusive) to `until` (exclusive). The range refers to
     the timestamp inside UUIDv7 ids, and never selects other ids. The deletion is logged with `reason` in the
     inbox's journal table. The ids of dead letters, parked events and unfinished jobs are kept.
-    With no ids and no range, all of the consumer's other UUIDv7 ids are deleted.
 
-    Runs in the caller's transaction. Returns the number of ids deleted.
+    Runs in the caller's transaction. Returns the number of ids deleted, which is 0 if none are selected.
     """
+    if not (ids or since or until):
+        return 0
+
     values = {
         "consumer": consumer,
         "parked": consumer + sql.PARKED_SUFFIX,
