@@ -49,7 +49,7 @@ MARGIN_SECONDS: Final = 600.0
 REREADS: Final = 10  # rounds that do not count as waiting, because retention has cut the reading short
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Comparison:
     """The result of `compare`. Its rows can be read until the `with` block ends."""
 
@@ -87,7 +87,7 @@ class Comparison:
     def write_off(self, conn: Connection, numbers: PositionSet, reason: str) -> None:
         """Give up these rows, in one INSERT into the write-off table on the session `conn`.
 
-        A row that has changed since the snapshot is not stored. `checkpoint` follows, but `status` does not.
+        A row that has changed since the snapshot is not stored.
         """
         self.session(conn).write_off(numbers, reason)
         self._rows.refresh()  # raises TableRewritten if a rewrite has hidden the rows from the INSERT
@@ -98,6 +98,7 @@ class Comparison:
             self.checkpoint.set_outcome(
                 Outcome.WRITTEN_OFF, group.topic, ReasonCode.OPERATOR, of_group, self._rows.state.at, why
             )
+        self.status = _read_status(self.checkpoint, self._rows, self.status.kept_since)
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Bring the stored checkpoint into line with this result. Returns whether that is possible.
@@ -107,6 +108,16 @@ class Comparison:
         if self._rows.state.sequence is None:  # the checkpoint knows rows only by their positions
             return False
         return reconciler.apply_comparison(self.checkpoint, self.found)
+
+
+def _read_status(checkpoint: Checkpoint, rows: Rows, kept_since: float | None) -> ReconciliationStatus:
+    """Return the status of a comparison's checkpoint, with the ids of the first missing rows."""
+    return replace(
+        checkpoint.status(rows.state.at),
+        missing_ids=rows.read_first_ids(checkpoint.positions(Outcome.MISSING)),
+        rows_kept=rows.state.rows_kept,
+        kept_since=kept_since,
+    )
 
 
 @contextmanager
@@ -615,10 +626,8 @@ class ComparisonRun:
                 Outcome.MISSING, name, ReasonCode.NONE, self._missed_before(name), rows.state.at
             )
 
-        status = checkpoint.status(rows.state.at)
-        status = replace(status, missing_ids=rows.read_first_ids(checkpoint.positions(Outcome.MISSING)))
         kept_since = kept_rows.kept_since(rows.state.trigger, self._stored.late_trigger)
-        status = replace(status, rows_kept=rows.state.rows_kept, kept_since=kept_since)
+        status = _read_status(checkpoint, rows, kept_since)
         return Comparison(
             rows, self._wanted, checkpoint, delivered, delivered_earlier, status, duplicated, self._earliest
         )

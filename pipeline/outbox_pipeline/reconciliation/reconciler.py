@@ -257,6 +257,7 @@ class Reconciler:
             if self._blocker:
                 if self._checkpoint.started_over:  # store it now: its cause may not show after the blocker
                     self._save(rows)
+                self._note_start_over(rows)
                 return self._read_status(rows)
 
             began = rows.state.at
@@ -272,6 +273,7 @@ class Reconciler:
                     break
 
             self._save(rows)
+            self._note_start_over(rows)
             return self._read_status(rows)
 
     def _run_round(self, rows: Rows, deadline: float) -> None:
@@ -290,6 +292,7 @@ class Reconciler:
     def status(self) -> ReconciliationStatus:
         """Return the result of the last step, whoever took it. Does not contact Kafka."""
         with self._connect_and_load() as rows:
+            self._note_start_over(rows)
             return self._read_status(rows)
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
@@ -499,6 +502,12 @@ class Reconciler:
             self._saved = {}
         self._version = version  # not after UnknownFormat, or the next step would overwrite the row
 
+    def _note_start_over(self, rows: Rows) -> None:
+        """If the checkpoint has started over, take the reason from it, to be reported for NOTED_SECONDS."""
+        if self._checkpoint.started_over:
+            self._started_over = self._checkpoint.started_over, rows.state.at
+            self._checkpoint.started_over = ""
+
     def _note_locked(self, rows: Rows) -> None:
         """Go on in memory: whoever may write the table may lock it, and must not stop a recovery that way."""
         table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
@@ -544,20 +553,13 @@ class Reconciler:
         return str(self._checkpoint.scope_of(kind, losses)) if losses else ""
 
     def _read_status(self, rows: Rows) -> ReconciliationStatus:
-        """Return the checkpoint's status, with what is known about its missing rows and its limits.
-
-        It takes `started_over` out of the checkpoint, and reports it for NOTED_SECONDS.
-        """
+        """Return the checkpoint's status, with what is known about its missing rows and its limits."""
         checkpoint, state = self._checkpoint, rows.state
         status = checkpoint.status(state.at)
 
         missing = checkpoint.positions(Outcome.MISSING)
         if not self._blocker:
             self._missing = _read_missing_rows(rows, missing, self._missing)
-
-        if checkpoint.started_over:
-            self._started_over = checkpoint.started_over, state.at
-            checkpoint.started_over = ""
 
         status = with_limits(status, state, self._definition, self._blocker, relayed=checkpoint.relayed)
         with_row = len(self._missing.existing) if missing == self._missing.positions else len(missing)
