@@ -310,7 +310,9 @@ def _topics(facts: Facts) -> list[Stage]:
         return [_absent(3, "topic", name, facts.sample.kafka) for name in names]
     ends = kafka.totals()
     shown = sorted(ends)[:TOPICS_SHOWN]
-    stages = [Stage(3, "topic", name, "", f"{count(ends[name], 'record')} so far") for name in shown]
+    # The end offsets also count the marker with which Kafka ends each of the relay's transactions.
+    counted = " so far, with transaction markers" if relayed(facts) else " so far"
+    stages = [Stage(3, "topic", name, "", count(ends[name], "record") + counted) for name in shown]
     return stages + [
         Stage(3, "topic", name, "missing", "", Severity.WARNING) for name in kafka.missing_topics
     ]
