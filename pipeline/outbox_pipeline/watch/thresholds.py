@@ -49,7 +49,9 @@ class Thresholds:
     relay_behind: float = 60.0
     group_stuck: float = 40.0  # how long a group may commit nothing in a partition with unread records
     maintenance_overdue: float = 3 * 86_400.0  # a daily job may fail for a weekend
-    flapping: int = 3  # this many reconnections to the slot within ten minutes count as a restart loop
+    # This many reconnections to the slot within ten minutes count as a restart loop. Planned work can cause
+    # three, as when a worker is restarted for a new password and `apply` follows.
+    flapping: int = 4
 
 
 def thresholds_of(watch: WatchSection, interval_seconds: float = 0.0) -> Thresholds:

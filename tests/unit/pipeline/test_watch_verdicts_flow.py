@@ -162,8 +162,9 @@ def test_sessions_of_an_earlier_incident_do_not_count() -> None:
     )
 
 
-def test_one_restart_is_no_flapping() -> None:
+def test_the_restarts_of_planned_work_are_no_flapping() -> None:
     assert verdict(*killed(60, 2, 30, 130)).key == "healthy"
+    assert verdict(*killed(30, 3, 15, 100)).key == "healthy"
 
 
 def test_rows_without_acknowledgement_are_a_dead_sink() -> None:
