@@ -204,14 +204,11 @@ def plan_changes(
 def block_untrusted(outbox: Outbox, untrusted: Untrusted) -> ObjectPlan:
     """Return a plan that makes `apply` refuse the outbox table, because using it could run untrusted code."""
     is_outbox = untrusted.object == str(outbox.table)
-    remedy = (
-        f"{untrusted.remedy}; if your migrations run as {untrusted.owner}, write that role into outbox.owner"
-    )
     return blocked(
         KIND,
         str(outbox.table),
         untrusted.why if is_outbox else f"{untrusted.object}: {untrusted.why}",
-        remedy,
+        untrusted.remedy_in_outbox,
     )
 
 

@@ -64,6 +64,11 @@ class Untrusted:
     def remedy(self) -> str:
         return "review its code, then drop it or transfer it to the owner of the database or schema"
 
+    @property
+    def remedy_in_outbox(self) -> str:
+        """The remedy for one of the outbox's objects, whose owner the definition can declare trusted."""
+        return f"{self.remedy}; if your migrations run as {self.owner}, write that role into outbox.owner"
+
 
 @dataclass(frozen=True, slots=True)
 class CheckedTables:
@@ -151,7 +156,8 @@ def refuse_first(untrusted: Sequence[Untrusted]) -> None:
 
 def refuse_untrusted(conn: psycopg.Connection[Any], outbox: Outbox) -> None:
     """Raise Refused if `find_untrusted_of_outbox` finds anything."""
-    refuse_first(find_untrusted_of_outbox(conn, outbox.table, TrustPolicy(outbox.owner)))
+    if untrusted := find_untrusted_of_outbox(conn, outbox.table, TrustPolicy(outbox.owner)):
+        raise Refused(untrusted[0].why, where=untrusted[0].object, remedy=untrusted[0].remedy_in_outbox)
 
 
 def refuse_overloads(conn: psycopg.Connection[Any]) -> None:
