@@ -35,14 +35,16 @@ DROP_SLOT: Final = (
 
 
 def tables_with(database: Database, name: str) -> set[str]:
-    """Search every column of every table for a name, also where it is stored as bytes."""
-    found = set()
+    """Search every column of every table and its statistics for a name, also where it is stored as bytes."""
+    pattern = f"{name}|{name.encode().hex()}"
     with database.connect() as conn:
+        sampled = "SELECT tablename FROM pg_stats AS s WHERE schemaname = 'public' AND s::text ~ %s"
+        found = {table for (table,) in conn.execute(sampled, [pattern])}
         for (table,) in conn.execute(
             "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"
         ).fetchall():
             search = sql.SQL("SELECT FROM {} AS t WHERE t::text ~ %s").format(sql.Identifier(table))
-            if conn.execute(search, [f"{name}|{name.encode().hex()}"]).rowcount:
+            if conn.execute(search, [pattern]).rowcount:
                 found.add(table)
     return found
 
@@ -71,6 +73,7 @@ def erases_rows(shop: Pipeline, deleted: list[str]) -> None:
     follow(shop, AUDIT)
     shop.run("status", "--interval", "0.2")  # the checkpoint has seen the rows, the newest included
     before = on_kafka(shop)
+    execute(shop, "ANALYZE")
 
     assert execute(shop, DELETE_ROWS) == deleted
     assert tables_with(shop.site.database, ERASED) == set()
@@ -164,6 +167,7 @@ def test_at_the_consumers(bench: Bench, hooks: Hooks, untouched: Pipeline) -> No
     hooks.deliver()
     copies = {"inbox_dead_letter", "inbox_job", "inbox_webhook_attempt"}
     assert tables_with(bench.database, ERASED) >= copies
+    hooks.conn.execute("ANALYZE")
 
     hooks.conn.execute(DELETE_LOG.encode())
     with_dsn = "".join(f"{line} --dsn @{untouched.folder}/dsn\n" for line in DISCARD.splitlines())
