@@ -10,8 +10,11 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
+from fixtures.consumer import Bench, running
 from fixtures.provision import Pipeline, Site
+from fixtures.webhooks import Hooks
 from outbox_connectors.errors import ExitCode
+from outbox_consumers import Event, RetryStrategy
 from outbox_pipeline.connect.registration import is_working
 from outbox_pipeline.frameworks.ddl import outbox_script
 from support.chores import deliver, execute, follow, on_kafka, write
@@ -19,6 +22,7 @@ from support.database_copies import at, from_template, physical_copy
 from support.pages import code
 from support.waiting import PATIENCE_SECONDS, until
 
+REMOVE_PAST, REMOVE_WORK, REVOKE = code("how-to/copy-a-database", "sql")
 REPLAY = ("replay", "--aggregate-type", "order", "--reason", "a test")
 OF_A_CONNECTOR = (
     ("recover",),
@@ -121,8 +125,8 @@ def test_the_guide_gives_a_copy_a_pipeline_of_its_own_and_refreshes_it(productio
     staging = Pipeline(
         Site(staging.site.database, {**staging.site.document, "pipeline": name}), staging.folder
     )
-    [remove_past] = code("how-to/copy-a-database", "sql")
-    remove_past = remove_past.replace("shop_outbox", original.postgres.publication)
+    remove_past = REMOVE_PAST.replace("shop_outbox", original.postgres.publication)
+    role = original.postgres.connector.user
     create, destroy = code("how-to/copy-a-database", "sh")
 
     def works_alone() -> None:
@@ -136,6 +140,8 @@ def test_the_guide_gives_a_copy_a_pipeline_of_its_own_and_refreshes_it(productio
         with from_template(production, copy):
             follow(production, "outboxctl connectors resume --wait 0")
             execute(staging, remove_past)
+            execute(staging, REVOKE.replace("shop_cdc", role))
+            assert databases_with_rights(production, role) == {production.site.database.name}
             works_alone()
             if is_last:
                 restore_over(staging, production)
@@ -151,6 +157,34 @@ def test_the_guide_gives_a_copy_a_pipeline_of_its_own_and_refreshes_it(productio
             execute(production, f"DROP DATABASE {copy} WITH (FORCE)")
 
     assert Counter(delivered + deliver(production)) == on_kafka(production)
+
+
+def databases_with_rights(pipeline: Pipeline, role: str) -> set[str]:
+    query = (
+        "SELECT datname FROM pg_shdepend JOIN pg_database AS d ON d.oid = dbid WHERE refobjid = %s::regrole"
+    )
+    with pipeline.site.database.connect() as conn:
+        return {name for (name,) in conn.execute(query, [role])}
+
+
+@pytest.mark.slow
+def test_the_guide_leaves_the_consumers_of_a_copy_no_work_of_the_original(bench: Bench, hooks: Hooks) -> None:
+    billing = bench.app(retry=RetryStrategy(wait=3600, exponential_wait=0))
+
+    @billing.handler("Moved", on_failure="park")
+    def fail(_: object, event: Event) -> None:
+        raise ValueError(event.key)
+
+    bench.send({}, kind="Moved", key="1")
+    bench.flush()
+    with running(billing):
+        until(lambda: bench.query("SELECT FROM inbox_job"), "the parked event")
+    hooks.add("customer")
+    hooks.publish({}, key="1")
+
+    hooks.conn.execute(REMOVE_WORK.encode())
+    hooks.publish({}, key="2")
+    assert bench.query("SELECT FROM inbox_job") == []
 
 
 def restore_over(staging: Pipeline, production: Pipeline) -> None:
