@@ -139,6 +139,19 @@ def test_a_consumer_handles_events_and_copies_its_dead_letters(shop: SecuredShop
     assert shop.sql("TABLE invoice", database="billing").count((good,)) == 1
 
 
+def test_an_audit_accounts_for_the_events_of_a_consumer(secured_shop: SecuredShop) -> None:
+    key = secured_shop.send()
+    with secured_shop.started("consume billing:app") as (process, _):
+        until(
+            lambda: process.poll() or (key,) in secured_shop.sql("TABLE invoice", database="billing"),
+            "the invoice",
+            pause_seconds=0.3,
+        )
+    # The exit code depends on what other tests have left, such as dead letters.
+    account = secured_shop.attempt("--json audit --inbox billing:app").document()["account"]
+    assert account["states"]["applied"] > 0
+
+
 def test_a_durable_inbox_runs_its_jobs(secured_shop: SecuredShop) -> None:
     shop = replace(secured_shop, login="oauth_cb")
     key = shop.send()
