@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -90,10 +91,11 @@ def test_no_record_is_repeated(transactional: Stack, new_site: NewSite, tmp_path
     try:
         with Reader(site.definition.kafka) as reader:
             await_delivery()
-            for service in ("connect", "kafka"):
-                transactional.kill(service)
-                transactional.start(service)
-                await_delivery()
+            transactional.kill("connect")
+            transactional.start("connect")
+            await_delivery()
+            _kill_kafka_outside_a_commit(transactional)
+            await_delivery()
             done(pipeline, "connectors", "stop")
             pipeline.sql(
                 "SELECT pg_terminate_backend(active_pid, 9000) FROM pg_replication_slots WHERE active"
@@ -111,6 +113,19 @@ def test_no_record_is_repeated(transactional: Stack, new_site: NewSite, tmp_path
         writer.stop.set()
         writer.join()
     _end_healthy(pipeline)
+
+
+def _kill_kafka_outside_a_commit(stack: Stack) -> None:
+    """Kill the broker while the connector's transaction may be open, but is not being committed.
+
+    Kafka 4.3 can forget the markers of a commit that a crash interrupts, and the task then waits forever
+    (KAFKA-20734, see docs/reference/versions.md). A frozen worker begins no commit, and the broker completes
+    the previous one within milliseconds.
+    """
+    with stack.frozen("connect"):
+        time.sleep(1)
+        stack.kill("kafka")
+        stack.start("kafka")
 
 
 def _end_healthy(pipeline: Pipeline) -> None:
