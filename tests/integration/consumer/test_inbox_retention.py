@@ -321,6 +321,14 @@ def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason
     assert "wrong rate" in bench.query("SELECT detail FROM inbox_journal")[0][0]
 
 
+def test_forgetting_without_a_selection_forgets_nothing(bench: Bench) -> None:
+    event_id = uuid7()
+    with psycopg.connect(bench.dsn) as conn:
+        claim(conn, "billing", [event_id])
+        assert retention.forget(conn, "inbox", "billing", "the list was empty", ids=[]) == 0
+    assert bench.query("SELECT event_id FROM inbox") == [(event_id,)]
+
+
 def test_status_shows_consumers_partitions_and_window(
     bench: Bench, capsys: pytest.CaptureFixture[str]
 ) -> None:

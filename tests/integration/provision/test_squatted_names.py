@@ -120,6 +120,7 @@ def refused(pipeline: Pipeline, blocked: str) -> None:
         assert answer.code == ExitCode.REFUSED, f"{command}: {answer.code} {answer.out} {answer.err}"
         assert pipeline.site.writer in answer.err
         assert "which is not trusted" in answer.err
+        assert "write that role into outbox.owner" in answer.err
         assert answer.err.count("\n") == 1, answer.err
     pipeline.run("status", "--interval", "0.2", "--no-history")
     objects = pipeline.run("--json", "plan").document()["objects"]

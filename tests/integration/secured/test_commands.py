@@ -139,29 +139,27 @@ def test_a_consumer_handles_events_and_copies_its_dead_letters(shop: SecuredShop
     assert shop.sql("TABLE invoice", database="billing").count((good,)) == 1
 
 
-def test_an_audit_accounts_for_the_events_of_a_consumer(secured_shop: SecuredShop) -> None:
-    key = secured_shop.send()
-    with secured_shop.started("consume billing:app") as (process, _):
+def consume_one(shop: SecuredShop, application: str, effects: str) -> None:
+    """Send an event, and run a consumer until the query `effects` returns the event's key."""
+    key = shop.send()
+    with shop.started(f"consume billing:{application}") as (process, _):
         until(
-            lambda: process.poll() or (key,) in secured_shop.sql("TABLE invoice", database="billing"),
-            "the invoice",
+            lambda: process.poll() or (key,) in shop.sql(effects, database="billing"),
+            "the effect",
             pause_seconds=0.3,
         )
+    assert process.returncode == 0
+
+
+def test_an_audit_accounts_for_the_events_of_a_consumer(secured_shop: SecuredShop) -> None:
+    consume_one(secured_shop, "app", "TABLE invoice")
     # The exit code depends on what other tests have left, such as dead letters.
     account = secured_shop.attempt("--json audit --inbox billing:app").document()["account"]
     assert account["states"]["applied"] > 0
 
 
 def test_a_durable_inbox_runs_its_jobs(secured_shop: SecuredShop) -> None:
-    shop = replace(secured_shop, login="oauth_cb")
-    key = shop.send()
-    with shop.started("consume billing:durable") as (process, _):
-        until(
-            lambda: process.poll() or (key,) in shop.sql("TABLE archived_order", database="billing"),
-            "the job",
-            pause_seconds=0.3,
-        )
-    assert process.returncode == 0
+    consume_one(replace(secured_shop, login="oauth_cb"), "durable", "TABLE archived_order")
 
 
 def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.CaptureFixture[str]) -> None:

@@ -29,11 +29,13 @@ from outbox_pipeline.watch.thresholds import Thresholds
 from support.watch_samples import (
     HEALTHY,
     NAMES,
+    PUBLICATION,
     WAL,
     history_of,
     later,
     verdict,
     with_connect,
+    with_outbox,
     with_postgres,
     with_sender,
     with_server,
@@ -386,4 +388,26 @@ def test_the_heartbeat_inserts_each_time_if_updates_are_not_published() -> None:
 def test_a_snapshot_without_any_record(rows: int, connect: dict[str, Any], is_reported: bool) -> None:
     silent = with_connect(look(0, rows, 0), config=PGOUTPUT, offset_lsn=None, used_topics=())
     sample = replace(with_connect(silent, **connect), kafka=None)
+    assert (verdict(sample, later(sample, 2)).key == "kafka_not_acking") is is_reported
+
+
+@pytest.mark.parametrize(
+    ("rows", "has_row_filter", "config", "is_reported"),
+    [
+        (5000, False, {}, True),
+        (0, False, {}, False),
+        (5000, True, {}, False),
+        (5000, False, {"transforms": "own", "transforms.own.type": "com.example.Filter"}, False),
+    ],
+    ids=["unfiltered", "empty", "row filter", "unknown transformation"],
+)
+def test_an_outbox_without_any_record(
+    rows: int, has_row_filter: bool, config: dict[str, str], is_reported: bool
+) -> None:
+    sample = with_outbox(HEALTHY, inserted=rows, live=rows)
+    sample = with_postgres(sample, publication=replace(PUBLICATION, row_filter=has_row_filter))
+    sample = with_connect(
+        sample, config={"plugin.name": "pgoutput", **config}, offset_lsn=None, used_topics=()
+    )
+    sample = replace(sample, kafka=None)
     assert (verdict(sample, later(sample, 2)).key == "kafka_not_acking") is is_reported

@@ -17,6 +17,7 @@ from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past import history
 from outbox_pipeline.watch.run.one_shot import look
+from outbox_pipeline.watch.sources.reconciliation import ReconciliationSource
 from outbox_pipeline.watch.sources.sample import KafkaSample, Sample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
@@ -33,6 +34,7 @@ from support.watch_samples import (
     verdict,
     with_connect,
     with_postgres,
+    with_reconciliation,
     with_slot,
 )
 
@@ -136,6 +138,34 @@ def test_status_looks_again_at_what_has_just_failed(
         answer = look(sampler, Thresholds(), interval_seconds=2.0, history_file=file, sleep=waits.append)
     assert waits == slept
     assert answer.verdict.key == "kafka_unreachable"
+
+
+class _Settling(ReconciliationSource):
+    """Records whether each wait was to send heartbeats, and asks no server."""
+
+    def __init__(self) -> None:
+        self.waits: list[bool] = []
+
+    def settle(self, seconds: float, *, send_heartbeats: bool) -> None:
+        self.waits.append(send_heartbeats)
+
+
+def test_status_sends_heartbeats_also_when_their_absence_is_critical(tmp_path: Path) -> None:
+    def idle(seconds: int) -> Sample:
+        sample = with_slot(later(HEALTHY, seconds, wal=seconds * MIB), safe_wal_bytes=(600 - seconds) * MIB)
+        return replace(with_reconciliation(sample, in_flight=3), heartbeat_allowed=True)
+
+    before = verdict(*(idle(seconds) for seconds in range(0, 131, 10)))
+    assert (before.key, before.severity) == ("heartbeat_missing", Severity.CRITICAL)
+
+    file = tmp_path / "history.json"
+    history.save(file, history_of([idle(seconds) for seconds in range(0, 121, 10)]))
+    sampler = _Samples(idle(130), idle(132))
+    sampler.reconciliation = reconciliation = _Settling()
+    look(
+        sampler, Thresholds(), interval_seconds=2.0, history_file=file, sleep=lambda _: None, wait_seconds=5.0
+    )
+    assert reconciliation.waits == [True]
 
 
 # --- a few seconds of history ------------------------------------------------------------------
