@@ -157,9 +157,12 @@ def outboxctl(*arguments: str) -> int:
     assert code in set(ExitCode)
     assert SECRET not in out + err, "a secret is printed"
     assert_printable(out + err)
-    _, _, error = f"\n{err}".partition("\nerror: ")
-    assert error.count("\n") <= 1, "an error has more than one line"
-    assert len(error) < 10_000, "an error is too long"
+    _, *errors = f"\n{err}".removesuffix("\n").split("\nerror: ")
+    # A command that reads connectors from several files reports an error for each of them.
+    assert len(errors) <= max(1, arguments.count("--file")), "too many errors are printed"
+    for error in errors:
+        assert "\n" not in error, "an error has more than one line"
+        assert len(error) < 10_000, "an error is too long"
     if arguments[0] == "--json" and out and "tail" not in arguments:
         json.loads(out)
     return code

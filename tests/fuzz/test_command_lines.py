@@ -33,6 +33,7 @@ CHOSEN = {
 ENDINGS = {
     "watch": ("--maintenance-every", "never"),
     "relay": ("--init", "--dry-run"),
+    "connectors register": ("--wait", "0"),
     "support-bundle": ("--offline",),
     "tail": ("--timeout", "0.01"),
     "status": ("--interval", "0.2", "--no-history"),
@@ -59,12 +60,13 @@ def words(parameter: click.Parameter) -> st.SearchStrategy[tuple[str, ...]]:
 @st.composite
 def command_lines(draw: st.DrawFn, paths: list[list[tuple[str, click.Command]]]) -> list[str]:
     line: list[str] = []
-    for name, command in draw(st.sampled_from(paths)):
+    path = draw(st.sampled_from(paths))
+    for name, command in path:
         chosen = [one for one in command.params if one.required]
         if optional := [one for one in command.params if not one.required and one.name not in LEFT_OUT]:
             chosen += draw(st.lists(st.sampled_from(optional), max_size=3))
         line += [name, *(word for one in chosen for word in draw(words(one)))]
-    return [*line, *ENDINGS.get(line[0], ())]
+    return [*line, *ENDINGS.get(" ".join(name for name, _ in path), ())]
 
 
 def commands(group: click.Group) -> Iterator[list[tuple[str, click.Command]]]:
