@@ -78,8 +78,19 @@ class PatroniCluster:
                     return node
         return None
 
-    def primary(self) -> int | None:
+    def leader(self) -> int | None:
+        """Return the node to which HAProxy would connect: it has the leader's lock, but may be read-only."""
         return self._has_role("primary")
+
+    def primary(self) -> int | None:
+        """Return the leader, once its promotion is complete."""
+        node = self.leader()
+        if node is None:
+            return None
+        with suppress(requests.RequestException):
+            if requests.get(f"http://{self._api(node)}/patroni", timeout=5).json().get("role") == "primary":
+                return node
+        return None
 
     def await_standby(self) -> int:
         """Wait until there is a primary and a synchronous standby; return the standby."""
@@ -182,7 +193,7 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
 def _forwarding(cluster: PatroniCluster) -> Iterator[None]:
     class ToPrimary(socketserver.BaseRequestHandler):
         def handle(self) -> None:
-            if (node := cluster.primary()) is None:
+            if (node := cluster.leader()) is None:
                 return
             with suppress(OSError), socket.create_connection((HOST, cluster.postgres_port(node))) as server:
                 threading.Thread(target=_copy, args=(self.request, server), daemon=True).start()
