@@ -105,8 +105,14 @@ class PatroniCluster:
 
     def switch_over(self) -> None:
         standby = self.await_standby()
-        self.shell(f"patronictl switchover --force --candidate node{standby}")
-        until(lambda: self.primary() == standby, "the promotion")
+
+        def is_promoted() -> bool:
+            # Patroni declines while it restarts the standby to copy a slot, and patronictl still exits 0.
+            if self.leader() == 1 - standby:
+                self.shell(f"patronictl switchover --force --candidate node{standby}")
+            return self.primary() == standby
+
+        until(is_promoted, "the promotion", pause_seconds=2)
         self.await_standby()
 
     def crash_primary(self) -> None:
