@@ -58,6 +58,13 @@ def grant(admin: AdminClient, user: str, acls: Collection[Acl]) -> None:
         time.sleep(0.02)
 
 
+def revoke(admin: AdminClient, user: str, acls: Collection[Acl]) -> None:
+    """Remove ACLs. The broker may apply them for a moment longer. Raises KafkaException."""
+    selections = [_binding(user, acl, AclBindingFilter) for acl in acls]
+    for answer in admin.delete_acls(selections).values():
+        answer.result()
+
+
 def granted(admin: AdminClient, user: str) -> frozenset[Acl]:
     """Read the ACLs that allow a user something."""
     any_name: Any = None  # as documented; the library's annotation allows only text
@@ -78,8 +85,8 @@ def _acl(binding: AclBinding) -> Acl:
     return Acl(AclOperation(binding.operation).name, ResourceType(binding.restype).name, binding.name + star)
 
 
-def _binding(user: str, acl: Acl) -> AclBinding:
-    return AclBinding(
+def _binding(user: str, acl: Acl, kind: type[AclBinding] = AclBinding) -> Any:
+    return kind(
         ResourceType[acl.resource],
         acl.name.removesuffix("*"),
         ResourcePatternType.PREFIXED if acl.name.endswith("*") else ResourcePatternType.LITERAL,

@@ -222,6 +222,27 @@ def test_recover_publishes_what_a_dropped_slot_missed(secured_shop: SecuredShop)
     assert shop.run("--json audit").document()["missing"] == []
 
 
+def test_reshard_to_two_shards_and_back(secured_shop: SecuredShop) -> None:
+    shop = secured_shop
+    further = {acls.Acl("WRITE", "TOPIC", f"shop-{n}of2.public.outbox_heartbeat") for n in (1, 2)}
+    acls.grant(shop.admin, credentials.WORKER, further)
+    try:
+        shop.run("reshard 2")
+        slots_between = shop.sql("SELECT slot_name FROM pg_replication_slots ORDER BY 1")
+        sharded = replace(shop, sections={"postgres": {"shards": 2}})
+        sharded.send()
+        sharded.run("reshard 1")
+    finally:
+        acls.revoke(shop.admin, credentials.WORKER, further)
+        until(lambda: further.isdisjoint(acls.granted(shop.admin, credentials.WORKER)), "the revocation")
+
+    assert slots_between == [("shop_outbox_1of2",), ("shop_outbox_2of2",)]
+    until(lambda: not any("of2" in name for name in shop.admin.list_topics().topics), "the topics' deletion")
+    shop.send()
+    await_delivery(shop)
+    assert shop.run("--json audit").document()["missing"] == []
+
+
 @pytest.mark.usefixtures("quick_apply")
 def test_replay_change_prune_destroy_and_apply_again(secured_shop: SecuredShop) -> None:
     """The changed connector logs in with a password full of special characters, from a file."""

@@ -218,12 +218,10 @@ def test_apply_asks_for_the_acls_of_its_changes_before_its_first_step(
     assert f"grant this user {operation} on it" in refusal(shop, "apply --add-partitions")
 
 
-def test_reshard_asks_for_the_acl_for_its_new_topics_before_its_first_step(
-    secured_shop: SecuredShop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    rights = page.CommandRights("shop_owner", page.acls_in("READ, DESCRIBE_CONFIGS on topic `shop*`"))
-    monkeypatch.setitem(page.RIGHTS, "reshard", rights)
-    assert "grant this user CREATE on it" in refusal(secured_shop, "reshard 2 --dry-run")
+def test_reshard_asks_for_the_acl_for_its_new_topics_before_its_first_step(secured_shop: SecuredShop) -> None:
+    without = page.acls_in("CREATE on topic `shop-2of2.public.outbox_heartbeat`")
+    shop = replace(secured_shop, without=without)
+    assert "grant this user CREATE on it" in refusal(shop, "reshard 2 --dry-run")
 
 
 @pytest.mark.parametrize(
