@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
@@ -51,18 +51,23 @@ def grant(admin: AdminClient, user: str, acls: Collection[Acl]) -> None:
         return
     for answer in admin.create_acls([_binding(user, acl) for acl in acls]).values():
         answer.result()
-    deadline = time.monotonic() + START_SECONDS
-    while not granted(admin, user).issuperset(acls):
-        if time.monotonic() > deadline:
-            raise StackError(f"Kafka accepted the ACLs of {user} but does not list them", "see its log")
-        time.sleep(0.02)
+    _await_change(user, lambda: granted(admin, user).issuperset(acls))
 
 
 def revoke(admin: AdminClient, user: str, acls: Collection[Acl]) -> None:
-    """Remove ACLs. The broker may apply them for a moment longer. Raises KafkaException."""
+    """Remove ACLs, and wait until the broker no longer applies them. Raises as `grant`."""
     selections = [_binding(user, acl, AclBindingFilter) for acl in acls]
     for answer in admin.delete_acls(selections).values():
         answer.result()
+    _await_change(user, lambda: granted(admin, user).isdisjoint(acls))
+
+
+def _await_change(user: str, is_applied: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + START_SECONDS
+    while not is_applied():
+        if time.monotonic() > deadline:
+            raise StackError(f"Kafka accepted a change of {user}'s ACLs but does not show it", "see its log")
+        time.sleep(0.02)
 
 
 def granted(admin: AdminClient, user: str) -> frozenset[Acl]:

@@ -234,7 +234,6 @@ def test_reshard_to_two_shards_and_back(secured_shop: SecuredShop) -> None:
         sharded.run("reshard 1")
     finally:
         acls.revoke(shop.admin, credentials.WORKER, further)
-        until(lambda: further.isdisjoint(acls.granted(shop.admin, credentials.WORKER)), "the revocation")
 
     assert slots_between == [("shop_outbox_1of2",), ("shop_outbox_2of2",)]
     until(lambda: not any("of2" in name for name in shop.admin.list_topics().topics), "the topics' deletion")
