@@ -6,7 +6,7 @@ Most commands load this module, so what only a few of them need is imported when
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import ClassVar
@@ -18,6 +18,7 @@ from outbox_connectors.definition import Definition, TopicSpec
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.record import OutboxEvent
 from outbox_pipeline.destinations.kafka import event_topics, progress
+from outbox_pipeline.destinations.kafka.outages import OutageReporter
 from outbox_pipeline.destinations.kafka.producers import PlainProducer, StripeProducer, TopicLimits
 from outbox_pipeline.destinations.protocol import Destination, DestinationNames, NewProducer
 from outbox_pipeline.servers import Connection, OnProgress, time_limits
@@ -106,11 +107,11 @@ class KafkaDestination(Destination):
             published = comparison.rows(Outcome.DELIVERED, Outcome.SUPERSEDED)
             return sum(1 for _ in find_in_outbox(conn, self.definition, published))
 
-    def open_producers(
-        self, on_progress: OnProgress, *, transactions: bool
-    ) -> AbstractContextManager[NewProducer]:
+    @contextmanager
+    def open_producers(self, on_progress: OnProgress, *, transactions: bool) -> Iterator[NewProducer]:
         kind = StripeProducer if transactions else PlainProducer
-        return nullcontext(partial(kind, limits=TopicLimits(self.definition.kafka)))
+        with OutageReporter(self.definition.kafka, on_progress) as outages:
+            yield partial(kind, limits=TopicLimits(self.definition.kafka), outages=outages)
 
     def route(self, event: OutboxEvent) -> dict[str, str]:
         return {"topic": self.definition.kafka.topic_of(event.aggregate_type)}

@@ -19,6 +19,7 @@ from outbox_connectors.definition import Definition, Kafka
 from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
 from outbox_pipeline.destinations import protocol
+from outbox_pipeline.destinations.kafka.outages import OutageReporter
 from outbox_pipeline.destinations.kafka.progress import (
     CALL_SECONDS,
     RECONNECT_MS,
@@ -195,8 +196,11 @@ def _check_size(at: int, made: Record, limit: int | None) -> None:
 class StripeProducer(protocol.Producer):
     """The transactional Kafka producer of one stripe."""
 
-    def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
+    def __init__(
+        self, stripe: int, row_format: RowFormat, limits: TopicLimits, outages: OutageReporter
+    ) -> None:
         super().__init__()
+        self._outages = outages
         definition = row_format.definition
         self._producer = new_client(Producer, producer_config(definition, stripe, transactions=True))
         self._progress, self._topic = progress_config(definition), relay_names(definition).progress_topic
@@ -215,8 +219,9 @@ class StripeProducer(protocol.Producer):
         Fenced if another producer takes over, Abandoned if the worker cancels the wait, and Unreachable if
         Kafka denies access.
         """
-        self._call(self._producer.init_transactions)
-        return read_number(self._progress, self._topic, self._stripe, self.abandoned)
+        with self._outages.waiting():
+            self._call(self._producer.init_transactions)
+            return read_number(self._progress, self._topic, self._stripe, self.abandoned)
 
     def send(self, rows: Sequence[Row], n: int) -> None:
         """Publish the records in order, together with their batch number `n`, in one Kafka transaction.
@@ -227,15 +232,16 @@ class StripeProducer(protocol.Producer):
         - Fenced if this producer can no longer be used, for example because another took over its stripe.
         - Abandoned if the worker loses its database session or is shutting down.
         """
-        records = _make_and_check_records(rows, self._row_format, self._limits)
-        try:
-            self._producer.begin_transaction()
-        except KafkaException as error:
-            raise Fenced(error.args[0].str()) from error
-        for at, made in enumerate(records):
-            self._produce(at, made)
-        self._produce_number(n)
-        self._call(self._producer.commit_transaction)
+        with self._outages.waiting():
+            records = _make_and_check_records(rows, self._row_format, self._limits)
+            try:
+                self._producer.begin_transaction()
+            except KafkaException as error:
+                raise Fenced(error.args[0].str()) from error
+            for at, made in enumerate(records):
+                self._produce(at, made)
+            self._produce_number(n)
+            self._call(self._producer.commit_transaction)
 
     def _produce_number(self, n: int) -> None:
         number = Record(self._topic, str(self._stripe).encode(), str(n).encode(), ())
@@ -312,8 +318,11 @@ class PlainProducer(protocol.Producer):
 
     survives_refusal = False
 
-    def __init__(self, stripe: int, row_format: RowFormat, limits: TopicLimits) -> None:
+    def __init__(
+        self, stripe: int, row_format: RowFormat, limits: TopicLimits, outages: OutageReporter
+    ) -> None:
         super().__init__()
+        self._outages = outages
         self._producer = new_client(
             Producer, producer_config(row_format.definition, stripe, transactions=False)
         )
@@ -327,15 +336,16 @@ class PlainProducer(protocol.Producer):
         Kafka, and the retry duplicates them. The caller must then replace this producer, so that no later
         record can overtake the refused one.
         """
-        records = _make_and_check_records(rows, self._row_format, self._limits)
-        self._failed.clear()
-        for at, made in enumerate(records):
-            self._produce(at, made)
-        try:
-            self._flush()
-        except (SystemError, KafkaException) as error:  # a fatal error, see the module's docstring
-            self._raise_failed()
-            raise Fenced(str(error)) from error
+        with self._outages.waiting():
+            records = _make_and_check_records(rows, self._row_format, self._limits)
+            self._failed.clear()
+            for at, made in enumerate(records):
+                self._produce(at, made)
+            try:
+                self._flush()
+            except (SystemError, KafkaException) as error:  # a fatal error, see the module's docstring
+                self._raise_failed()
+                raise Fenced(str(error)) from error
         self._raise_failed()
 
     def _produce(self, at: int, made: Record) -> None:
