@@ -192,6 +192,7 @@ class RelayWorker:
                 grace_ends = grace_ends or time.monotonic() + GRACE_SECONDS
                 for owned in self._mine.values():
                     owned.to_release = True
+                self._keep_session(session)
             elif time.monotonic() >= self._next_rebalance:
                 self._rebalance(session)
 
@@ -216,6 +217,12 @@ class RelayWorker:
         if ending:
             return 0.1
         return min(moments) - time.monotonic()
+
+    def _keep_session(self, session: RelaySession) -> None:
+        """Use the session as often as a rebalance would, so that PostgreSQL does not end it as idle."""
+        if time.monotonic() >= self._next_rebalance:
+            self._next_rebalance = time.monotonic() + REBALANCE_SECONDS
+            session.read_workers()
 
     def _rebalance(self, session: RelaySession) -> None:
         now = time.monotonic()
