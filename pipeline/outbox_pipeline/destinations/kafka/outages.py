@@ -9,13 +9,14 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from threading import Event, Thread
+from threading import Event, Lock, Thread
 from typing import Final
 
 from confluent_kafka import KafkaException
 
 from outbox_connectors.definition import Kafka
-from outbox_connectors.errors import OutboxError
+from outbox_connectors.errors import OutboxError, Unreachable
+from outbox_pipeline.destinations.protocol import Fault, RefusedBatch
 from outbox_pipeline.servers import OnProgress
 from outbox_pipeline.servers.kafka import open_administrator, place
 
@@ -32,7 +33,9 @@ class OutageReporter:
 
     def __init__(self, kafka: Kafka, on_progress: OnProgress) -> None:
         self._kafka, self._on_progress = kafka, on_progress
-        self._waiting_since: dict[object, float] = {}
+        self._waiting_since: dict[int, float] = {}  # by stripe
+        self._reported: OutboxError | None = None
+        self._lock = Lock()
         self._stopped = Event()
         self._thread = Thread(target=self._run, name="kafka-outages", daemon=True)
 
@@ -42,38 +45,60 @@ class OutageReporter:
 
     def __exit__(self, *_: object) -> None:
         self._stopped.set()
-        self._thread.join(2 * ANSWER_SECONDS)  # the user's `oauth_cb` may never return
+        # No client should outlive the interpreter, but the user's `oauth_cb` may never return.
+        self._thread.join(2 * ANSWER_SECONDS)
 
     @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Note that the calling producer waits for Kafka until the block ends."""
-        call = object()
-        self._waiting_since[call] = time.monotonic()
+    def waiting(self, stripe: int) -> Iterator[None]:
+        """Note that the producer of a stripe waits for Kafka until the block ends.
+
+        The wait continues after an error for which the worker sends the same batch again, such as a time-out.
+        """
+        with self._lock:
+            self._waiting_since.setdefault(stripe, time.monotonic())
+
         try:
             yield
-        finally:
-            del self._waiting_since[call]
+        except Exception as error:
+            if not _is_retried(error):
+                self.forget(stripe)
+            raise
+
+        self.forget(stripe)
+        with self._lock:
+            if self._reported is not None and not self._is_slow():
+                self._reported = None
+                self._on_progress(f"{place(self._kafka)}: answers again")
+
+    def forget(self, stripe: int) -> None:
+        """Note that the producer of a stripe no longer waits."""
+        with self._lock:
+            self._waiting_since.pop(stripe, None)
 
     def _run(self) -> None:
-        reported: OutboxError | None = None
         while not self._stopped.wait(CHECK_SECONDS):
-            if reported is None and not self._is_slow(time.monotonic()):
-                continue
+            with self._lock:
+                is_slow = self._is_slow()
+            if is_slow and (problem := _find_problem(self._kafka)) is not None:
+                self._report(problem)
 
-            problem = _find_problem(self._kafka)
-            if self._stopped.is_set():
-                return
-
+    def _report(self, problem: OutboxError) -> None:
+        with self._lock:
             # The text of an error varies from one attempt to the next, but its remedy does not.
-            if problem is not None and (reported is None or problem.remedy != reported.remedy):
+            is_new = self._reported is None or problem.remedy != self._reported.remedy
+            # Open connections can work while a new one fails, so the producers may have gone on meanwhile.
+            if is_new and self._is_slow():
+                self._reported = problem
                 self._on_progress(f"{problem}; the rows wait in the outbox")
-            elif problem is None and reported is not None:
-                self._on_progress(f"{place(self._kafka)}: answers again")
-            reported = problem
 
-    def _is_slow(self, now: float) -> bool:
-        # A copy, because the stripes' threads change the original.
-        return any(now - since > SLOW_SECONDS for since in self._waiting_since.copy().values())
+    def _is_slow(self) -> bool:
+        return any(time.monotonic() - since > SLOW_SECONDS for since in self._waiting_since.values())
+
+
+def _is_retried(error: Exception) -> bool:
+    if isinstance(error, RefusedBatch):
+        return error.fault is Fault.OTHER
+    return isinstance(error, Unreachable)
 
 
 def _find_problem(kafka: Kafka) -> OutboxError | None:
@@ -83,5 +108,6 @@ def _find_problem(kafka: Kafka) -> OutboxError | None:
         with suppress(KafkaException):  # an error from a broker is an answer too
             admin.wait(admin.client.describe_cluster(request_timeout=ANSWER_SECONDS), ANSWER_SECONDS)
     except OutboxError as error:
-        return error
+        # A copy: its traceback would keep the client, which would go on trying to connect.
+        return OutboxError(error.problem, where=error.where, remedy=error.remedy)
     return None

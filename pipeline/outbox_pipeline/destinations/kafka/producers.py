@@ -211,6 +211,9 @@ class StripeProducer(protocol.Producer):
         since = self._calling_since
         return since is not None and now - since > STUCK_SECONDS
 
+    def release(self) -> None:
+        self._outages.forget(self._stripe)
+
     def take_over(self) -> int | None:
         """Fence the stripe's previous Kafka producer, and return the last committed batch number.
 
@@ -219,7 +222,7 @@ class StripeProducer(protocol.Producer):
         Fenced if another producer takes over, Abandoned if the worker cancels the wait, and Unreachable if
         Kafka denies access.
         """
-        with self._outages.waiting():
+        with self._outages.waiting(self._stripe):
             self._call(self._producer.init_transactions)
             return read_number(self._progress, self._topic, self._stripe, self.abandoned)
 
@@ -232,7 +235,7 @@ class StripeProducer(protocol.Producer):
         - Fenced if this producer can no longer be used, for example because another took over its stripe.
         - Abandoned if the worker loses its database session or is shutting down.
         """
-        with self._outages.waiting():
+        with self._outages.waiting(self._stripe):
             records = _make_and_check_records(rows, self._row_format, self._limits)
             try:
                 self._producer.begin_transaction()
@@ -326,8 +329,11 @@ class PlainProducer(protocol.Producer):
         self._producer = new_client(
             Producer, producer_config(row_format.definition, stripe, transactions=False)
         )
-        self._row_format, self._limits = row_format, limits
+        self._stripe, self._row_format, self._limits = stripe, row_format, limits
         self._failed: list[tuple[int, KafkaError]] = []
+
+    def release(self) -> None:
+        self._outages.forget(self._stripe)
 
     def send(self, rows: Sequence[Row], n: int) -> None:
         """Publish a batch and wait until every record is acknowledged.
@@ -336,7 +342,7 @@ class PlainProducer(protocol.Producer):
         Kafka, and the retry duplicates them. The caller must then replace this producer, so that no later
         record can overtake the refused one.
         """
-        with self._outages.waiting():
+        with self._outages.waiting(self._stripe):
             records = _make_and_check_records(rows, self._row_format, self._limits)
             self._failed.clear()
             for at, made in enumerate(records):
@@ -346,7 +352,7 @@ class PlainProducer(protocol.Producer):
             except (SystemError, KafkaException) as error:  # a fatal error, see the module's docstring
                 self._raise_failed()
                 raise Fenced(str(error)) from error
-        self._raise_failed()
+            self._raise_failed()
 
     def _produce(self, at: int, made: Record) -> None:
         def delivered(error: KafkaError | None, _: object) -> None:
