@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
-from confluent_kafka.admin import ScramCredentialInfo, ScramMechanism, UserScramCredentialUpsertion
 
 from fixtures.secured import PASSWORD, SecuredShop, await_delivery
 from support.waiting import until
@@ -29,17 +28,11 @@ def shop(secured_shop: SecuredShop) -> Iterator[SecuredShop]:
 @contextmanager
 def revoked(shop: SecuredShop, user: str) -> Iterator[None]:
     """Give a user of Kafka another password until the block ends."""
-
-    def set_password(password: str) -> None:
-        scram = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, 4096)
-        change = UserScramCredentialUpsertion(user, scram, password.encode())
-        shop.admin.alter_user_scram_credentials([change])[user].result()
-
-    set_password("another password")
+    shop.set_kafka_password(user, "another password")
     try:
         yield
     finally:
-        set_password(PASSWORD)
+        shop.set_kafka_password(user, PASSWORD)
 
 
 @pytest.mark.parametrize("transactions", ["on", "off"])
