@@ -36,12 +36,12 @@ from typing import Any, Literal, LiteralString, TypeAlias, TypeVar, Unpack, over
 from uuid import UUID
 
 from psycopg import errors, sql
-from uuid_utils.compat import uuid7
 
 from outbox_connectors.definition import Payload, TableName
 from outbox_connectors.errors import EventError, UsageError
 from outbox_connectors.event import Encoded, InvalidField, InvalidJson, encode
 from outbox_connectors.event.cause import current_cause
+from outbox_connectors.event.ids import new_id
 from outbox_connectors.event.payload_classes import is_encoded, is_payload_class
 from outbox_connectors.event.trace_context import current_traceparent
 from outbox_connectors.record import WRITTEN, EventFields, JsonText, OutboxEvent
@@ -132,11 +132,6 @@ def _shows_event_fields(function: _F) -> _F:
     )
     function.__dict__["__signature__"] = own.replace(parameters=order)
     return function
-
-
-def new_id() -> UUID:
-    """Generate an event id: a UUIDv7, greater than every id that this process generated before."""
-    return uuid7()
 
 
 @_shows_event_fields

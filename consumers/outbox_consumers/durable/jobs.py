@@ -12,9 +12,9 @@ from uuid import UUID
 import psycopg
 from psycopg import errors
 from psycopg.rows import tuple_row
-from uuid_utils.compat import uuid7
 
 from outbox_connectors.event.cause import current_cause
+from outbox_connectors.event.ids import new_id
 from outbox_connectors.event.payload_classes import check_round_trip, is_encoded, is_payload_class, to_json
 from outbox_connectors.event.trace_context import current_traceparent
 from outbox_connectors.shared.clients.drivers import (
@@ -90,7 +90,7 @@ class Job:
             return Event(
                 self.type,
                 self.data,
-                id=self.id or uuid7(),
+                id=self.id or new_id(),
                 key=self.key,
                 version=self.version,
                 headers=self.headers,

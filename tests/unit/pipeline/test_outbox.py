@@ -66,16 +66,17 @@ def test_an_id_made_after_another_thread_made_one_is_greater() -> None:
     assert all(earlier < later for earlier, later in pairwise(seen))
 
 
-def test_forked_children_never_make_the_same_id() -> None:
-    """A fork copies the generator's state; without a new seed two children could count alike."""
-    code = """
-import os, sys
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["python", "c"])
+def test_forked_children_never_make_the_same_id(fork: str) -> None:
+    """A fork copies the generator's state. A server such as uWSGI forks in C, without Python's fork hooks."""
+    code = f"""
+import ctypes, os
 from outbox_pipeline import outbox
 outbox.new_id()
 children = []
 for _ in range(4):
     read, write = os.pipe()
-    pid = os.fork()
+    pid = {fork}()
     if pid == 0:
         with os.fdopen(write, "w") as pipe:
             pipe.write(" ".join(str(outbox.new_id()) for _ in range(1000)))
@@ -91,6 +92,8 @@ print(*(outbox.new_id() for _ in range(1000)))
     run = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True)
     ids = run.stdout.split()
     assert len(ids) == len(set(ids)) == 5000
+    # The children may not have run in the same millisecond, so the time must not be the only difference.
+    assert len({first_id[-12:] for first_id in ids[::1000]}) == 5
 
 
 def test_event_fills_in_an_id_and_the_time_of_now() -> None:
