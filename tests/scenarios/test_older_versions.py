@@ -162,6 +162,8 @@ def test_a_stopped_task_that_waits_for_a_lost_slot_does_not_take_the_next_one(sc
         scene.client.stop(scene.definition.connect.connector)
         slots.drop(conn, slot)
 
+        sessions = "SELECT application_name FROM pg_stat_activity WHERE datname = current_database()"
+        assert [name for (name,) in conn.execute(sessions) if name == "Debezium General"] == []
         time.sleep(4)  # a task that still lived would ask again within two seconds
         assert catalog.read_slot(conn, slot) is None
     scene.write()

@@ -61,11 +61,19 @@ FROM pg_control_system()
 SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %(name)s
 
 -- name: read_sessions_awaiting_slot
--- List the sessions in which Debezium keeps asking for a slot. Without pg_monitor, any of its sessions may.
-SELECT pid FROM pg_stat_activity
-WHERE datname = current_database() AND application_name = 'Debezium General'
-    AND (query_start IS NULL
-        OR query LIKE '%pg_replication_slots%' AND query_start > clock_timestamp() - interval '10 seconds')
+-- List the sessions that may belong to a Debezium task that keeps querying for a slot. Without pg_monitor, all of Debezium's sessions are listed.
+-- The task can close the session of that query before it takes the slot. Its second session is opened later, and lasts until the task ends (PostgresConnectorTask).
+WITH debezium AS (
+    SELECT pid, usesysid, backend_start, query, query_start FROM pg_stat_activity
+    WHERE datname = current_database() AND application_name = 'Debezium General'
+)
+SELECT s.pid FROM debezium AS s
+WHERE s.backend_start IS NULL OR EXISTS (
+    SELECT FROM debezium AS waiting
+    WHERE waiting.usesysid = s.usesysid AND waiting.backend_start <= s.backend_start
+        AND waiting.query LIKE '%pg_replication_slots%'
+        AND waiting.query_start > clock_timestamp() - interval '10 seconds'
+)
 
 -- name: release_pipeline_lock
 -- Release the session-level advisory lock of a pipeline.
