@@ -106,7 +106,7 @@ def advance_slots(conn: Connection, definition: Definition, end: str) -> None:
         try:
             conn.execute(statements.get("cutover_advance_slot"), {"slot": shard.postgres.slot, "lsn": end})
         except psycopg.errors.ObjectInUse as error:
-            raise slots.in_use(shard.postgres.slot) from error
+            raise slots.SlotInUse(shard.postgres.slot) from error
 
 
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:
@@ -307,7 +307,7 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
 
     try:
         ids_in_slot = list(slot_events.read_held_ids(conn, definition))
-    except psycopg.errors.ObjectInUse:
+    except slots.SlotInUse:
         return "the slot is still in use, so its events cannot be compared with the table"
     except psycopg.errors.UndefinedObject:
         return None  # changes from a time without the publication can never be decoded

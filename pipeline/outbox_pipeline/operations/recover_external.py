@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-import psycopg
-
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.versions import MODES_WITHOUT_SNAPSHOT
 from outbox_connectors.definition import Definition
@@ -97,10 +95,7 @@ def repair(
         rows = find_missing(until=until)
 
     # The slot cannot be decoded while it is held, so it is released for this query.
-    try:
-        ids_in_slot = slot_events.read_held_ids(conn, definition)  # they committed after the cutover
-    except psycopg.errors.ObjectInUse as error:
-        raise slots.in_use(shard.slot) from error
+    ids_in_slot = slot_events.read_held_ids(conn, definition)  # they committed after the cutover
 
     with slots.hold(conn, definition):
         return publish([row for row in rows if row.id not in ids_in_slot])

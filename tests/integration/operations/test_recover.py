@@ -11,7 +11,7 @@ import pytest
 
 from fixtures.provision import Pipeline
 from fixtures.relay import Relayed
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_connectors.record import EventFields
 from outbox_pipeline import handle, outbox
 from outbox_pipeline.connect.registration import is_working
@@ -19,6 +19,7 @@ from outbox_pipeline.operations import audit, cutover, missing_rows, recover
 from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
+from outbox_pipeline.servers.postgres import slot_events
 from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
 from support import aged
 from support.erasing import DISABLE_TRIGGER, on_purpose
@@ -131,6 +132,13 @@ def test_a_row_that_stops_the_connector_is_set_aside(pipeline: Pipeline) -> None
     assert pipeline.run("dead-letters", "outbox", "retry", "--all").code == ExitCode.OK
     report = books(pipeline)
     assert (report.written, report.missing) == (37, 0)
+
+
+def test_the_events_of_a_slot_in_use_cannot_be_listed(pipeline: Pipeline) -> None:
+    """`recover` and `switch` list them after the cutover, when another client may have taken the slot."""
+    until(lambda: pipeline.sql("SELECT FROM pg_replication_slots WHERE active AND slot_name = {slot}"))
+    with pipeline.site.admin() as conn, pytest.raises(Refused, match="another client reads the slot"):
+        slot_events.read_held_ids(conn, pipeline.site.definition)
 
 
 def with_deleted_rows(pipeline: Pipeline) -> Pipeline:

@@ -8,18 +8,22 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 
+import psycopg
+
 from outbox_connectors.definition import Definition
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import catalog, outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import EventId
 from outbox_pipeline.servers.postgres.positions import PLUGIN
+from outbox_pipeline.servers.postgres.slots import SlotInUse
 
 
 def read_held_ids(conn: Connection, definition: Definition) -> set[EventId]:
     """Return the ids of the committed rows that the pipeline's slots have yet to send.
 
-    A slot of another plug-in than pgoutput counts as empty. Needs REPLICATION; raises psycopg.Error.
+    A slot of another plug-in than pgoutput counts as empty. Needs REPLICATION. Raises SlotInUse if another
+    client is reading a slot, and psycopg.Error for any other failure.
     """
     shape, table = outbox_shape.read(conn, definition.outbox), definition.outbox.table
     conn.execute(statements.get("cutover_flush_log"))  # a commit can be visible before a slot can read it
@@ -36,11 +40,14 @@ def read_held_ids(conn: Connection, definition: Definition) -> set[EventId]:
             "schema": table.schema,
             "table": table.name,
         }
-        with conn.transaction(), conn.cursor("slot_events") as cursor:
-            cursor.itersize = 1000
-            cursor.execute(statements.get("cutover_peek_messages"), values)
-            messages = (bytes(message) for (message,) in cursor)
-            ids.update(map(shape.parse_id, inserted_values(messages, shape.columns["id"])))
+        try:
+            with conn.transaction(), conn.cursor("slot_events") as cursor:
+                cursor.itersize = 1000
+                cursor.execute(statements.get("cutover_peek_messages"), values)
+                messages = (bytes(message) for (message,) in cursor)
+                ids.update(map(shape.parse_id, inserted_values(messages, shape.columns["id"])))
+        except psycopg.errors.ObjectInUse as error:
+            raise SlotInUse(slot.name) from error
     return ids
 
 

@@ -225,10 +225,12 @@ def _drop_when_released(conn: Connection, name: str) -> None:
         time.sleep(POLL_SECONDS)
 
 
-def in_use(name: str) -> Refused:
-    """Build the error of a command that needs the slot for itself."""
-    remedy = "stop the connector, or whatever reads the slot; then run this command again"
-    return Refused("another client reads the slot", where=f"slot {name}", remedy=remedy)
+class SlotInUse(Refused):
+    """A command needs a slot for itself, but another client is reading it."""
+
+    def __init__(self, name: str) -> None:
+        remedy = "stop the connector, or whatever reads the slot; then run this command again"
+        super().__init__("another client reads the slot", where=f"slot {name}", remedy=remedy)
 
 
 @contextmanager
@@ -247,7 +249,7 @@ def hold(conn: Connection, definition: Definition) -> Iterator[None]:
         session.pgconn.exec_(b"SET wal_sender_timeout = 0")  # this client never answers
         result = session.pgconn.exec_(start.as_bytes(session))
         if result.error_field(DiagnosticField.SQLSTATE) == b"55006":  # object_in_use
-            raise in_use(name)
+            raise SlotInUse(name)
         if result.status != ExecStatus.COPY_BOTH:
             reason = (result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"refused").decode()
             raise Failed(f"cannot be reserved: {reason}", where=f"slot {name}")
