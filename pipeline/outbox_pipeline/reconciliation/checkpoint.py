@@ -165,6 +165,8 @@ class Checkpoint:
             missing = self.positions(Outcome.MISSING).up_to(self.position)
             self.clear_outcome(missing)
             self.in_flight |= missing
+            for mark in self.marks:
+                mark.confirmed = []  # the relay also publishes the rows that a slot has passed
         self.relayed = relayed
 
     def follow_template(self, template: str) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from random import Random
 from typing import Final
+from unittest import mock
 
 import pytest
 
@@ -590,3 +591,25 @@ def test_a_remaining_row_does_not_hide_the_pruned_events_of_a_deleted_topic(firs
     )
     status = after(history, serial_ids=False).status(0.0)
     assert (status.missing, status.unknown) == (0, 1)
+
+
+@pytest.mark.parametrize("has_open_writer", [False, True])
+def test_a_row_that_waits_for_the_relay_after_a_switch_is_not_missing(has_open_writer: bool) -> None:
+    """While a writer is open, a round uses an earlier mark, for which the slot was gone without a relay."""
+    life, checkpoint = Life(serial_ids=False), Checkpoint()
+
+    def compare_without_slot(*, relayed: bool) -> int:
+        rows = ModelRows(life.servers)
+        rows.state = replace(rows.state, slots={}, present=["", "history"])
+        kafka = ModelTopics(life.servers)
+        with mock.patch.object(rows, "is_relayed", return_value=relayed):
+            Round(DEFINITION, life._routing(), checkpoint, rows, kafka, sys.float_info.max).run(None)
+        return checkpoint.status(life.servers.now).missing
+
+    life.act("write")
+    assert compare_without_slot(relayed=False) == 1
+
+    if has_open_writer:
+        life.act("begin")
+    assert compare_without_slot(relayed=True) == 0
+    assert list(checkpoint.in_flight) == [1]
