@@ -26,6 +26,7 @@ PEEK_ALL: Final = 60.0  # to decode all transactions of a slot
 
 # Kafka
 KAFKA_ADMIN: Final = 10.0  # for an answer to an administrator's request about topics
+KAFKA_TOPIC_READY: Final = 60.0  # until brokers list a new topic, which takes longer after a restart
 KAFKA_LOGIN: Final = 1.5  # before a new reader checks for a rejected login; otherwise it keeps waiting
 KAFKA_OFFSETS: Final = 5.0  # for offsets of a group or of partitions; the watch reads them at each sample
 KAFKA_NEW_LEADER: Final = 2.0  # until a new topic, or a topic whose broker has stopped, has a leader

@@ -267,12 +267,13 @@ def _await_ready(
 
     Polling is needed because the controller acknowledges a change before it has reached all brokers.
     """
-    for _ in backoff.pace_attempts(SECONDS, POLL_SECONDS):
+    limit = time_limits.KAFKA_TOPIC_READY
+    for _ in backoff.pace_attempts(limit, POLL_SECONDS):
         pending = [name for name, state in describe(admin, names, SECONDS).items() if not ready(state)]
         if not pending:
             return
     raise Failed(
-        f"topic {pending[0]} was accepted by the controller but is not ready after {SECONDS:.0f} s",
+        f"topic {pending[0]} was accepted by the controller but is not ready after {limit:.0f} s",
         where=admin.servers,
         remedy="check that every broker is running",
     )
