@@ -5,6 +5,7 @@ from __future__ import annotations
 import psycopg
 import pytest
 from psycopg import errors
+from psycopg.pq import DiagnosticField
 
 from outbox_consumers import RetryStrategy
 from outbox_consumers.errors import ReadOnlyDatabase, UsageError
@@ -48,7 +49,7 @@ def test_invalid_strategies_are_refused(settings: dict[str, float]) -> None:
         errors.AdminShutdown(),
         errors.IdleSessionTimeout(),
         errors.IdleInTransactionSessionTimeout(),  # InternalError, not OperationalError
-        errors.TransactionTimeout(),  # the same
+        errors.InternalError(info={DiagnosticField.SQLSTATE: b"25P04"}),  # has no class in psycopg 3.2.2
         errors.TooManyConnections(),
         errors.DiskFull(),
         errors.ReadOnlySqlTransaction(),
