@@ -136,7 +136,7 @@ def test_a_row_that_stops_the_connector_is_set_aside(pipeline: Pipeline) -> None
 
 def test_the_events_of_a_slot_in_use_cannot_be_listed(pipeline: Pipeline) -> None:
     """`recover` and `switch` list them after the cutover, when another client may have taken the slot."""
-    until(lambda: pipeline.sql("SELECT FROM pg_replication_slots WHERE active AND slot_name = {slot}"))
+    until(lambda: pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = {slot}"))
     with pipeline.site.admin() as conn, pytest.raises(Refused, match="another client reads the slot"):
         slot_events.read_held_ids(conn, pipeline.site.definition)
 
