@@ -20,9 +20,10 @@ __all__ = ["CASES"]
 def expire_before_a_look(p: OperatedPipeline) -> list[str]:
     """Let the records expire that there are, and return their ids. Each key gets a newer record."""
     group_offsets.expire(p.definition.kafka, p.topic)
+    earlier = list(p.written)  # the application keeps writing, and its later events may still be in flight
     newer = p.write()
     until(lambda: not p.missing(newer), "the newer events")
-    expired = p.missing(list(p.written))  # an earlier event may have been in flight, or sent again
+    expired = p.missing(earlier)  # some were in flight when the others expired, or were sent again
     assert expired
     return expired
 
