@@ -253,6 +253,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
         raise section.fault("client", "has no bootstrap.servers", 'add bootstrap.servers: "host:9092"')
     if (refusal := kafka_refusals.find_problem(client)) is not None:
         raise section.key_fault("client", refusal.key, refusal.problem, refusal.remedy)
+    _check_sizes(section, "client", "batch.size", "message.max.bytes")
 
     template = section.value("topic")
     one_topic = value_types.TOPIC_PLACEHOLDER not in template
@@ -261,6 +262,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
         raise section.fault("topic", problem, f"it must contain {value_types.TOPIC_PLACEHOLDER}")
 
     defaults = section.section("defaults").read(TopicSpec, name=template)
+    _check_sizes(section.section("defaults"), "config", "max.message.bytes")
     aggregates: dict[str, TopicSpec] = {}
     type_by_collision_key: dict[str, str] = {}
     for name, part in section.sections("aggregates").items():
@@ -274,6 +276,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
             problem = f"and {twin} map to topic names that Kafka cannot tell apart"
             raise section.key_fault("aggregates", name, problem, "use either '.' or '_' in both")
 
+        _check_sizes(part, "config", "max.message.bytes")
         aggregates[name] = part.read(
             TopicSpec, name=topic, config={**defaults.config, **part.value("config")}
         )
@@ -283,6 +286,17 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
             "only_aggregates", "would exclude all topics", "name the types in kafka.aggregates"
         )
     return section.read(Kafka, defaults=defaults, aggregates=aggregates)
+
+
+def _check_sizes(section: Section, key: str, *names: str) -> None:
+    """Raise DefinitionError if one of these properties in the mapping `key` is not a whole number.
+
+    The relay calculates with them. librdkafka would accept "1e6", but read it as 1.
+    """
+    properties = section.value(key)
+    for name in names:
+        if name in properties and not properties[name].strip().isdecimal():
+            raise section.key_fault(key, name, "is not a whole number", "write it in bytes, such as 1000000")
 
 
 def _connect(section: Section) -> Connect:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import random
 import time
 
 import pytest
 from confluent_kafka import KafkaError
 
-from outbox_connectors.definition_file.loading import loads
-from outbox_connectors.errors import DefinitionError
 from outbox_connectors.record import Record, Row
-from outbox_pipeline.destinations.kafka.producers import count_fitting, fault_of, producer_config, size_of
+from outbox_pipeline.destinations.kafka.producers import count_fitting, fault_of, size_of
 from outbox_pipeline.destinations.protocol import Fault
 from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerReport
 from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics
@@ -128,17 +125,6 @@ def test_records_that_are_sent_together_fit_into_one_request(
 ) -> None:
     config = {"batch.size": 1_000_000, "message.max.bytes": 1_000_000, limit: "1500"}
     assert count_fitting([Record("t", b"", b"v" * size, ()) for size in sizes], config) == count
-
-
-@pytest.mark.parametrize(("limit", "size"), [("batch.size", "1e6"), ("message.max.bytes", "2000000.0")])
-def test_a_size_that_is_not_a_whole_number_is_rejected(limit: str, size: str) -> None:
-    kafka = {"client": {"bootstrap.servers": "kafka:9092", limit: size}, "aggregates": {"order": {}}}
-    postgres = {"connector": {"host": "db", "database": "shop", "user": "cdc", "password": "${env:CDC}"}}
-    text = json.dumps({"pipeline": "shop", "postgres": postgres, "kafka": kafka})
-    definition = loads(text, source="outbox.yaml", environ={})
-
-    with pytest.raises(DefinitionError, match=f"{limit} is '{size}'"):
-        producer_config(definition, 0, transactions=False)
 
 
 def test_parked_types_wait_longer_each_time() -> None:

@@ -16,7 +16,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from outbox_connectors.connector.router_records import NoRecord
 from outbox_connectors.definition import Definition, Kafka
-from outbox_connectors.errors import AccessDenied, DefinitionError, Failed
+from outbox_connectors.errors import AccessDenied, Failed
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES, MAX_TOPIC, Record, Row
 from outbox_pipeline.destinations import protocol
 from outbox_pipeline.destinations.kafka.outages import OutageReporter
@@ -107,8 +107,7 @@ def producer_config(definition: Definition, stripe: int, *, transactions: bool) 
 
     The definition's `kafka.client` can override the defaults, except those that affect ordering or
     partitioning. A producer without transactions sends nothing until it is flushed, and must be flushed
-    after each group of records that `count_fitting` allows. Raises DefinitionError if `kafka.client` gives
-    a size that is not a whole number.
+    after each group of records that `count_fitting` allows.
     """
     config: dict[str, Any] = {
         "log_level": 2,
@@ -127,13 +126,6 @@ def producer_config(definition: Definition, stripe: int, *, transactions: bool) 
         # Kafka's own hash: the partition that Kafka Connect's producer would choose.
         "partitioner": "murmur2_random",
     }
-
-    # librdkafka ignores everything after the first digits, so it would take "1e6" for 1.
-    for name in ("batch.size", "message.max.bytes"):
-        if not str(config[name]).isdecimal():
-            problem = f"{name} is {config[name]!r}, which is not a whole number"
-            raise DefinitionError(problem, where="kafka.client", remedy="write it in bytes, such as 1000000")
-
     if transactions:
         # The open transaction of a crashed relay blocks read_committed readers for this time.
         config["transaction.timeout.ms"] = TRANSACTION_TIMEOUT_MS
