@@ -36,11 +36,6 @@ def traced(relayed: Relayed, *arguments: str) -> list[dict[str, Any]]:
     return list(until(search, "a complete search")["events"])
 
 
-def publish(relayed: Relayed) -> None:
-    relayed.carry()
-    until(lambda: len(relayed.read()) == len(relayed.written), "the records")
-
-
 @pytest.mark.slow
 def test_an_event_from_its_row_to_its_group(new_relayed: NewRelayed, pipeline_name: str) -> None:
     relayed = new_relayed(1, watch={"groups": [pipeline_name]})
@@ -49,7 +44,7 @@ def test_an_event_from_its_row_to_its_group(new_relayed: NewRelayed, pipeline_na
     [waiting] = traced(relayed, event)
     assert (waiting["key"], waiting["records"], waiting["row"]["position"]) == ("k1", [], PAST_EVENTS + 11)
     assert waiting["row"]["transaction"] > 0
-    publish(relayed)
+    relayed.carry()
     [record] = [one for one in map(arrival, relayed.read()) if one.header("id") == event]
     for offset, read in ((record.offset, False), (record.offset + 1, True)):
         commit(relayed.definition.kafka, pipeline_name, record.topic, {record.partition: offset})
@@ -65,7 +60,7 @@ def test_an_event_from_its_row_to_its_group(new_relayed: NewRelayed, pipeline_na
 def test_events_without_rows_are_found_by_id_and_by_key(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
     relayed.write(30, keys=3)
-    publish(relayed)
+    relayed.carry()
     relayed.write(2, keys=2)
     of_key = [one for one, (aggregate, _) in relayed.written.items() if aggregate == "order k1"]
     [gone] = traced(relayed, of_key[0])
@@ -100,7 +95,7 @@ def test_a_record_outside_the_partition_of_its_key_is_found(relayed: Relayed) ->
 def test_what_became_of_an_event_in_an_inbox(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
     relayed.write(4, keys=1)
-    publish(relayed)
+    relayed.carry()
     applied, dead, parked, _ = relayed.written
     dsn = relayed.path.with_name("dsn")
     dsn.write_text(relayed.site.database.conninfo)

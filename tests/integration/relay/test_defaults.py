@@ -23,7 +23,6 @@ def has_markers(relayed: Relayed) -> bool:
     for _ in range(2):
         relayed.write(1)
         relayed.carry()
-    until(lambda: len(relayed.read()) == len(relayed.written), "the records")
     first, second = (record.offset() or 0 for record in relayed.read()[-2:])
     return second > first + 1
 
@@ -105,4 +104,4 @@ def test_a_deployment_without_a_history_and_with_an_open_transaction_is_taken_ov
     assert relayed.until_empty()["published"] == 5
     assert history(relayed) == relayed.written.keys() - earlier
     assert relayed.run("--json", "plan").document()["differences"] == 0
-    until(lambda: relayed.ledger().clean, "the abort of the open transaction", pause_seconds=1)
+    assert relayed.ledger().clean
