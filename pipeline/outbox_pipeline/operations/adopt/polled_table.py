@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final
 
 from outbox_connectors.connector.config_view import TableColumn
@@ -12,6 +13,7 @@ from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import COLUMNS
+from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.operations.adopt.description import (
     ROWS_COMMENT,
     TIME_COLUMNS,
@@ -62,10 +64,10 @@ def describe(
     choices: AdoptionChoices,
     environ: Mapping[str, str],
 ) -> Description:
-    """Generate the definition file for a table. Reads only the catalogs.
+    """Generate the definition file for a table. Reads only the catalogs and Kafka's metadata.
 
     `given` maps standard column names to the table's; the others are guessed. `topic` is the template of the
-    topics' names. Raises UsageError if the table or a required column is not found.
+    topics' names. Raises UsageError if the table or a required column is not found, and Unreachable.
     """
     live = outbox_shape.read_columns(conn, table)
     if not live:
@@ -85,8 +87,13 @@ def describe(
     }
     default = ANY_TOPIC if names_topic else f"outbox.event.{ANY_TOPIC}"
     tree["kafka"] = {**tree["kafka"], "topic": topic or default}
+    load = partial(loading.loads, source=f"definition of {table}", environ=environ)
+
+    # The topics that the relay creates must survive the same failures as the poller's.
+    if existing := event_topics.read_cluster(load(write(tree, comments=_COMMENTS))).of_pipeline:
+        tree["kafka"]["defaults"] = {"replication_factor": max(one.replication_factor for one in existing)}
     text = write(tree, comments=_COMMENTS)
-    return Description(text, loading.loads(text, source=f"definition of {table}", environ=environ), [])
+    return Description(text, load(text), [])
 
 
 def _columns(table: TableName, live: Mapping[str, TableColumn], given: Mapping[str, str]) -> dict[str, str]:
