@@ -105,7 +105,7 @@ def victims(admin: AdminClient) -> Iterator[tuple[str, str]]:
     for role, topic, key in (
         ("partition leader", "cdc.count", ""),
         ("group coordinator", "__consumer_offsets", "cdc"),
-        ("transaction coordinator", "__transaction_state", "relayed.relay.0"),
+        ("leader for the relay", "relayed.count", ""),
     ):
         victim = leader(admin, topic, key)
         spared.discard(victim)
@@ -139,8 +139,8 @@ def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) ->
     relayed, admin = new_pipeline(cluster, "relayed", tmp_path), admin_of(cluster)
     succeed(relayed, "relay", "--init", "--stripes", "2")
     with (
-        LedgerPipeline(sharded, Publisher.CONNECTOR, transactions=False, rate=RATE).running() as cdc,
-        LedgerPipeline(relayed, Publisher.RELAY, transactions=True, rate=RATE).running() as relay,
+        LedgerPipeline(sharded, Publisher.CONNECTOR, rate=RATE).running() as cdc,
+        LedgerPipeline(relayed, Publisher.RELAY, rate=RATE).running() as relay,
     ):
         loaded = [cdc, relay]
         for one in loaded:
@@ -159,7 +159,6 @@ def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) ->
             repeated = repeated_records(one)
             print(f"{one.summary()}; {repeated} records twice in the topic")
             assert not one.followed
-            assert repeated == 0 or one is cdc  # a killed worker's task resumes from its stored offset
     print(f"servers: {megabytes:.0f} MB")
     assert megabytes < MOST_MEGABYTES
 
@@ -169,13 +168,13 @@ def test_a_rolling_restart(cluster: Stack, tmp_path: Path) -> None:
     admin = admin_of(cluster)
     with ExitStack() as started:
 
-        def start(name: str, publisher: Publisher, *, transactions: bool = False) -> LedgerPipeline:
+        def start(name: str, publisher: Publisher) -> LedgerPipeline:
             defined = new_pipeline(cluster, f"rolling_{name}", tmp_path)
-            pipeline = LedgerPipeline(defined, publisher, transactions=transactions, rate=RATE // 2)
+            pipeline = LedgerPipeline(defined, publisher, rate=RATE // 2)
             return started.enter_context(pipeline.running())
 
         busy = [start("cdc", Publisher.CONNECTOR), start("busy", Publisher.RELAY)]
-        quiet = [start("quiet", Publisher.RELAY), start("transactions", Publisher.RELAY, transactions=True)]
+        quiet = [start("quiet", Publisher.RELAY)]
         survive([lambda: None], busy=busy + quiet, quiet=[])  # until everything has started
         for broker in BROKERS:
             survive([partial(interrupt_service, cluster, broker, Fault.RESTART, 0)], busy=busy, quiet=quiet)
@@ -272,7 +271,7 @@ def test_the_relay_names_a_partition_without_a_leader(cluster: Stack, tmp_path: 
             cluster.stop(broker)
             written |= write_events(pipeline, 5)
             assert relay.stderr is not None
-            reason = next(line for line in relay.stderr if "the rows wait in the outbox" in line)
+            reason = next(line for line in relay.stderr if "its rows wait" in line)
         finally:
             cluster.start(broker)
             until(lambda: not pipeline.sql("TABLE outbox"), "the waiting events", pause_seconds=1)

@@ -1,8 +1,8 @@
 """Every kind of outage of every process, judged by a ledger of ids from commit to effect.
 
-Eight pipelines share each outage: both publishers, with and without Kafka transactions, and with an outbox
-that is busy or quiet afterwards. Those with transactions have servers of their own, because a Connect worker
-that supports them uses them for all its connectors. Only `make soak` runs this file.
+Six pipelines share each outage: the relay, and the connector with and without Kafka transactions, each with
+an outbox that is busy or quiet afterwards. Those with transactions have servers of their own, because a
+Connect worker that supports them uses them for all its connectors. Only `make soak` runs this file.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect, pyte
 
 STACKS = {False: "test-matrix-default", True: "test-matrix-transactions"}
 RATE = 10  # events a second, in each pipeline
-# The shortest timeouts are 10 s, for the relay's session and its Kafka transactions. A restart adds the time
+# The shortest timeouts are 10 s, for the relay's session and for its batches. A restart adds the time
 # that the server needs to start.
 SHORT_SECONDS = 2
 # Longer than wal_sender_timeout and a connector's transaction timeout (60 s each, and 10 s until the broker
@@ -52,7 +52,8 @@ def matrix(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Matrix]:
             run(name, "up", *(["--exactly-once"] if transactions else []))
             matrix.stacks.append(stack := running_stack(name))
 
-            for publisher, traffic in product(Publisher, ("busy", "quiet")):
+            publishers = [Publisher.CONNECTOR] if transactions else list(Publisher)
+            for publisher, traffic in product(publishers, ("busy", "quiet")):
                 database = create_database(
                     stack, f"{publisher}_{'txn' if transactions else 'default'}_{traffic}"
                 )

@@ -262,7 +262,6 @@ DURABLE_OUTCOMES = {
     "dead",
     "done",
     "failed",
-    "fenced",
     "given_back",
     "rescued",
     "taken",
@@ -276,7 +275,6 @@ RELAY_METRICS = {
     "outbox_relay_dead_letters_total",
     "outbox_relay_events_missing",
     "outbox_relay_events_unknown",
-    "outbox_relay_fenced_total",
     "outbox_relay_healthy",
     "outbox_relay_maintenance_failures_total",
     "outbox_relay_owned_stripes",
@@ -483,4 +481,3 @@ def test_topics() -> None:
     assert DEFINITION.kafka.topic_of("order") == "outbox.event.order"
     assert DEFINITION.heartbeat_topic == "shop.public.outbox_heartbeat"
     assert names.progress_topic == "shop.relay"
-    assert names.transactional_id(3) == "shop.relay.3"

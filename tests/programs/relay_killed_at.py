@@ -1,7 +1,6 @@
-"""A relay's worker that kills itself (SIGKILL) at a given point of its work: `FILE POINT TIMES on|off`.
+"""A relay's worker that kills itself (SIGKILL) at a given point of its work: `FILE POINT TIMES`.
 
-Run as a program. The points are the steps between which a crash must lose nothing, and with
-transactions (`on`) repeat nothing. Without them, the commit is the writing of the batch's number.
+Run as a program. The points are the steps between which a crash must lose nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from unittest import mock
 
 from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import relay
-from outbox_pipeline.destinations.kafka.producers import PlainProducer, StripeProducer
+from outbox_pipeline.destinations.kafka.producers import KafkaProducer
 from outbox_pipeline.relay import worker_session
 from outbox_pipeline.relay.worker_session import RelaySession
 
@@ -26,8 +25,7 @@ POINTS = (
     "after read",
     "before produce",
     "after produce",
-    "before commit",
-    "after commit",
+    "after confirmation",
     "before delete",
     "after delete",
     "in take-over",
@@ -45,66 +43,34 @@ def main() -> None:
         if left == 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    transactions = sys.argv[4] == "on"
-    arrange(point, die, StripeProducer if transactions else PlainProducer)
-    arrange_commit(point, die)
-    settings = relay.RelaySettings(batch=200, transactions=transactions)
+    arrange(point, die)
+    settings = relay.RelaySettings(batch=200)
     mock.patch.object(worker_session, "IDLE_SESSION_MS", 4000).start()
     relay.run(load(path, os.environ), settings, on_progress=print, stop=Event())
 
 
-def arrange(point: str, die: Callable[..., None], kind: Any) -> None:
-    """Call `die` whenever a worker comes to the point. `kind` is the class of its producers."""
-    read, send, take = RelaySession.take_next_rows, kind._produce, kind.take_over
+def arrange(point: str, die: Callable[..., None]) -> None:
+    """Call `die` whenever a worker comes to the point."""
+    moment, _, step = point.partition(" ")
+    owner, name = {
+        "read": (RelaySession, "take_next_rows"),
+        "produce": (KafkaProducer, "_start_request"),
+        "confirmation": (KafkaProducer, "wait"),
+        "delete": (RelaySession, "take_next_rows"),
+        "take-over": (RelaySession, "take_over"),
+    }[step]
+    original = getattr(owner, name)
 
-    def take_next_rows(self: RelaySession, *args: Any, **kwargs: Any) -> Any:
-        publishes = kwargs["published"] is not None
-        if point == "before read" or (point == "before delete" and publishes):
+    def call(*args: Any, **kwargs: Any) -> Any:
+        is_the_step = step != "delete" or kwargs["published"]
+        if is_the_step and moment == "before":
             die()
-        rows = read(self, *args, **kwargs)
-        if (point == "after read" and rows) or (point == "after delete" and publishes):
+        result = original(*args, **kwargs)
+        if is_the_step and moment != "before":
             die()
-        return rows
+        return result
 
-    def produce(self: Any, at: int | None, made: Any, *partition: int) -> None:
-        if point == "before produce" and at == 0:
-            die()
-        send(self, at, made, *partition)
-        if point == "after produce" and at == 99:
-            die()
-
-    def take_over(self: Any) -> int | None:
-        found: int | None = take(self)
-        if point == "in take-over":
-            die()
-        return found
-
-    mock.patch.object(RelaySession, "take_next_rows", take_next_rows).start()
-    mock.patch.object(kind, "_produce", produce).start()
-    mock.patch.object(kind, "take_over", take_over).start()
-
-
-def arrange_commit(point: str, die: Callable[..., None]) -> None:
-    """Call `die` if the point is before or after the commit of a batch."""
-    call, write_number = StripeProducer._call, PlainProducer._write_number
-
-    def transactional(self: StripeProducer, one: Any) -> None:
-        name = getattr(one, "__name__", "")
-        if point == "before commit" and name == "commit_transaction":
-            die()
-        call(self, one)
-        if point == "after commit" and name == "commit_transaction":
-            die()
-
-    def plain(self: PlainProducer, n: int) -> None:
-        if point == "before commit":
-            die()
-        write_number(self, n)
-        if point == "after commit":
-            die()
-
-    mock.patch.object(StripeProducer, "_call", transactional).start()
-    mock.patch.object(PlainProducer, "_write_number", plain).start()
+    mock.patch.object(owner, name, call).start()
 
 
 if __name__ == "__main__":

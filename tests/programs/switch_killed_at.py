@@ -17,7 +17,7 @@ from unittest import mock
 from outbox_connectors.definition_file.loading import load
 from outbox_pipeline import provision
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.destinations.kafka.producers import PlainProducer
+from outbox_pipeline.destinations.kafka.producers import KafkaProducer
 from outbox_pipeline.handle import open_pipeline
 from outbox_pipeline.operations import switch
 from outbox_pipeline.servers.state import publisher
@@ -36,7 +36,7 @@ POINTS: Final[dict[str, dict[str, tuple[Any, str, int]]]] = {
     "cdc": {
         "slot made": (provision, "apply_postgres", 1),
         "fence set": (switch, "_set_cutover", 1),
-        "a batch sent": (PlainProducer, "send", 1),
+        "a batch sent": (KafkaProducer, "send", 1),
         "rows carried": (switch, "_relay_remaining", 1),
         "offset forgotten": (ConnectClient, "reset_offsets", 1),
         "connector resumed": (ConnectClient, "resume", 1),

@@ -78,11 +78,9 @@ def test_a_working_connector_gets_advice_that_fits_and_its_losses_are_seen(
             tutorial.expect("slot_lost")
 
 
-@pytest.mark.parametrize("transactions", ["auto", "on"])
 @pytest.mark.parametrize("versions", OLDEST_BROKER, ids=str)
 def test_relay_and_consumer_survive_a_kill_on_the_oldest_broker(
     versions: Versions,
-    transactions: str,
     older_stack: OlderStack,
     new_site: NewSite,
     tmp_path: Path,
@@ -109,20 +107,20 @@ def test_relay_and_consumer_survive_a_kill_on_the_oldest_broker(
 
     writing.start()
     try:
-        with relay_and_consumer(pipeline, transactions):
+        with relay_and_consumer(pipeline):
             until(lambda: len(ledger().effects) > 200, "the first effects")
     finally:
         writer.stopped.set()
         writing.join()
-    with relay_and_consumer(pipeline, transactions):
+    with relay_and_consumer(pipeline):
         until(lambda: not ledger().missing, "an effect of every event")
     assert (ledger().duplicated, ledger().out_of_order()) == (0, [])
 
 
 @contextmanager
-def relay_and_consumer(pipeline: Pipeline, transactions: str) -> Iterator[None]:
+def relay_and_consumer(pipeline: Pipeline) -> Iterator[None]:
     """Run both for the length of a block, then kill them."""
     with ExitStack() as running:
-        for command in (("relay", "--transactions", transactions), ("consume", "ledger_consumer:app")):
+        for command in (("relay",), ("consume", "ledger_consumer:app")):
             running.callback(running.enter_context(pipeline.start(*command)).kill)
         yield

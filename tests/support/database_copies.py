@@ -61,8 +61,11 @@ class CopiedServer:
 
 
 @contextmanager
-def physical_copy(source: Database) -> Iterator[CopiedServer]:
-    """Take a base backup of a running server (PostgreSQL 15 or later), and start it on a port of its own."""
+def physical_copy(source: Database, *, follows: str = "") -> Iterator[CopiedServer]:
+    """Take a base backup of a running server (PostgreSQL 15 or later), and start it on a port of its own.
+
+    With the connection string `follows`, the copy is an asynchronous standby.
+    """
     stack: Stack = source.server
     instance, account = _instance(stack.name), server_account()
     data = instance.data("postgres")
@@ -81,6 +84,8 @@ def physical_copy(source: Database) -> Iterator[CopiedServer]:
         for segment in (data / "pg_wal").iterdir():
             if len(segment.name) == len(first) and first <= segment.name <= last:
                 shutil.copy(segment, copy / "pg_wal")
+        if follows:
+            (copy / "standby.signal").touch()
         if account is not None:
             for path in [copy, *copy.rglob("*")]:
                 shutil.chown(path, account.uid, account.gid)
@@ -94,6 +99,7 @@ def physical_copy(source: Database) -> Iterator[CopiedServer]:
                 "-D",
                 copy,
                 f"-p{port}",
+                f"--primary_conninfo={follows}",
             ],
             cwd="/",
             stdout=subprocess.DEVNULL,

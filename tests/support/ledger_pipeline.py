@@ -50,11 +50,14 @@ def define_pipeline(database: Database, folder: Path, **sections: Mapping[str, A
 class LedgerPipeline:
     """Runs a consumer, and a relay or a heartbeat sender. None of them may exit by itself."""
 
-    def __init__(self, pipeline: Pipeline, publisher: Publisher, *, transactions: bool, rate: int) -> None:
-        if transactions and publisher is Publisher.CONNECTOR:
+    def __init__(
+        self, pipeline: Pipeline, publisher: Publisher, *, rate: int, transactions: bool = False
+    ) -> None:
+        if transactions:
             pipeline = pipeline.changed(connect={"exactly_once": True})
         self.pipeline, self.publisher, self.transactions = pipeline, publisher, transactions
         self.database, self.name = pipeline.site.database, pipeline.site.database.name
+        self.effects = self.database  # the consumer's
         self.writer = Writer(self.database.conninfo, rate)
         self.followed: list[str] = []  # the verdicts whose steps were needed
         self._writing: threading.Thread | None = None
@@ -63,7 +66,6 @@ class LedgerPipeline:
         self._environ = os.environ | {
             "PATH": f"{pipeline.folder / 'bin'}:{PROGRAM.parent}:{os.environ['PATH']}",
             "OUTBOX_KAFKA_BOOTSTRAP": self.database.server.kafka,
-            "LEDGER_DSN": self.database.conninfo,
             "LEDGER_GROUP": self.name,
             "LEDGER_TOPIC": pipeline.site.definition.kafka.topic_of("count"),
             "PYTHONPATH": str(PROGRAMS),
@@ -77,8 +79,9 @@ class LedgerPipeline:
         self._file.write_text(json.dumps(self.pipeline.site.document))
         is_relayed = self.publisher is Publisher.RELAY
         self.succeed(*(("relay", "--init") if is_relayed else ("apply", "--no-wait")))
-        self.succeed("inbox", "init", "--dsn", from_file(self.database.conninfo))
-        self.pipeline.sql(EFFECT_TABLE)
+        self.succeed("inbox", "init", "--dsn", from_file(self.effects.conninfo))
+        with self.effects.connect() as conn:
+            conn.execute(EFFECT_TABLE)
         if self.transactions:
             kafka_tools(self.pipeline.folder / "bin", self.database.server.name)
 
@@ -98,7 +101,7 @@ class LedgerPipeline:
         assert answer.code == 0, answer
 
     def start_relay(self) -> None:
-        self._start("relay", *(("--transactions", "on") if self.transactions else ()))
+        self._start("relay")
 
     @property
     def relay(self) -> subprocess.Popen[bytes]:
@@ -108,7 +111,7 @@ class LedgerPipeline:
         with (self.pipeline.folder / f"{self.name}-{command}.log").open("ab") as log:
             self._processes[command] = subprocess.Popen(
                 [PROGRAM, "-f", self._file, command, *arguments],
-                env=self._environ,
+                env=self._environ | {"LEDGER_DSN": self.effects.conninfo},
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -131,7 +134,7 @@ class LedgerPipeline:
 
     def ledger(self) -> Ledger:
         written = frozenset(self.writer.committed.copy())
-        with self.database.connect() as conn:
+        with self.effects.connect() as conn:
             return Ledger(written, read_effects(conn))
 
     def await_effects(self) -> None:

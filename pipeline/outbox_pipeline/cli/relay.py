@@ -17,6 +17,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import log_format_option, moved_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import identity
+from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.operations import relay_maintenance
 from outbox_pipeline.relay import dead_letters, relay_objects
 from outbox_pipeline.relay.health import MaintenanceReport, RelayCounters
@@ -47,15 +48,6 @@ from outbox_pipeline.servers.state import origin
     "aggregate, or stop the relay.",
 )
 @click.option(
-    "--transactions",
-    type=click.Choice(["auto", "on", "off"]),
-    default="auto",
-    show_default=True,
-    help="Use Kafka transactions, so that read_committed consumers see no duplicates. With auto, "
-    "transactions are used only if a topic is compacted. Transactions require outbox.rows to be set to "
-    "kept.",
-)
-@click.option(
     "--batch",
     type=click.IntRange(1, MAX_BATCH),
     default=DEFAULT_BATCH,
@@ -84,7 +76,6 @@ def relay_(
     invocation: Invocation,
     /,
     on_poison: str,
-    transactions: str,
     listen: str | None,
     set_up: bool,
     stripes: int | None,
@@ -108,11 +99,7 @@ def relay_(
     address = listen_address(listen) if listen else None
     if stripes or no_notify or moved or dry_run:
         raise UsageError("--stripes, --no-notify, --moved and --dry-run require --init")
-    settings = relay.RelaySettings(
-        transactions=None if transactions == "auto" else transactions == "on",
-        on_poison=relay.OnPoison(on_poison),
-        **given,
-    )
+    settings = relay.RelaySettings(on_poison=relay.OnPoison(on_poison), **given)
     why, code, done = _publish(invocation, settings, address)
     output.print_progress(f"the relay ended: {why}")
     line = ", ".join(f"{name.replace('_', ' ')} {n:,}" for name, n in done.document().items())
@@ -195,6 +182,8 @@ def _init(
             if moved:
                 origin.record(conn, definition)
 
+    for risk in destination_of(definition).read_risks():
+        output.print_warning(f"{risk.cause}; {risk.next_step}")
     if dry_run:
         return CommandResult(found.document(), _plan_lines(found), found.exit_code)
     return CommandResult(found.document(), [f"outbox {definition.outbox.table} is set up for the relay"])

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 UNROUTABLE: Final = "unroutable"
 _SLOWEST_WITH_PROGRESS: Final = 5  # attempts; the pause is then 1.6 s
 _DELIVERED_PER_REJECTED: Final = 4
+PROGRESS_DELAY_SECONDS: Final = 2.0  # a batch number that cannot be written in this time is dropped
 
 _NO_CONNECTOR: Final = (
     "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
@@ -40,38 +41,30 @@ NEED_KAFKA: Final[Mapping[str, str]] = {
 }
 
 
-class Abandoned(OutboxError):
-    """A broker call was canceled because the worker lost its database session or is shutting down."""
-
-
-class Fenced(OutboxError):
-    """Another producer has taken over this stripe, or the broker refuses this one. A new one is needed."""
-
-
 class Fault(StrEnum):
     """Why a batch was refused, which decides the relay's reaction."""
 
     ROW = "row"  # too large or invalid: it becomes a dead letter, or the relay stops
     TOPIC = "topic"  # missing or forbidden: its rows wait, and the other rows are published
-    OTHER = "other"  # treated as temporary: the same batch is sent again
+    OTHER = "other"  # like TOPIC, but treated as temporary, for example a time-out
 
 
 class RefusedBatch(OutboxError):
-    """The broker refused a batch. With Kafka transactions, consumers of committed data see none of it.
+    """The broker rejected `rows`, or did not confirm them in time. The producer cannot be used any more.
 
-    `at` is the index of the refused row, if known. `spent` means that the producer cannot be used any more.
+    With Fault.ROW, at least one of these rows can never be published.
     """
 
-    def __init__(self, fault: Fault, cause: str, at: int | None = None, *, spent: bool = False) -> None:
+    def __init__(self, fault: Fault, cause: str, rows: Sequence[Row]) -> None:
         super().__init__(cause)
-        self.fault, self.at, self.spent = fault, at, spent
+        self.fault, self.rows = fault, rows
 
 
-class BrokenRows(RefusedBatch):
-    """A batch contains undeliverable rows. `found` lists them as (index in the batch, cause) pairs."""
+class BrokenRows(OutboxError):
+    """A batch contains undeliverable rows. `found` lists them in order, each with its cause."""
 
-    def __init__(self, found: Sequence[tuple[int, str]]) -> None:
-        super().__init__(Fault.ROW, found[0][1])
+    def __init__(self, found: Sequence[tuple[Row, str]]) -> None:
+        super().__init__(found[0][1])
         self.found = found
 
 
@@ -95,36 +88,49 @@ class UnconfirmedBatch(Unreachable):
 
 
 class Producer(ABC):
-    """Publishes the batches of one stripe. `take_over` and `send` run in a thread, one call at a time."""
+    """Publishes one batch of a stripe at a time. `send` and `wait` run in a thread.
 
-    hands_over_unsent: ClassVar[bool] = False  # a stripe may be released while its batch waits for a retry
+    After each call, even a failed one, the worker reads and resets `confirmed` and `sent_again`. Only the
+    confirmed rows leave the outbox. The others are read again for a later batch.
+    """
 
     def __init__(self) -> None:
-        self.abandoned = Event()  # set when the worker no longer waits for a call
-        self.sent_again = 0  # events; the worker reads and resets it between two calls
-
-    def take_over(self) -> int | None:
-        """Fence the stripe's previous producer, and return the number of its last published batch.
-
-        None means that it is not known. The new owner then repeats a batch that may have been published.
-        """
-        return None
+        self.closed = Event()
+        self.confirmed: list[str] = []  # the ids of the rows that the broker has stored durably
+        self.sent_again = 0  # events
 
     @abstractmethod
-    def send(self, rows: Sequence[Row], n: int) -> None:
-        """Publish batch number `n`, in order for each aggregate, and return once it is durable.
+    def send(self, rows: Sequence[Row], failures: int) -> Sequence[Row]:
+        """Publish rows, in order for each aggregate. Without rows, only prepare for the first batch.
 
-        The rows then leave the outbox. After Unreachable the batch is sent again, but AccessDenied stops the
-        relay. Also raises RefusedBatch, Fenced and Abandoned.
+        If the broker is slow, this may return the rows that are still in flight. The worker then calls
+        `wait`, and publishes other aggregate types with another producer. `failures` counts the earlier
+        attempts that have raised RefusedBatch. Also raises BrokenRows and Unreachable.
         """
 
-    def stuck(self, now: float) -> bool:
-        """Return whether a call hangs at the monotonic time `now`, so that the producer must be replaced."""
-        return False
+    def wait(self) -> Sequence[Row]:
+        """Continue to wait for the rows in flight. Returns and raises like `send`."""
+        return ()
 
-    def release(self) -> None:
-        """Note that the worker no longer owns the stripe."""
-        return
+    def close(self) -> None:
+        """Stop publishing, even if a call is in progress. Does not block."""
+        self.closed.set()
+
+
+@dataclass(frozen=True, slots=True)
+class Producers:
+    """What the stripes of a worker share. None of these functions blocks."""
+
+    create: Callable[[int, RowFormat], Producer]  # for a stripe
+    is_cut_off: Callable[[], bool] = lambda: False  # if so, other workers should take over
+    write_progress: Callable[[int, int], None] = lambda stripe, number: None
+
+
+class ProgressRecord(NamedTuple):
+    """The number of a stripe's latest batch. `offset` grows whenever a relay writes a number."""
+
+    number: int
+    offset: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,8 +190,6 @@ class Destination(ABC):
     """What the relay and the commands need of a destination. Creating it contacts no server.
 
     The defaults are those of a destination that gets each event at least once and cannot be read back.
-    `transactions` is the relay's option, where None leaves the choice to the destination. A destination
-    without transactions ignores it.
     """
 
     unsupported: ClassVar[Mapping[str, str]] = NEED_KAFKA  # some or all of them
@@ -210,11 +214,11 @@ class Destination(ABC):
         return
 
     @abstractmethod
-    def admit(self, stripes: int, *, transactions: bool | None) -> None:
+    def admit(self) -> None:
         """Raise OutboxError unless a relay that starts now can publish."""
 
-    def read_last_published(self, stripes: int, seconds: float) -> dict[int, int]:
-        """Return the last batch number of each stripe that has one. Raises Unreachable after `seconds`."""
+    def read_progress(self) -> dict[int, ProgressRecord]:
+        """Return what was last written for each stripe. Raises OutboxError after a few seconds."""
         return {}
 
     def count_published(self, conn: Connection) -> int | None:
@@ -222,10 +226,8 @@ class Destination(ABC):
         return None
 
     @abstractmethod
-    def open_producers(
-        self, on_progress: OnProgress, *, transactions: bool | None
-    ) -> AbstractContextManager[NewProducer]:
-        """Open what the stripes of a worker share, and give the function that creates a stripe's producer."""
+    def open_producers(self, on_progress: OnProgress) -> AbstractContextManager[Producers]:
+        """Open what the stripes of a worker share."""
 
     @abstractmethod
     def route(self, event: OutboxEvent) -> dict[str, str]:
@@ -235,13 +237,10 @@ class Destination(ABC):
     def names(self) -> DestinationNames:
         """Return how the watch speaks of it."""
 
-    def risks(self) -> Iterable[Finding]:
-        """Judge its section of the definition for `outboxctl doctor`. Pure."""
+    def read_risks(self) -> Iterable[Finding]:
+        """Return the warnings about it for `doctor` and `relay --init`. Raises Unreachable."""
         return ()
 
     def source(self) -> DestinationSource | None:
         """Return what samples it, if the watch has no source of its own for it."""
         return None
-
-
-NewProducer = Callable[[int, "RowFormat"], Producer]

@@ -211,7 +211,6 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     findings += _transport_findings(conn, definition)
     findings += delete_exemptions.check(conn, definition.outbox.table)
     findings += maintenance_rights.check(conn, definition)
-    findings += destination_of(definition).risks()
     findings += newer_servers.check(conn)
 
     if slot := slots.find_any(conn, definition):
@@ -222,12 +221,15 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
     unreachable = [
         f"{planned.kind} {planned.name}: {planned.why}" for planned in plan.objects if planned.unreachable
     ]
-    if definition.has_kafka and not unreachable:
-        findings += checks.retention(definition)
-        try:
-            findings += _check_topics(definition)
-        except OutboxError as error:
-            unreachable.append(str(error))
+    if definition.has_kafka and unreachable:
+        return _report(definition, findings, unreachable)
+
+    try:
+        findings += destination_of(definition).read_risks()
+        if definition.has_kafka:
+            findings += event_topics.replica_findings(event_topics.read_cluster(definition))
+    except OutboxError as error:
+        unreachable.append(str(error))
 
     return _report(definition, findings, unreachable)
 

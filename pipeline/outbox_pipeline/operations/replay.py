@@ -247,7 +247,7 @@ class _RowProducer:
     def __init__(self, record_format: RowFormat, undeliverable: Undeliverable) -> None:
         self._format, self._undeliverable = record_format, undeliverable
         self._topics = TopicNames(open_administrator(record_format.definition.kafka))
-        self._config = producer_config(record_format.definition, 0, transactions=False)
+        self._config = producer_config(record_format.definition)
         self._group_producer = self._open_producer(gapless=True)
         self._single_producer = self._open_producer(gapless=False)
 

@@ -14,8 +14,7 @@ To switch to the connector:
 3. Use the relay to publish the rows committed before the cutover.
 4. Start the connector, which publishes the rows committed after the cutover.
 
-A batch that a worker has in flight in step 1 is published again in step 3, as after any takeover. With
-`connect.exactly_once`, step 3 uses Kafka transactions, and so repeats no batch of a transactional relay.
+A batch that a worker has in flight in step 1 is published again in step 3, as after any takeover.
 
 To resume an interrupted switch, run it again. It inspects the servers to see which steps are done.
 """
@@ -496,16 +495,10 @@ def _return_to_relay(pipeline: Pipeline) -> None:
 def _relay_remaining(pipeline: Pipeline, until: int) -> int:
     definition = pipeline.definition
     stripes = relay_objects.read_current_options(pipeline.conn, definition).stripes
-    transactions: bool | None = None
-    if not definition.keeps_history:
-        transactions = False  # or the rows of a compacted topic would stay behind
-    elif definition.connect.exactly_once:
-        transactions = True
-    settings = RelaySettings(until_empty=True, transactions=transactions)
     worker = RelayWorker(
         definition,
         stripes,
-        settings,
+        RelaySettings(until_empty=True),
         on_progress=pipeline.on_progress,
         waiter=Waiter(),
         stop=Event(),

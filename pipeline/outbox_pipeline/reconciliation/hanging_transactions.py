@@ -105,7 +105,7 @@ class TransactionFinder:
         """Return the oldest transaction of each partition, if it is overdue.
 
         `ends` has the end offsets of the event topics, and `cluster` the partitions of all topics. The
-        topics with the publisher's progress are examined too, because the publisher reads them.
+        topics with Connect's offsets are examined too, because the connector reads them.
 
         This takes up to two requests, unless a transaction is open. Raises Unreachable and KafkaException.
         """
@@ -121,8 +121,8 @@ class TransactionFinder:
         self._origins = {key: origin for key, origin in self._origins.items() if key in starts.items()}
 
         overdue = []
-        # No known publisher has a shorter timeout than the relay, so younger records need not be read.
-        for partition in sorted(_older_than(reader, starts, time_limits.RELAY_TRANSACTION)):
+        # No known publisher has a shorter timeout than a connector, so younger records need not be read.
+        for partition in sorted(_older_than(reader, starts, CONNECT_TIMEOUT_SECONDS)):
             start, end = starts[partition], ends[partition]
             timeout_seconds, is_only_copy = self._origin_of(partition, start)
             if _older_than(reader, {partition: start}, timeout_seconds):
@@ -138,10 +138,8 @@ class TransactionFinder:
             return reader.read_offsets(partitions, OFFSET_END)
 
     def _internal_partitions(self, cluster: Mapping[str, Sequence[int]]) -> list[Partition]:
-        """Return the partitions to which the publisher's transactions write its progress."""
-        names = cluster.keys() & {relay_names(self._definition).progress_topic}
-        if self._definition.connect.exactly_once:
-            names.update(filter(_CONNECT_OFFSETS.search, cluster))
+        """Return the partitions to which the connector's transactions write its offsets."""
+        names = filter(_CONNECT_OFFSETS.search, cluster) if self._definition.connect.exactly_once else ()
         return [(name, number) for name in names for number in cluster[name]]
 
     def _origin_of(self, partition: Partition, start: int) -> _Origin:
@@ -175,11 +173,7 @@ def _read_record(definition: Definition, partition: Partition, offset: int) -> M
 
 
 def _read_origin(definition: Definition, record: Message) -> _Origin:
-    """Decide whether the relay, the connector or another producer wrote a record. Queries PostgreSQL."""
-    names = relay_names(definition)
-    if record.topic() == names.progress_topic:
-        return _Origin(time_limits.RELAY_TRANSACTION, is_only_copy=False)
-
+    """Decide whether the connector or another producer wrote a record. Queries PostgreSQL."""
     # All source connectors of a cluster write to this topic, and a transaction of one blocks all of them.
     if _is_connect_offset(record):
         return _Origin(CONNECT_TIMEOUT_SECONDS, is_only_copy=False)
@@ -190,11 +184,11 @@ def _read_origin(definition: Definition, record: Message) -> _Origin:
         event_id = outbox_shape.header_id_text(read_headers(record) or [], header_names)
 
         asked = {"ids": [event_id.decode(errors="replace")] if event_id else []}
-        timeouts = {names.history: time_limits.RELAY_TRANSACTION, names.outbox: CONNECT_TIMEOUT_SECONDS}
-        for table, timeout_seconds in timeouts.items():
+        names = relay_names(definition)
+        for table in (names.outbox, names.history):  # a switch to the relay may have moved the row
             with suppress(psycopg.ProgrammingError):  # the table is missing, or this role may not read it
                 if conn.execute(shape.statement("ids_find", table=names.qualified(table)), asked).fetchone():
-                    return _Origin(timeout_seconds, definition.outbox.rows is RowPolicy.DELETED)
+                    return _Origin(CONNECT_TIMEOUT_SECONDS, definition.outbox.rows is RowPolicy.DELETED)
     return _Origin(_read_max_timeout(definition), is_only_copy=True)
 
 

@@ -9,10 +9,9 @@ its rows are published in the order of `position`. That is the commit order if o
 writes to an aggregate (because of a row lock, or a version that must match). Events that concurrent
 transactions write about one aggregate have no defined order, neither with the relay nor with Debezium.
 
-Delivery is at least once, and the order holds for the first arrival of each event. With Kafka transactions, a
-read_committed consumer sees every event once, even if processes are killed or frozen.
+Delivery is at least once, and the order holds for the first arrival of each event.
 
-A broker's confirmation is not proof of delivery (KAFKA-20734), so published rows are moved to a history table
+A broker's confirmation is not proof of delivery, so published rows are moved to a history table
 unless `outbox.rows` is `deleted`. `run` does not prune that table: see `operations.relay_maintenance`.
 """
 
@@ -65,7 +64,7 @@ def run(
     """
     try:
         with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
-            stripes = admission.check_start(conn, definition, settings, on_progress)
+            stripes = admission.check_start(conn, definition, on_progress)
             if settings.until_empty:
                 last = read_highest_position(conn, outbox_shape.read(conn, definition.outbox))
                 settings = replace(settings, backlog_end=last)

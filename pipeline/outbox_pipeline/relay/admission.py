@@ -2,16 +2,14 @@
 
 The checks run at startup and whenever a worker opens a database session.
 
-Published rows can reappear after a database restore, or after a failover that lost commits. To
-detect this, the relay numbers its batches. It stores each number first in PostgreSQL, then in
-Kafka. If Kafka's number is higher than PostgreSQL's, either the database has lost commits or the
-relay's tables were recreated.
+The relay numbers its batches, and stores each number first in PostgreSQL, then in Kafka. If Kafka's number is
+higher, this database lacks commits. It is a copy if such numbers keep arriving, because the original's relay
+is then still running. Otherwise it was restored or has failed over, and the relay may repeat some events.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
 from datetime import UTC, datetime
 from threading import Event
 from typing import Final
@@ -22,10 +20,10 @@ from outbox_connectors.shared.service import backoff
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
 from outbox_pipeline.destinations import destination_of
+from outbox_pipeline.destinations.protocol import PROGRESS_DELAY_SECONDS, ProgressRecord
 from outbox_pipeline.handle import Pipeline, silent
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay import relay_objects
-from outbox_pipeline.relay.settings import RelaySettings
+from outbox_pipeline.relay import history_columns, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import Connection, OnProgress, postgres
@@ -36,9 +34,7 @@ from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
-START_TIMEOUT_SECONDS: Final = 30.0  # Kafka timeout at relay startup
-SESSION_TIMEOUT_SECONDS: Final = 5.0  # Kafka timeout on reconnect, kept short so a worker can stop promptly
-OTHER_RELAY_SECONDS: Final = 5.0  # for how long another database's relay is given to publish a batch
+OTHER_RELAY_SECONDS: Final = 4.0  # a running relay writes its batch numbers more often, even if it is idle
 _SET_UP: Final = "run outboxctl relay --init"
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 _FROM_POLLER = (
@@ -47,9 +43,7 @@ _FROM_POLLER = (
 )
 
 
-def check_start(
-    conn: Connection, definition: Definition, settings: RelaySettings, on_progress: OnProgress = silent
-) -> int:
+def check_start(conn: Connection, definition: Definition, on_progress: OnProgress = silent) -> int:
     """Check that the relay can start without losing or duplicating events.
 
     Returns the number of stripes. If the history table is needed and missing, and this role has set up the
@@ -62,7 +56,7 @@ def check_start(
     - A Debezium connector reads the same outbox.
     - The relay of another pipeline reads the same outbox.
     - A foreign key refers to the outbox.
-    - The outbox may contain rows that are already in Kafka and would be published again.
+    - The outbox may contain rows that another publisher has delivered.
     """
     destination = destination_of(definition)
     destination.check_definition()
@@ -91,30 +85,37 @@ def check_start(
         what = ", ".join(missing)
         raise Failed(f"{what} is missing", where=planned.name, remedy=_SET_UP)
 
+    for change, _, is_required in history_columns.read_changes(conn, definition, rows.shape):
+        problem = f"{change.field} is {change.have}, but should be {change.want} to match the outbox"
+        if is_required:
+            raise Failed(problem, remedy=_SET_UP)
+        on_progress(f"warning: {problem}; {_SET_UP}")
+
     identity.refuse_other_database(conn, definition, None)
     publisher.refuse_relay_while_connected(conn, definition)
 
-    destination.admit(stripes, transactions=settings.transactions)
-    published = destination.read_last_published(stripes, START_TIMEOUT_SECONDS)
-    admit(conn, definition, names, published)
+    destination.admit()
+    admit_relay(conn, definition)
     return stripes
 
 
-def open_session(definition: Definition, stripes: int, *, waiter: Waiter, stop: Event) -> RelaySession | None:
+def open_session(
+    definition: Definition, stripes: int, *, on_progress: OnProgress, waiter: Waiter, stop: Event
+) -> RelaySession | None:
     """Open a database session and register it as a relay worker.
 
     Waits while `outboxctl switch` has the workers locked out, and returns None if `stop` is set during
     the wait.
 
-    Raises Refused if the connector now publishes the outbox. Also raises Refused if the relay would
-    publish rows a second time, which can happen when a database failover has lost the latest commits.
-    Other failures raise Unreachable or psycopg.Error.
+    Raises Refused if the connector now publishes the outbox, or if this database is a copy. Other failures
+    raise Unreachable or psycopg.Error.
     """
-    destination, names = destination_of(definition), relay_names(definition)
-    # Kafka's batch numbers must be read before PostgreSQL's; see `find_stripes_ahead`.
-    published = destination.read_last_published(stripes, SESSION_TIMEOUT_SECONDS)
+    # This check can take longer than a worker's session may be idle.
+    with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
+        numbers_ahead = refuse_relay_elsewhere(conn, definition, on_progress)
 
     session = RelaySession.open(definition, stripes)
+    session.numbers_ahead = numbers_ahead
     try:
         while not session.try_enter():
             if stop.is_set():
@@ -127,16 +128,15 @@ def open_session(definition: Definition, stripes: int, *, waiter: Waiter, stop: 
             raise identity.refusal(session.conn, definition, difference)
         publisher.check_still_relay(session.conn, definition)
         tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
-        _refuse_other_destination(session.conn, definition, names)
-
-        if find_stripes_ahead(session.conn, names, published):
-            # `admit` reads all topics, which takes longer than a worker's session may be idle.
-            with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
-                admit(conn, definition, names, published)
+        _refuse_other_destination(session.conn, definition, relay_names(definition))
     except BaseException:
         session.close()
         raise
 
+    if numbers_ahead:
+        on_progress(
+            "the database has lost commits in a failover or a restore, so the relay may repeat some events"
+        )
     return session
 
 
@@ -160,65 +160,44 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
         )
 
 
-def admit(conn: Connection, definition: Definition, names: RelayNames, published: Mapping[int, int]) -> None:
-    """Check that the relay can start without publishing rows that are already in Kafka.
+def refuse_relay_elsewhere(
+    conn: Connection, definition: Definition, on_progress: OnProgress = silent
+) -> dict[int, int]:
+    """Raise Refused if the pipeline's relay is running on the original of this physical copy.
 
-    `published` maps each stripe to its last batch number in Kafka.
-
-    A lower number in PostgreSQL suggests that the database was restored from a backup. In that case,
-    the topics are searched for the outbox rows. If no row is found, PostgreSQL's numbers are updated to
-    match Kafka's, so that the next start can skip the search.
-
-    Raises Refused if rows could be published twice, and Unreachable if a server does not respond.
+    Otherwise, return Kafka's batch numbers that are ahead of this database, by stripe. If there are any, the
+    check takes about six seconds. If the numbers cannot be read, it only logs a warning.
     """
-    found = find_stripes_ahead(conn, names, published)
-    if found:
-        refuse_relay_elsewhere(conn, definition)
-    admit_relay(conn, definition, restored=bool(found))
-
-    catch_up = statements.compose("relay_adopt_batch_number", batch=names.qualified(names.batch))
-    for stripe, n in found.items():
-        conn.execute(catch_up, {"stripe": stripe, "n": n})
-
-
-def refuse_relay_elsewhere(conn: Connection, definition: Definition) -> None:
-    """Raise Refused if the pipeline's relay is publishing from the original of this physical copy.
-
-    Kafka's batch numbers are then ahead of this database's, and go on rising. After a restore or a failover
-    they stand still. Waits only if they are ahead.
-    """
-    names = relay_names(definition)
     if publisher.read_stored(conn, definition) is not Publisher.RELAY:
-        return
-    settings = publisher.read_relay_settings(conn, names)
-    if settings is None:
-        return
+        return {}
+    if publisher.read_relay_settings(conn, relay_names(definition)) is None:
+        return {}
+    if not (ahead := _read_stripes_ahead(conn, definition, on_progress)):
+        return {}
 
-    first: dict[int, int] | None = None
+    time.sleep(PROGRESS_DELAY_SECONDS)  # numbers from before a failover may still be on their way
+    first_offsets: dict[int, int] = {}
     for _ in backoff.pace_attempts(OTHER_RELAY_SECONDS, 1.0):
-        try:
-            published = destination_of(definition).read_last_published(settings[1], SESSION_TIMEOUT_SECONDS)
-        except OutboxError:
-            return  # this Kafka user may not read the numbers, or Kafka is down
-
-        ahead = find_stripes_ahead(conn, names, published)
-        if not ahead:
-            return
-
-        first = first or ahead
-        if any(number > first.get(stripe, 0) for stripe, number in ahead.items()):
-            raise identity.refusal(conn, definition, "its relay is publishing from another database")
+        for stripe, record in _read_stripes_ahead(conn, definition).items():
+            if record.offset > first_offsets.setdefault(stripe, record.offset):
+                raise identity.refusal(conn, definition, "its relay is publishing from another database")
+    return {stripe: record.number for stripe, record in ahead.items()}
 
 
-def find_stripes_ahead(conn: Connection, names: RelayNames, published: Mapping[int, int]) -> dict[int, int]:
-    """Find the entries of `published`, Kafka's last batch numbers by stripe, that are ahead of PostgreSQL.
+def _read_stripes_ahead(
+    conn: Connection, definition: Definition, on_progress: OnProgress = silent
+) -> dict[int, ProgressRecord]:
+    # If PostgreSQL were read first, a batch between the two reads would make Kafka appear ahead.
+    try:
+        written = destination_of(definition).read_progress()
+    except OutboxError as error:
+        on_progress(f"warning: the relay cannot check whether this database is a copy: {error}")
+        return {}
 
-    The caller reads Kafka first, and this function reads PostgreSQL afterwards. The order matters: if
-    PostgreSQL were read first, a batch published between the two reads would make Kafka appear ahead.
-    """
+    names = relay_names(definition)
     query = statements.compose("relay_read_batches", batch=names.qualified(names.batch))
     noted = {int(stripe): int(n) for stripe, n in conn.execute(query)}
-    return {stripe: n for stripe, n in published.items() if n > noted.get(stripe, 0)}
+    return {stripe: record for stripe, record in written.items() if record.number > noted.get(stripe, 0)}
 
 
 def _check_table(conn: Connection, definition: Definition) -> None:
@@ -234,43 +213,40 @@ def _check_table(conn: Connection, definition: Definition) -> None:
             raise Failed(problem, where=f"table {planned.name}", remedy="run outboxctl relay --init")
 
 
-def admit_relay(conn: Connection, definition: Definition, *, restored: bool = False) -> None:
+def admit_relay(conn: Connection, definition: Definition) -> None:
     """Record in the database that the relay now publishes the outbox, if that is safe.
 
     Raises Refused if the relay might publish rows that were already delivered. The first matching rule
     decides:
 
     1. The Debezium connector's slot exists: refuse.
-    2. The relay was the last publisher, and `restored` is False: accept.
+    2. The relay was the last publisher: accept.
     3. The outbox is empty: accept.
     4. The connector was the last publisher: refuse.
     5. `apply` did not create the table, and no publisher is stored: refuse. Whoever published its rows may
        not have put their ids into the records.
-    6. A row of the outbox is already in a Kafka topic: refuse.
+    6. A row of the outbox is already in a Kafka topic, and no relay has published it: refuse.
     7. Otherwise: accept.
 
     For a destination that cannot be searched, rule 6 is different. It refuses if the last publisher is
     unknown and a connector was once set up for the outbox.
 
-    Pass `restored=True` after a database restore, because a restore can bring back published rows.
     Raises Unreachable if Kafka cannot be read.
     """
     publisher.refuse_relay_while_connected(conn, definition)
     found = publisher.read_stored(conn, definition)
-    if found is Publisher.RELAY and not restored:
+    if found is Publisher.RELAY:
         return
 
     empty = publisher.outbox_is_empty(conn, definition)
     if not empty:
-        _prove_unpublished(conn, definition, found, restored)
+        _prove_unpublished(conn, definition, found)
 
     why = publisher.Why.OUTBOX_EMPTY if empty else publisher.Why.NOTHING_PUBLISHED
     publisher.write(conn, definition, Publisher.RELAY, why)
 
 
-def _prove_unpublished(
-    conn: Connection, definition: Definition, found: Publisher | None, restored: bool
-) -> None:
+def _prove_unpublished(conn: Connection, definition: Definition, found: Publisher | None) -> None:
     table = f"table {definition.outbox.table}"
     if found is Publisher.CDC:
         raise Refused(
@@ -296,8 +272,8 @@ def _prove_unpublished(
         return
 
     # Another relay may have been admitted and have published rows since this one started.
-    began = not restored and publisher.read_stored(conn, definition) is Publisher.RELAY
-    if count and not began:
-        why = "; a restore or failover rewound the database" if restored else ""
-        problem = f"{count:,} rows are in the topics already{why}. The relay would publish them again"
+    if not count or publisher.read_stored(conn, definition) is Publisher.RELAY:
+        return
+    if not _read_stripes_ahead(conn, definition):  # or this is a backup from before the relay's first start
+        problem = f"{count:,} rows are in the topics already. The relay would publish them again"
         raise Refused(problem, where=table, remedy=TO_RELAY)

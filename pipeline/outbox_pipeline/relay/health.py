@@ -21,9 +21,8 @@ REPORT_SECONDS: Final = 1.0  # between two reports of a worker process to its su
 HELP: Final = {
     "published": "Events that the broker has confirmed.",
     "batches": "Batches that were published.",
-    "sent_again": "Events sent again after a change of worker, or because RabbitMQ did not confirm them.",
-    "refused": "Batches that the broker refused.",
-    "fenced": "Producers that were fenced by another producer.",
+    "sent_again": "Events sent again after a change of worker, or because the broker did not confirm them.",
+    "refused": "Batches that the broker rejected, or did not confirm in time.",
     "taken": "Stripes that were taken over.",
     "dead_letters": "Rows that could not be published.",
 }
@@ -35,9 +34,8 @@ class RelayCounters:
 
     published: int = 0  # events that the broker has confirmed
     batches: int = 0
-    sent_again: int = 0  # events of a previous owner's last batch, and those that RabbitMQ did not confirm
-    refused: int = 0  # batches that Kafka refused
-    fenced: int = 0  # producers that were replaced, mostly because another producer fenced them
+    sent_again: int = 0  # events of a previous owner's last batch, and those that were not confirmed
+    refused: int = 0  # batches that the broker rejected, or did not confirm in time
     taken: int = 0  # stripes taken over
     dead_letters: int = 0
 
@@ -58,6 +56,7 @@ class WorkerReport:
     counters: RelayCounters = field(default_factory=RelayCounters)
     came_round_at: float = 0.0  # start of the latest loop iteration, or 0 before the first
     database: bool = False  # whether it has a session
+    cut_off: bool = False  # whether it has found that it cannot reach the broker
     stripes: int = 0  # the number of stripes that it owns
 
 
@@ -126,7 +125,8 @@ class MonitoredRelay:
     def health(self) -> RelayHealth:
         """Return the relay's current health status.
 
-        The relay is unhealthy if any worker is missing, has no database session, or is hung.
+        The relay is unhealthy if any worker is missing, has no database session, is cut off from the
+        broker, or is hung.
         """
         reports = self._reports()
         now = time.monotonic()
@@ -135,7 +135,8 @@ class MonitoredRelay:
 
         database = bool(begun) and all(report.database for report in begun)
         alive = silent <= SILENT_SECONDS
-        healthy = alive and database and len(begun) >= self._wanted
+        cut_off = any(report.cut_off for report in begun)
+        healthy = alive and database and not cut_off and len(begun) >= self._wanted
 
         return RelayHealth(
             self._pipeline,

@@ -6,16 +6,17 @@ each stripe's rows. Workers therefore read that number from the database, not fr
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, LiteralString
 
+import psycopg
 from psycopg import sql
 from psycopg.rows import dict_row
 
 from outbox_connectors.definition import Definition, TableName
-from outbox_connectors.errors import Refused
+from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.destinations import destination_of
@@ -29,6 +30,7 @@ from outbox_pipeline.provision.pipeline import (
     monitoring_steps,
     table_steps,
 )
+from outbox_pipeline.relay import history_columns
 from outbox_pipeline.relay.settings import DEFAULT_STRIPES
 from outbox_pipeline.relay.worker_session import identifiers, index_key
 from outbox_pipeline.servers import Connection, OnProgress
@@ -82,8 +84,7 @@ class RelayObjects:
     stripe_of: str | None  # the expression in the index, as the server prints it
     index_valid: bool
     wakes: bool
-    history_columns: Sequence[str] = ()
-    history_required: Sequence[str] = ()  # those that are NOT NULL and have no default
+    history_name_used: bool
 
 
 def read(conn: Connection, names: RelayNames) -> RelayObjects:
@@ -203,12 +204,42 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
 
     yield from table_steps(pipeline)
     yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", plan_relay_objects, create_objects)
+    yield _columns_step(pipeline)
     build = partial(build_index, pipeline)
     yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", plan_index, build)
     for wanted in indexes.history_indexes(outbox) if definition.keeps_history else ():
         yield index_step(pipeline, wanted)
     yield from monitoring_steps(pipeline)
     yield from destination_of(definition).steps(options.stripes)
+
+
+def _columns_step(pipeline: Pipeline) -> ProvisioningStep:
+    conn, definition = pipeline.conn, pipeline.definition
+
+    def plan_columns() -> ObjectPlan:
+        shape = outbox_shape.read_planned(conn, definition.outbox)
+        found = list(history_columns.read_changes(conn, definition, shape))
+        if not found:
+            return ObjectPlan(KIND, "column layout", State.PRESENT)
+
+        # Everywhere else, too, a time without a zone is taken to be UTC.
+        ddl = (sql.SQL("SET LOCAL TimeZone = 'UTC'").format(), *(column.statement for column in found))
+        changes = tuple(column.change for column in found)
+        return ObjectPlan(
+            KIND, "column layout", State.DIFFERENT, changes=changes, statement=text_of(ddl), sql=ddl
+        )
+
+    def change_columns(planned: ObjectPlan) -> None:
+        try:
+            execute_sql(pipeline, planned)
+        except (psycopg.DataError, psycopg.IntegrityError) as error:
+            raise Failed(
+                f"old rows cannot be converted to the outbox's new type: {error.diag.message_primary}",
+                where=", ".join(change.field for change in planned.changes),
+                remedy="convert them as your migration did for the outbox, then run this command again",
+            ) from error
+
+    return ProvisioningStep(KIND, "column layout", plan_columns, change_columns)
 
 
 def check_adopted(conn: Connection, definition: Definition, shape: OutboxShape) -> None:
@@ -255,7 +286,6 @@ def plan_objects(
         for what, statement in _missing(live, settings, rows.shape, options)
     ]
     missing += [("history", statement) for statement in history.sql] if history else []
-    missing += _missing_in_history(live, names, rows.shape)
     if not missing:
         return ObjectPlan(KIND, name, State.PRESENT)
 
@@ -286,7 +316,7 @@ def _plan_history(live: RelayObjects, names: RelayNames, rows: RowFormat) -> Obj
     name = f"{names.schema}.{names.history}"
     if live.history:
         return ObjectPlan(KIND, name, State.PRESENT)
-    if live.history_columns:
+    if live.history_name_used:
         why = "is the name of the relay's history table, but belongs to another table"
         return blocked(KIND, name, why, "give that table another name")
 
@@ -295,22 +325,6 @@ def _plan_history(live: RelayObjects, names: RelayNames, rows: RowFormat) -> Obj
         outbox_shape.without_parameters(statements.compose(statement, **places)) for statement in _HISTORY_DDL
     )
     return ObjectPlan(KIND, name, State.MISSING, statement=text_of(ddl), sql=ddl)
-
-
-def _missing_in_history(
-    live: RelayObjects, names: RelayNames, shape: OutboxShape
-) -> Iterator[tuple[str, sql.Composed]]:
-    statement, history = sql.SQL(statements.get("add_history_column")), names.qualified(names.history)
-    for name, column in shape.live.items():
-        if live.history and name not in live.history_columns:
-            places = {"history": history, "column": sql.Identifier(name), "type": sql.SQL(column.sql_type)}
-            yield f"column {name} of the history table", statement.format(**places)
-
-    # No row could be moved to the history if the outbox has lost a column that the history requires.
-    for name in live.history_required if live.history else ():
-        if name not in shape.names:
-            allow = statements.compose("allow_null_in_history", history=history, column=sql.Identifier(name))
-            yield f"permission for NULL in column {name} of the history table", allow
 
 
 def _other_settings(

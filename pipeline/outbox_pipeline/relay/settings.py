@@ -8,8 +8,6 @@ from typing import Final
 
 DEFAULT_STRIPES: Final = 8
 MAX_STRIPES: Final = 256
-# Measured with transactions, each of which costs a marker in every partition that it writes to: batches of
-# 2000 events were 1.4 times as fast as batches of 1000, and batches of 4000 were no faster.
 DEFAULT_BATCH: Final = 2000
 MAX_BATCH: Final = 10_000
 MAX_BATCH_BYTES: Final = 8_000_000
@@ -32,7 +30,6 @@ class RelaySettings:
 
     workers: int = 1
     batch: int = DEFAULT_BATCH
-    transactions: bool | None = None  # Kafka transactions; None: only if a topic is compacted
     on_poison: OnPoison = OnPoison.BLOCK_AGGREGATE
     until_empty: bool = False
     backlog_end: int = LAST_POSITION  # `until_empty` waits for the rows up to this position; set by `run`

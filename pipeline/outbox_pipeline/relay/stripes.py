@@ -7,25 +7,32 @@ these locks, and releases or acquires stripes until it has its fair share.
 The relay publishes each batch in three steps:
 
 1. It stores the batch's number and event ids in PostgreSQL.
-2. It writes the records to Kafka, and then the batch's number.
-3. It removes the batch's rows from the outbox, in the same transaction as step 1 of the next batch.
+2. It sends the records to the broker.
+3. It removes the confirmed rows from the outbox, in the same statement as step 1 of the next batch.
 
-With Kafka transactions, step 2 is atomic. Comparing the two numbers then shows whether it was completed, no
-matter when the previous owner was killed. Without them, a new owner sends the stored batch again.
+All other rows stay in the outbox and are read again, by this worker or by the stripe's next owner.
+
+A stripe normally has one batch in flight. A slow batch, or the retry of an aggregate type that has failed,
+continues in the background while the stripe publishes other types. An aggregate type is never in two batches
+of a stripe at once, which keeps the order of each aggregate's events.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from enum import StrEnum
+from typing import Final
 
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.destinations.protocol import Producer
-from outbox_pipeline.relay.refusals import Search
+from outbox_pipeline.relay.refusals import Retry
+
+FIRST_PAUSE_SECONDS: Final = 0.05
+LONGEST_PAUSE_SECONDS: Final = 10.0
+MAX_BATCHES: Final = 4  # in flight for one stripe; each needs a producer
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,61 +65,64 @@ def moves(
     return StripeMoves(take=tuple(free[: share - len(mine)]))
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """How far the relay has got in publishing one stripe's numbered batches."""
+@dataclass(slots=True, eq=False)
+class Batch:
+    """Rows that are in flight, and the producer's current call."""
 
-    last: int = 0  # the number of the last batch; the next batch gets a greater number
-    published: int | None = None  # the batch that is in Kafka, but whose rows may still be in the outbox
-    unsent: int | None = None  # the batch that has to be sent with exactly the stored rows
-
-
-def resume(noted: int | None, committed: int | None) -> Progress:
-    """Return the state from which a worker continues after taking over a stripe.
-
-    `noted` is the latest batch number in PostgreSQL, and `committed` is the number in Kafka. Either is None
-    if none is stored.
-
-    If `committed` is lower than `noted` or is None, the batch with the number `noted` must be sent
-    again. This can duplicate events if Kafka has lost the stored number, but it never loses them.
-    """
-    if noted is None:
-        return Progress(last=committed or 0)
-    if committed is None or committed < noted:
-        return Progress(last=noted, unsent=noted)
-    return Progress(last=committed, published=noted)
-
-
-FIRST_RETRY_SECONDS = 0.05
-LONGEST_RETRY_SECONDS = 10.0
-
-
-class Phase(StrEnum):
-    """What a relay worker is currently doing with one of its stripes."""
-
-    TAKING = "taking"  # a thread is fencing the previous owner
-    READY = "ready"  # nothing is in flight
-    SENDING = "sending"  # a thread is publishing a batch
-    PAUSING = "pausing"  # a refused batch waits to be sent again
+    producer: Producer
+    rows: Sequence[Row]
+    future: Future[Sequence[Row]]
+    retried_type: str | None = None  # a retry has rows of only this aggregate type
+    in_background: bool = False
+    confirmed: int = 0  # rows so far
 
 
 @dataclass(slots=True)
-class StripePublisher:
-    """The producer, in-flight batch and retry state of a stripe that this worker owns."""
+class OwnedStripe:
+    """The state of a stripe that this worker owns. Times come from the monotonic clock."""
 
     stripe: int
-    producer: Producer
-    future: Future[int | None] | None
-    phase: Phase = Phase.TAKING
-    progress: Progress = field(default_factory=Progress)
-    rows: list[Row] = field(default_factory=list)  # the in-flight batch, numbered `progress.last`
-    search: Search = field(default_factory=Search)
-    may_have_rows: bool = True  # the outbox may have rows of this stripe
-    to_release: bool = False  # to be released when nothing is in flight
-    attempts: int = 0  # failed attempts to send the in-flight batch
-    resume_at: float = 0.0  # when a pausing batch is sent again
+    number: int = 0  # of the latest batch
+    inherited: Sequence[str] = ()  # the ids in the previous owner's last batch, until the first read
+    batches: list[Batch] = field(default_factory=list)
+    idle_producers: list[Producer] = field(default_factory=list)
+    retries: dict[str, Retry] = field(default_factory=dict)  # by aggregate type
+    published: list[str] = field(default_factory=list)  # confirmed ids that are still in the outbox
+    may_have_rows: bool = True
+    release_at: float | None = None  # set to release the stripe; batches in flight have until then
+    attempts: int = 0  # consecutive failures that paused the whole stripe
+    resume_at: float = 0.0
+    move_has_failed: bool = False
 
     def pause(self, now: float) -> None:
         self.attempts += 1
-        delay = backoff.delay(self.attempts, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS)
-        self.phase, self.resume_at = Phase.PAUSING, now + delay
+        self.resume_at = now + backoff.delay(self.attempts, FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
+
+    def can_start_batch(self, now: float) -> bool:
+        if self.release_at is not None or now < self.resume_at:
+            return False
+        return len(self.batches) < MAX_BATCHES and all(batch.in_background for batch in self.batches)
+
+    def should_read(self, now: float) -> bool:
+        return self.can_start_batch(now) and (self.may_have_rows or self.due_type(now) is not None)
+
+    def should_release(self, now: float) -> bool:
+        if self.release_at is None:
+            return False
+        # A retry will probably fail again, and waiting for it would delay the other types.
+        return now >= self.release_at or all(batch.retried_type for batch in self.batches)
+
+    def held_types(self) -> frozenset[str]:
+        """Return the aggregate types that are in flight or wait for a retry."""
+        in_flight = (row.aggregate_type for batch in self.batches for row in batch.rows)
+        return frozenset((*in_flight, *self.retries))
+
+    def due_type(self, now: float) -> str | None:
+        """Return the aggregate type to retry now, if any."""
+        in_flight = {batch.retried_type for batch in self.batches}
+        for name, retry in sorted(self.retries.items(), key=lambda item: item[1].at):
+            # One batch is reserved for the working types, and one for a type that has failed only once.
+            reserved = 1 if retry.failures <= 1 else 2
+            if now >= retry.at and name not in in_flight and len(self.batches) + reserved < MAX_BATCHES:
+                return name
+        return None

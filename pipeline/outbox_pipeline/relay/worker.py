@@ -1,7 +1,7 @@
 """The relay worker, which acquires stripes of the outbox and publishes their rows until stopped.
 
 The main thread owns the PostgreSQL session and makes all decisions. Blocking calls to the broker
-run in separate threads, one per stripe, so the session stays active even when the broker is slow.
+run in separate threads, one per batch, so the session stays active even when the broker is slow.
 
 A session that stays idle therefore indicates a frozen process. PostgreSQL ends the idle session,
 and other workers can then take over the stripes.
@@ -12,23 +12,27 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Callable
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 from threading import Event, Thread
 from typing import Any, Final
 
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import AccessDenied, Failed, LoginFailed, Unreachable
+from outbox_connectors.errors import Failed, Unreachable
+from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.destinations import destination_of
-from outbox_pipeline.destinations.protocol import Abandoned, Fenced, RefusedBatch, UnconfirmedBatch
+from outbox_pipeline.destinations.protocol import BrokenRows, Fault, RefusedBatch, UnconfirmedBatch
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.health import RelayCounters, WorkerReport
-from outbox_pipeline.relay.refusals import UnwritableTopics
-from outbox_pipeline.relay.settings import RelaySettings
-from outbox_pipeline.relay.stripes import Phase, Progress, StripePublisher, moves, resume
+from outbox_pipeline.relay.refusals import Retry
+from outbox_pipeline.relay.settings import OnPoison, RelaySettings
+from outbox_pipeline.relay.stripes import Batch, OwnedStripe, moves
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import OnProgress, postgres
@@ -37,6 +41,8 @@ from outbox_pipeline.servers.state import publisher
 REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
 START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running
 GRACE_SECONDS: Final = 15.0  # time allowed to finish in-flight batches at shutdown
+HAND_OVER_SECONDS: Final = 5.0  # the same before a stripe goes to another worker
+IDLE_PRODUCERS: Final = 2  # that a stripe keeps: one for ordinary batches, and one for retries
 FIRST_BACKOFF_SECONDS: Final = 0.1
 LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
@@ -75,8 +81,8 @@ class RelayWorker:
         self._stop = stop
         self._rng = random.Random()
 
-        self._mine: dict[int, StripePublisher] = {}
-        self._unwritable = UnwritableTopics()
+        self._mine: dict[int, OwnedStripe] = {}
+        self._logged: dict[str, str] = {}  # the current problem of each aggregate type that has one
         self._polling_delay = PollingDelay()
 
         self._next_rebalance = 0.0
@@ -92,10 +98,7 @@ class RelayWorker:
 
         Waits while the database or a broker is unavailable. Raises OutboxError on a permanent failure.
         """
-        destination = destination_of(self._definition)
-        with destination.open_producers(
-            self._on_progress, transactions=self._settings.transactions
-        ) as self._new_producer:
+        with destination_of(self._definition).open_producers(self._on_progress) as self._producers:
             return self._run()
 
     def _run(self) -> RelayCounters:
@@ -113,19 +116,23 @@ class RelayWorker:
 
             began, done = time.monotonic(), self.counters.batches
             try:
-                if self._work(session):
-                    break
+                self._work(session)
+                break
             except psycopg.Error as error:
                 if postgres.is_refused(error):
                     raise postgres.failure(error) from error
                 # A session that published something, or lasted for a while, starts a new series of attempts.
                 if self.counters.batches > done or time.monotonic() - began > LONGEST_BACKOFF_SECONDS:
                     failures = 0
-                failures = self._back_off(failures, f"lost the session with PostgreSQL: {error}")
+                what = "lost the session with" if session.conn.broken else "a statement failed in"
+                problem = f"{what} PostgreSQL: {error.diag.message_primary or error}"
             finally:
                 self._abandon()
                 self.report.database, self.report.stripes = False, 0
                 session.close()
+            failures = self._back_off(
+                failures, f"{problem}; the relay reconnects, and may repeat some events"
+            )
 
         if self._left_behind:
             raise self._left_behind
@@ -139,13 +146,14 @@ class RelayWorker:
             session.until = self._until
             return session
 
-        return admission.open_session(*place, waiter=self._waiter, stop=self._stop)
+        return admission.open_session(
+            *place, on_progress=self._on_progress, waiter=self._waiter, stop=self._stop
+        )
 
     def _back_off(self, failures: int, why: str) -> int:
         # Only the first failure of an outage is reported.
         if failures == 0:
             self._on_progress(" ".join(why.split()))
-        self._waiter.watch(None)
 
         failures += 1
         deadline = time.monotonic() + backoff.delay(
@@ -169,67 +177,72 @@ class RelayWorker:
         """
         self._waiter.watch(None)
         for owned in list(self._mine.values()):
-            owned.producer.abandoned.set()
-            self._mine.pop(owned.stripe).producer.release()
+            self._forget(owned)
+
+    def _forget(self, owned: OwnedStripe) -> None:
+        del self._mine[owned.stripe]
+        for producer in (*owned.idle_producers, *(batch.producer for batch in owned.batches)):
+            producer.close()
 
     # -- the loop ------------------------------------------------------------------------------------
 
-    def _work(self, session: RelaySession) -> bool:
-        """Run the publishing loop on one database session, and return True when the worker should exit."""
+    def _work(self, session: RelaySession) -> None:
+        """Run the publishing loop on one database session, and return when the worker should exit."""
         self._waiter.watch(session.conn.fileno())
         self._next_rebalance = self._next_read = 0.0
-        grace_ends: float | None = None
+        is_ending = False
         self._left_behind = None
 
         while True:
             self.report.came_round_at, self.report.stripes = time.monotonic(), len(self._mine)
-            self.report.database = True
+            self.report.database, self.report.cut_off = True, self._producers.is_cut_off()
 
-            self._collect(session)
-            # When the worker is to end, each stripe is released as soon as its batch in flight is finished.
-            if grace_ends or self._stop.is_set() or self._backlog_is_done(session):
-                grace_ends = grace_ends or time.monotonic() + GRACE_SECONDS
-                for owned in self._mine.values():
-                    owned.to_release = True
-                self._keep_session(session)
-            elif time.monotonic() >= self._next_rebalance:
-                self._rebalance(session)
+            for owned in self._mine.values():
+                for batch in [batch for batch in owned.batches if batch.future.done()]:
+                    self._collect(session, owned, batch)
+
+            if not is_ending and (self._stop.is_set() or self._backlog_is_done(session)):
+                is_ending = True
+                self._release_within(GRACE_SECONDS, *self._mine)
+            if time.monotonic() >= self._next_rebalance:
+                self._rebalance(session, is_ending)
 
             if session.take_notifications() or time.monotonic() >= self._next_read:
                 self._find_stripes_with_rows(session)
             self._advance(session)
             self._raise_scan_starts(session)
 
-            if grace_ends is not None and (not self._mine or time.monotonic() >= grace_ends):
-                return True
-            self._waiter.wait(0.0 if session.has_notification else self._idle_seconds(bool(grace_ends)))
+            if is_ending and not self._mine:
+                return
+            self._waiter.wait(0.0 if session.has_notification else self._idle_seconds(is_ending))
 
-    def _idle_seconds(self, ending: bool) -> float:
-        moments = [self._next_rebalance, self._next_read]
-        moments += [c.resume_at for c in self._mine.values() if c.phase is Phase.PAUSING]
-        moments += [self._next_backlog_check] if self._settings.until_empty else []
-
-        if any(
-            c.phase is Phase.READY and (c.may_have_rows or c.progress.published) for c in self._mine.values()
-        ):
-            return 0.0
-        if ending:
+    def _idle_seconds(self, is_ending: bool) -> float:
+        now = time.monotonic()
+        if is_ending:
             return 0.1
-        return min(moments) - time.monotonic()
 
-    def _keep_session(self, session: RelaySession) -> None:
-        """Use the session as often as a rebalance would, so that PostgreSQL does not end it as idle."""
-        if time.monotonic() >= self._next_rebalance:
-            self._next_rebalance = time.monotonic() + REBALANCE_SECONDS
-            session.read_workers()
+        moments = [self._next_rebalance, self._next_read]
+        moments += [self._next_backlog_check] if self._settings.until_empty else []
+        for owned in self._mine.values():
+            if owned.should_read(now):
+                return 0.0
+            pauses = (owned.resume_at, *(retry.at for retry in owned.retries.values()))
+            moments += [at for at in pauses if at > now]
+        return min(moments) - now
 
-    def _rebalance(self, session: RelaySession) -> None:
+    def _rebalance(self, session: RelaySession, is_ending: bool) -> None:
         now = time.monotonic()
         self._next_rebalance = now + REBALANCE_SECONDS * self._rng.uniform(0.8, 1.0)
 
-        seen = session.read_workers()
+        session.set_cut_off(self.report.cut_off)
+        seen = session.read_workers()  # also keeps PostgreSQL from terminating the session as idle
+        if is_ending:
+            return
         if seen.slot and self._until is None:
             publisher.refuse_relay_while_connected(session.conn, self._definition)
+        if self.report.cut_off and seen.workers:
+            self._release_within(0.0, *self._mine)
+            return
 
         # Just after the start, leave stripes for the configured workers that have not registered yet.
         workers = (
@@ -237,29 +250,27 @@ class RelayWorker:
         )
         todo = moves(self._stripes, workers, mine=self._mine.keys(), held=seen.held, rng=self._rng)
 
-        for stripe in todo.release:
-            self._mine[stripe].to_release = True
+        self._release_within(HAND_OVER_SECONDS, *todo.release)
         for stripe in todo.take:
             if session.try_lock_stripe(stripe):
                 self.counters.taken += 1
-                self._take_over(session, stripe)
+                self._mine[stripe] = OwnedStripe(stripe, *session.take_over(stripe))
+                self._send(session, self._mine[stripe], ())  # connects before the first event
 
-    def _take_over(self, session: RelaySession, stripe: int) -> None:
-        """Start taking over a stripe from the worker that published it before.
+        for owned in self._mine.values():
+            self._producers.write_progress(owned.stripe, owned.number)
 
-        With Kafka transactions, a background thread fences the previous worker's producer.
+    def _release_within(self, seconds: float, *stripes: int) -> None:
+        for stripe in stripes:
+            owned = self._mine[stripe]
+            owned.release_at = min(owned.release_at or math.inf, time.monotonic() + seconds)
 
-        This worker's database session must already hold the lock on the stripe.
-        """
-        producer = self._new_producer(stripe, session.row_format)
-        self._mine[stripe] = StripePublisher(stripe, producer, self._run_in_thread(producer.take_over))
-
-    def _run_in_thread(self, function: Callable[..., int | None], *args: Any) -> Future[int | None]:
+    def _run_in_thread(self, function: Callable[..., Sequence[Row]], *args: Any) -> Future[Sequence[Row]]:
         """Run a blocking broker call in a background thread, and return a future for its result.
 
         The thread is a daemon, so a hung call cannot prevent the process from exiting.
         """
-        future: Future[int | None] = Future()
+        future: Future[Sequence[Row]] = Future()
 
         def work() -> None:
             try:
@@ -273,158 +284,133 @@ class RelayWorker:
 
     # -- results from the broker ------------------------------------------------------------------
 
-    def _collect(self, session: RelaySession) -> None:
-        for owned in list(self._mine.values()):
-            future = owned.future
-            if owned.producer.stuck(time.monotonic()):
-                owned.producer.abandoned.set()
-                self._replace_producer(session, owned, Fenced("a call to the Kafka client is hanging"))
-                continue
+    def _collect(self, session: RelaySession, owned: OwnedStripe, batch: Batch) -> None:
+        producer, error = batch.producer, batch.future.exception()
+        owned.published += producer.confirmed
+        owned.may_have_rows = True
+        batch.confirmed += len(producer.confirmed)
+        self.counters.published += len(producer.confirmed)
+        self.counters.sent_again += producer.sent_again
+        producer.confirmed, producer.sent_again = [], 0
 
-            if future is None or not future.done():
-                continue
-
-            owned.future = None
-            self.counters.sent_again += owned.producer.sent_again
-            owned.producer.sent_again = 0
-
-            try:
-                answer = future.result()
-            except Fenced as error:
-                self._replace_producer(session, owned, error)
-            except Abandoned:
-                owned.phase = Phase.READY
-            except RefusedBatch as error:
-                self._handle_refusal(session, owned, error)
-            except Unreachable as error:
-                self._wait_for_broker(owned, error)
-            else:
-                self._handle_success(session, owned, answer)
-
-    def _wait_for_broker(self, owned: StripePublisher, error: Unreachable) -> None:
-        if owned.phase is Phase.TAKING or isinstance(error, AccessDenied):
-            raise error
-        if isinstance(error, LoginFailed):
-            self._on_progress(f"{error}; trying again")
-        if isinstance(error, UnconfirmedBatch):
-            self.counters.refused += 1
-            owned.attempts = error.attempts_to_count(owned.attempts)
-        owned.pause(time.monotonic())
-
-    def _handle_success(self, session: RelaySession, owned: StripePublisher, answer: int | None) -> None:
-        if owned.phase is Phase.TAKING:
-            # If the query below succeeds, this session still held the stripe's lock after init_transactions.
-            # From then on, only a later owner can fence this producer.
-            owned.phase = Phase.READY
-            owned.progress = resume(session.read_noted_number(owned.stripe), answer)
-
-            if owned.progress.unsent is not None:
-                # The previous owner stored a batch that is not known to be published. Send it again.
-                owned.rows = session.read_noted_rows(owned.stripe)
-                self.counters.sent_again += len(owned.rows)
-                self._check_and_send(session, owned)
-            else:
-                owned.attempts = 0
+        if error is None and (in_flight := batch.future.result()):
+            batch.rows, batch.in_background = in_flight, True
+            batch.future = self._run_in_thread(producer.wait)
             return
 
-        self.counters.published += len(owned.rows)
-        self.counters.batches += 1
-        owned.search = owned.search.sent(len(owned.rows))
-        self._finish_batch(owned)
+        owned.batches.remove(batch)
+        if isinstance(error, RefusedBatch):
+            producer.close()
+        else:
+            owned.idle_producers.append(producer)
+        if len(owned.idle_producers) > IDLE_PRODUCERS:
+            owned.idle_producers.pop(0).close()
 
-    def _finish_batch(self, owned: StripePublisher) -> None:
-        last = owned.progress.last
-        owned.progress = Progress(last=last, published=last)
-        owned.rows, owned.attempts, owned.phase = [], 0, Phase.READY
+        if error is not None:
+            self._handle_failure(session, owned, error)
+            traceback.clear_frames(error.__traceback__)  # or a cycle would keep their rows and clients
+        elif batch.confirmed:
+            self.counters.batches += 1
+            owned.attempts = 0
+            if batch.retried_type:
+                self._finish_retry(owned, batch.retried_type, batch.confirmed)
 
-    def _replace_producer(self, session: RelaySession, owned: StripePublisher, error: Fenced) -> None:
-        """Replace a stripe's unusable Kafka producer, provided that this worker still owns the stripe.
+    def _handle_failure(self, session: RelaySession, owned: OwnedStripe, error: BaseException) -> None:
+        if isinstance(error, BrokenRows | RefusedBatch | UnconfirmedBatch):
+            self.counters.refused += 1
 
-        If `session` has lost the stripe's lock, the worker gives up the stripe instead. Another worker may
-        own the stripe by now, and creating a producer here would make Kafka fence that worker's producer.
-        """
-        self.counters.fenced += 1
-        self._on_progress(f"stripe {owned.stripe}: {error.problem}")
-        del self._mine[owned.stripe]
+        match error:
+            case BrokenRows():
+                self._add_dead_letters(session, owned, error.found)
+            case RefusedBatch(fault=Fault.ROW, rows=[row]):
+                self._add_dead_letters(session, owned, [(row, error.problem)])
+            case RefusedBatch():
+                self._plan_retries(owned, error)
+            case UnconfirmedBatch():
+                owned.attempts = error.attempts_to_count(owned.attempts)
+                owned.pause(time.monotonic())
+            case Unreachable():
+                if not owned.attempts and not self.report.cut_off:
+                    self._on_progress(f"stripe {owned.stripe}: {error}; trying again")
+                owned.pause(time.monotonic())
+            case _:
+                raise error
 
-        if owned.stripe in session.read_workers().mine:
-            self._take_over(session, owned.stripe)
-            new = self._mine[owned.stripe]
-            new.search, new.attempts, new.resume_at = owned.search, owned.attempts, owned.resume_at
-
-    def _handle_refusal(self, session: RelaySession, owned: StripePublisher, error: RefusedBatch) -> None:
-        self.counters.refused += 1
-        decision = refusals.decide(owned.rows, owned.search, error, self._settings.on_poison)
-
-        # Commit the dead letters and the shortened batch together, so that the next owner of the stripe finds
-        # both or neither.
-        n = owned.progress.last
+    def _add_dead_letters(
+        self, session: RelaySession, owned: OwnedStripe, found: Sequence[tuple[Row, str]]
+    ) -> None:
+        blocks = self._settings.on_poison is OnPoison.BLOCK_AGGREGATE
         with session.conn.transaction():
-            for row, cause in decision.dead_letters:
+            for row, cause in refusals.choose_dead_letters(found, self._settings.on_poison):
                 self.counters.dead_letters += 1
                 self._on_progress(f"dead letter {row.id}: {cause}")
-                session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=decision.blocks)
-            if decision.rows is not None:
-                session.note(owned.stripe, n, decision.rows)
+                session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=blocks)
+                owned.retries.pop(row.aggregate_type, None)
 
-        if decision.unwritable:
-            self._on_progress(
-                f"{decision.unwritable}: {error.problem}; its rows wait, the others are published"
-            )
-            self._unwritable.pause(decision.unwritable, time.monotonic())
+    def _plan_retries(self, owned: OwnedStripe, error: RefusedBatch) -> None:
+        for name, count in Counter(row.aggregate_type for row in error.rows).items():
+            retry = owned.retries.get(name, Retry())
+            owned.retries[name] = retry.refused(error.fault, count, time.monotonic())
 
-        if decision.rows is not None:
-            owned.rows = list(decision.rows)
-        owned.search = decision.search
-        if decision.wait:
-            owned.pause(time.monotonic())
+            if error.fault is not Fault.ROW and self._logged.get(name) != error.problem:
+                self._logged[name] = error.problem
+                self._on_progress(f"{name}: {error.problem}; its rows wait, the others are published")
 
-        if error.spent:
-            self._replace_producer(session, owned, Fenced(error.problem))
-        elif not decision.wait:
-            self._send(owned)
+    def _finish_retry(self, owned: OwnedStripe, name: str, confirmed: int) -> None:
+        if retry := owned.retries.pop(name).confirmed(confirmed, time.monotonic()):
+            owned.retries[name] = retry
+
+        is_failing = any(name in other.retries for other in self._mine.values())
+        if not is_failing and name in self._logged:
+            del self._logged[name]
+            self._on_progress(f"{name}: publishing has resumed")
 
     # -- batches -------------------------------------------------------------------------------------
 
-    def _send(self, owned: StripePublisher) -> None:
-        if not owned.rows:
-            self._finish_batch(owned)
-            return
-        owned.phase = Phase.SENDING
-        owned.future = self._run_in_thread(owned.producer.send, owned.rows, owned.progress.last)
-
     def _find_stripes_with_rows(self, session: RelaySession) -> None:
-        ready = [c.stripe for c in self._mine.values() if c.phase is Phase.READY and not c.may_have_rows]
-        found = (
-            session.read_waiting_stripes(ready, self._unwritable.now(time.monotonic()))
-            if ready
-            else frozenset()
-        )
+        by_held_types: dict[frozenset[str], list[int]] = {}
+        for owned in self._mine.values():
+            if owned.can_start_batch(time.monotonic()) and not owned.may_have_rows:
+                by_held_types.setdefault(owned.held_types(), []).append(owned.stripe)
 
-        for stripe in found:
-            self._mine[stripe].may_have_rows = True
-
-        if found:
-            self._polling_delay.found()
-        else:
-            self._polling_delay.missed()
+        self._polling_delay.missed()
+        for held_types, stripes in by_held_types.items():
+            for stripe in session.read_waiting_stripes(stripes, held_types):
+                self._mine[stripe].may_have_rows = True
+                self._polling_delay.found()
         self._next_read = time.monotonic() + self._polling_delay.seconds
 
     def _advance(self, session: RelaySession) -> None:
         now = time.monotonic()
         for owned in list(self._mine.values()):
-            if owned.phase is Phase.PAUSING and owned.to_release and owned.producer.hands_over_unsent:
-                owned.phase = Phase.READY  # the next owner sends the batch
-            if owned.phase is Phase.PAUSING and now >= owned.resume_at:
-                self._send(owned)
+            if owned.should_release(now):
+                with self._pausing_if_move_fails(owned):
+                    session.remove(owned.published)
+                self._forget(owned)
+                session.release_stripe(owned.stripe)
+            elif owned.should_read(now):
+                with self._pausing_if_move_fails(owned):
+                    self._read(session, owned, now)
 
-            if owned.phase is not Phase.READY:
-                continue
-            if owned.to_release:
-                self._release(session, owned)
-            elif owned.may_have_rows or owned.progress.published is not None:
-                # This also removes the last published batch from the outbox, even if no rows wait.
-                self._read(session, owned)
+    @contextmanager
+    def _pausing_if_move_fails(self, owned: OwnedStripe) -> Iterator[None]:
+        """Pause the stripe if the history table rejects its rows. Only the move is tried again."""
+        try:
+            yield
+        except (psycopg.DataError, psycopg.IntegrityError, psycopg.errors.DatatypeMismatch) as error:
+            failure = Failed(
+                f"published rows cannot be moved out of the outbox: {error.diag.message_primary}",
+                where=f"stripe {owned.stripe}",
+                remedy="if a column has changed, run outboxctl relay --init to update the history table",
+            )
+            if self._settings.until_empty:
+                raise failure from error
+            if not owned.move_has_failed:
+                self._on_progress(str(failure))
+            owned.move_has_failed = True
+            owned.pause(time.monotonic())
+        else:
+            owned.move_has_failed = False
 
     def _raise_scan_starts(self, session: RelaySession) -> None:
         if self.counters.published >= self._raise_at and time.monotonic() >= self._next_raise:
@@ -432,41 +418,51 @@ class RelayWorker:
             self._raise_at = self.counters.published + RAISE_ROWS
             self._next_raise = time.monotonic() + RAISE_SECONDS
 
-    def _release(self, session: RelaySession, owned: StripePublisher) -> None:
-        published = owned.progress.published
-        if published is not None:
-            session.clear(owned.stripe, published)
+    def _read(self, session: RelaySession, owned: OwnedStripe, now: float) -> None:
+        """Remove the stripe's published rows from the outbox, and start its next batch if it has rows."""
+        if owned.inherited:
+            # If the previous owner could not move these rows, every restart would publish them once more.
+            with session.conn.transaction(force_rollback=True):
+                self.counters.sent_again += session.remove(owned.inherited)
+            owned.inherited = ()
 
-        session.release_stripe(owned.stripe)
-        self._mine.pop(owned.stripe).producer.release()
-
-    def _read(self, session: RelaySession, owned: StripePublisher) -> None:
-        progress = owned.progress
-        n = progress.last + 1
+        due_type = owned.due_type(now)
         rows = session.take_next_rows(
             owned.stripe,
-            n,
-            owned.search.limit(self._settings.batch),
-            published=progress.published,
-            unwritable=self._unwritable.now(time.monotonic()),
+            owned.number + 1,
+            self._settings.batch,
+            published=owned.published,
+            held_types=owned.held_types() - {due_type},
         )
+        owned.published, owned.may_have_rows = [], bool(rows)
 
-        owned.may_have_rows = False
+        due_rows = [row for row in rows if row.aggregate_type == due_type] if due_type else []
+        if due_type and not due_rows:
+            del owned.retries[due_type]
         if not rows:
-            owned.progress = Progress(last=progress.last)
             return
 
-        owned.progress, owned.rows = Progress(last=n, unsent=n), rows
-        self._check_and_send(session, owned)
-
-    def _check_and_send(self, session: RelaySession, owned: StripePublisher) -> None:
-        broken = refusals.broken(owned.rows, session.row_format.why_undeliverable)
-        if broken:
-            self._handle_refusal(session, owned, broken)
-        elif owned.rows and time.monotonic() < owned.resume_at:
-            owned.phase = Phase.PAUSING  # the previous producer's backoff has not ended
+        owned.number += 1
+        self._producers.write_progress(owned.stripe, owned.number)
+        if broken := [(row, cause) for row in rows if (cause := session.row_format.why_undeliverable(row))]:
+            self._handle_failure(session, owned, BrokenRows(broken))
+        elif due_type and due_rows:
+            self._send(session, owned, owned.retries[due_type].select(due_rows), due_type)
         else:
-            self._send(owned)
+            self._send(session, owned, rows)
+
+    def _send(
+        self, session: RelaySession, owned: OwnedStripe, rows: Sequence[Row], retried_type: str | None = None
+    ) -> None:
+        # A retry may ruin its producer, so it leaves a connected one for the other types.
+        if len(owned.idle_producers) > (1 if retried_type else 0):
+            producer = owned.idle_producers.pop()
+        else:
+            producer = self._producers.create(owned.stripe, session.row_format)
+
+        failures = owned.retries[retried_type].failures if retried_type else 0
+        future = self._run_in_thread(producer.send, rows, failures)
+        owned.batches.append(Batch(producer, rows, future, retried_type, in_background=bool(retried_type)))
 
     def _backlog_is_done(self, session: RelaySession) -> bool:
         """Return whether `until_empty` has no row left to wait for, in the stripes of any worker.
@@ -479,7 +475,8 @@ class RelayWorker:
             return False
         self._next_backlog_check = now + BACKLOG_SECONDS
 
-        unwritable = self._unwritable.now(now)
+        retries = (item for owned in self._mine.values() for item in owned.retries.items())
+        unwritable = {name for name, retry in retries if retry.fault is Fault.TOPIC}
         if session.read_waiting_stripes(self._mine, unwritable, end):
             return False
 

@@ -190,4 +190,3 @@ def _work(definition: Definition, stripes: int, settings: RelaySettings, channel
         ended.set()
         reporter.join()
         send_to_parent(worker.report)
-        channel.close()

@@ -2,9 +2,6 @@
 
 A worker owns a stripe by holding an advisory lock in this session. If the session ends, the worker loses all
 its stripes. A successful query therefore proves that the worker still owns them.
-
-The worker needs this proof after it creates a Kafka producer for a stripe. A new producer locks out
-(fences) the stripe's earlier producers, and only the stripe's owner may lock them out.
 """
 
 from __future__ import annotations
@@ -41,9 +38,8 @@ RECENT_POSITIONS: Final = 1000  # among which the highest position is looked for
 class WorkersSeen:
     """The state of a relay's workers, as one worker reads it from PostgreSQL."""
 
-    workers: int
+    workers: int  # without those that are cut off from the broker
     held: frozenset[int]  # the stripes that any worker owns
-    mine: frozenset[int]
     slot: bool = False  # the connector's slot exists, so it may be publishing the same outbox
 
 
@@ -58,6 +54,8 @@ class RelaySession:
         self._stripes = stripes
         self._composed: dict[str, bytes] = {}
         self.has_notification = True  # rows may have been written before LISTEN
+        self.numbers_ahead: Mapping[int, int] = {}  # the broker's batch numbers that this database has lost
+        self._is_cut_off = False
         self._starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
 
@@ -106,10 +104,16 @@ class RelaySession:
         """
         return self._lock("relay_try_worker_lock")
 
+    def set_cut_off(self, is_cut_off: bool) -> None:
+        """Tell the other workers whether this one is cut off from the broker, and so needs no stripes."""
+        if is_cut_off != self._is_cut_off:
+            self._lock("relay_mark_cut_off" if is_cut_off else "relay_unmark_cut_off")
+            self._is_cut_off = is_cut_off
+
     def read_workers(self) -> WorkersSeen:
         asked = {"lock": self._names.lock, "slot": self.row_format.definition.postgres.slot}
-        workers, held, mine, slot = next(iter(self.conn.execute(statements.get("relay_read_workers"), asked)))
-        return WorkersSeen(workers, frozenset(held), frozenset(mine), slot)
+        [(workers, cut_off, held, slot)] = self.conn.execute(statements.get("relay_read_workers"), asked)
+        return WorkersSeen(max(0, workers - cut_off), frozenset(held), slot)
 
     def try_lock_stripe(self, stripe: int) -> bool:
         self._starts.forget(stripe)
@@ -153,31 +157,32 @@ class RelaySession:
     # -- batches -------------------------------------------------------------------------------------
 
     def read_waiting_stripes(
-        self, stripes: Collection[int], unwritable: Collection[str], until: int = LAST_POSITION
+        self, stripes: Collection[int], held_types: Collection[str], until: int = LAST_POSITION
     ) -> frozenset[int]:
         values = {
             "stripes": list(stripes),
             "starts": [self._starts.of(stripe) for stripe in stripes],
-            "unwritable": list(unwritable),
+            "held_types": list(held_types),
             "until": min(until, self.until),
         }
         return frozenset(
             found for (found,) in self.conn.execute(self._statement("relay_read_waiting_stripes"), values)
         )
 
-    def read_noted_number(self, stripe: int) -> int | None:
-        """Return the stripe's last batch number in PostgreSQL, or None if there has been no batch."""
-        row = self.conn.execute(self._statement("relay_read_batch"), {"stripe": stripe}).fetchone()
-        return int(row[0]) if row else None
+    def take_over(self, stripe: int) -> tuple[int, list[str]]:
+        """Return the number and the ids of the last batch of a stripe that this session has just locked.
 
-    def read_noted_rows(self, stripe: int) -> list[Row]:
-        with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
-            return cursor.execute(self._statement("relay_read_batch_rows"), {"stripe": stripe}).fetchall()
+        After a failover or a restore, the stored number is first raised to the broker's.
+        """
+        if number := self.numbers_ahead.get(stripe):
+            self.conn.execute(self._statement("relay_adopt_batch_number"), {"stripe": stripe, "n": number})
+        row = self.conn.execute(self._statement("relay_read_batch"), {"stripe": stripe}).fetchone()
+        return (row[0], row[1]) if row else (0, [])
 
     def take_next_rows(
-        self, stripe: int, n: int, limit: int, *, published: int | None, unwritable: Collection[str]
+        self, stripe: int, n: int, limit: int, *, published: Sequence[str], held_types: Collection[str]
     ) -> list[Row]:
-        """Remove the previous batch from the outbox, and return the rows of the stripe's next batch.
+        """Remove the rows with the `published` ids from the outbox, and return the stripe's next batch.
 
         Keep this a single SQL statement. Sending several statements in psycopg's pipeline mode can disable
         PostgreSQL's idle_session_timeout, because a final Flush message stops the timer. A frozen worker
@@ -188,28 +193,20 @@ class RelaySession:
             "n": n,
             "limit": limit,
             "max_bytes": MAX_BATCH_BYTES,
-            "published": published,
+            "published": list(published),
             "start": self._starts.of(stripe),
             "until": self.until,
-            "unwritable": list(unwritable),
+            "held_types": list(held_types),
         }
 
         with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
             return cursor.execute(self._statement("relay_read_next"), choice).fetchall()
 
-    def clear(self, stripe: int, published: int) -> None:
-        """Remove the rows of the batch number `published` from the outbox."""
+    def remove(self, published: Sequence[str]) -> int:
+        """Move the rows with these ids to the history table, or delete them. Return their number."""
         archives = self.row_format.definition.keeps_history
         name: LiteralString = "relay_archive_batch" if archives else "relay_delete_batch"
-        self.conn.execute(self._statement(name), {"stripe": stripe, "n": published})
-
-    def note(self, stripe: int, n: int, rows: Sequence[Row]) -> None:
-        """Store the ids of `rows` in the database as the contents of the stripe's batch number `n`.
-
-        Call this before any of the rows has been published.
-        """
-        values = {"stripe": stripe, "n": n, "ids": [row.id for row in rows]}
-        self.conn.execute(self._statement("relay_write_batch_ids"), values)
+        return self.conn.execute(self._statement(name), {"published": list(published)}).rowcount
 
     def add_dead_letter(self, row: Row, cause: str, *, attempts: int, blocks: bool) -> None:
         """Move a row from the outbox to the dead-letter table, recording `cause` and `attempts`.

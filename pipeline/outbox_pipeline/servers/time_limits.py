@@ -32,7 +32,6 @@ KAFKA_OFFSETS: Final = 5.0  # for offsets of a group or of partitions; the watch
 KAFKA_NEW_LEADER: Final = 2.0  # until a new topic, or a topic whose broker has stopped, has a leader
 READER_METADATA: Final = 10.0  # for topic metadata in interactive commands
 ID_READER_SILENCE: Final = 60.0  # reading fails after this time without a record or the end of a partition
-RELAY_TRANSACTION: Final = 10.0  # the broker aborts a transaction of the relay after this time
 TOPIC_KNOWN: Final = 60.0  # how long a topic's existence is cached
 
 # Kafka Connect: *_ANSWER limits one request, *_REBALANCE the total wait while workers rebalance or start

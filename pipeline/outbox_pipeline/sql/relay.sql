@@ -1,7 +1,7 @@
 -- Reading and removing rows, and the locks of the relay's workers.
 
 -- name: relay_adopt_batch_number
--- Raise a stripe's batch number to the one committed in Kafka. Needed after an older backup of the database was restored.
+-- Raise a stripe's batch number to the one in Kafka, after a failover or a restore.
 WITH seen AS (
     SELECT n FROM {batch} WHERE stripe = %(stripe)s
 ),
@@ -16,7 +16,7 @@ WHERE NOT EXISTS (SELECT FROM seen WHERE n >= %(n)s)
 -- Move the rows of a published batch to the history, in one statement.
 WITH gone AS (
     DELETE FROM {table}
-    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(n)s)::{id_type}[])
+    WHERE {id} = ANY (%(published)s::{id_type}[])
     RETURNING *
 )
 INSERT INTO {history} ({columns})
@@ -25,7 +25,7 @@ SELECT {columns} FROM gone
 -- name: relay_delete_batch
 -- Delete the rows of a published batch.
 DELETE FROM {table}
-WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(n)s)::{id_type}[])
+WHERE {id} = ANY (%(published)s::{id_type}[])
 
 -- name: relay_last_position
 -- Read the last value of the outbox's position sequence, independent of any snapshot. Returns no row if sessions cache values or writers can set the position themselves.
@@ -38,18 +38,13 @@ WHERE seqrelid = pg_get_serial_sequence(%(table)s, %(column)s::text)::regclass A
 -- Subscribe to the notifications of transactions that wrote into the outbox.
 LISTEN {channel}
 
--- name: relay_read_batch
--- Read the number of a stripe's last batch in flight.
-SELECT n FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1
+-- name: relay_mark_cut_off
+-- Mark this session's worker as cut off from the broker, with a shared advisory lock.
+SELECT pg_try_advisory_lock_shared(hashtext(%(lock)s || ' cut off'), 0) AS marked
 
--- name: relay_read_batch_rows
--- Read the rows of a stripe's last batch in flight, to publish exactly those again.
-SELECT
-    id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
-    occurred_at::text, traceparent, correlation_id, causation_id, headers::text{header_values}
-FROM {rows} AS o
-WHERE id = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1)::{id_type}[])
-ORDER BY position
+-- name: relay_read_batch
+-- Read the number and the row ids of a stripe's last batch.
+SELECT n, ids::text[] FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1
 
 -- name: relay_read_batches
 -- Read, for each stripe, the number of its last batch in flight.
@@ -76,15 +71,18 @@ SELECT
 FROM unnest(%(stripes)s::integer[], %(starts)s::bigint[]) AS s (stripe, start)
 
 -- name: relay_read_next
--- Delete or archive a stripe's published batch, select the next rows in the order of their positions, and store them as batch n, in one statement.
-WITH found AS (
+-- Delete or archive a stripe's published rows, select the next rows in the order of their positions, and store them as batch n, in one statement.
+WITH published AS MATERIALIZED (
+    SELECT %(published)s::{id_type}[] AS ids
+),
+found AS (
     SELECT *
     FROM {rows} AS o
     WHERE {stripe_of} = %(stripe)s
-        AND o.id NOT IN (SELECT unnest(ids) FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)
+        AND o.id NOT IN (SELECT unnest(ids) FROM published)
         AND o.position >= %(start)s
         AND o.position <= %(until)s
-        AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
+        AND coalesce(o.aggregate_type, '') <> ALL (%(held_types)s::text[])
         AND (
             NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
             OR NOT EXISTS (
@@ -118,7 +116,7 @@ forgotten AS (
 ),
 gone AS (
     DELETE FROM {table}
-    WHERE {id} = ANY ((SELECT ids FROM {batch} WHERE stripe = %(stripe)s AND n = %(published)s)::{id_type}[])
+    WHERE {id} = ANY ((SELECT ids FROM published)::{id_type}[])
     {returning}
 ){archived}
 SELECT
@@ -136,7 +134,7 @@ WHERE EXISTS (
     WHERE {stripe_of} = s.stripe
         AND o.position >= s.start
         AND o.position <= %(until)s
-        AND coalesce(o.aggregate_type, '') <> ALL (%(unwritable)s::text[])
+        AND coalesce(o.aggregate_type, '') <> ALL (%(held_types)s::text[])
         AND (
             NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
             OR NOT EXISTS (
@@ -148,16 +146,16 @@ WHERE EXISTS (
 )
 
 -- name: relay_read_workers
--- Read the number of relay workers, the stripes that are owned, those owned by this session, and whether the connector's slot exists. Reads pg_locks.
+-- Read the number of relay workers, how many of them are cut off from the broker, the stripes that are owned, and whether the connector's slot exists. Reads pg_locks.
 SELECT
-    count(*) FILTER (WHERE objid = 0) AS workers,
+    count(*) FILTER (WHERE classid = hashtext(%(lock)s)::oid AND objid = 0) AS workers,
+    count(*) FILTER (WHERE classid <> hashtext(%(lock)s)::oid) AS cut_off,
     coalesce(array_agg(objid::bigint - 1) FILTER (WHERE objid > 0), ARRAY[]::bigint[]) AS held,
-    coalesce(array_agg(objid::bigint - 1) FILTER (WHERE objid > 0 AND pid = pg_backend_pid()), ARRAY[]::bigint[]) AS mine,
     EXISTS (SELECT FROM pg_replication_slots WHERE slot_name ~ ('^' || %(slot)s || '(_[0-9]+of[0-9]+)?$')) AS slot
 FROM pg_locks
 WHERE locktype = 'advisory' AND objsubid = 2 AND granted
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
-    AND classid::bigint = (hashtext(%(lock)s)::bigint & 4294967295)
+    AND classid IN (hashtext(%(lock)s)::oid, hashtext(%(lock)s || ' cut off')::oid)
 
 -- name: relay_read_writers
 -- Read which open transactions hold the lock of an INSERT into the outbox, and so may have rows that are not visible yet. Reads pg_locks.
@@ -201,6 +199,6 @@ SELECT pg_try_advisory_lock(hashtext(%(lock)s), %(stripe)s + 1) AS taken
 -- Register this session as a relay worker with a shared advisory lock; fails while a switch blocks the start of workers.
 SELECT pg_try_advisory_lock_shared(hashtext(%(lock)s), 0) AS entered
 
--- name: relay_write_batch_ids
--- Replace the row ids of a stripe's unpublished batch. Rows that are left out stay in the outbox for a later batch.
-UPDATE {batch} SET ids = %(ids)s::{id_type}[] WHERE stripe = %(stripe)s AND n = %(n)s
+-- name: relay_unmark_cut_off
+-- Release the lock of relay_mark_cut_off.
+SELECT pg_advisory_unlock_shared(hashtext(%(lock)s || ' cut off'), 0) AS unmarked

@@ -2,11 +2,15 @@
 
 -- name: add_history_column
 -- Add a new column of the outbox to the relay's history table too.
-ALTER TABLE {history} ADD COLUMN {column} {type}
+ALTER TABLE {table} ADD COLUMN {column} {type}
 
 -- name: allow_null_in_history
--- Let the history table accept rows without a column that was dropped from the outbox.
-ALTER TABLE {history} ALTER COLUMN {column} DROP NOT NULL
+-- Let the history table accept NULL in a column that the outbox no longer has, or no longer requires.
+ALTER TABLE {table} ALTER COLUMN {column} DROP NOT NULL
+
+-- name: change_relay_column_type
+-- Change a column of a relay's table to the type that it has in the outbox. May rewrite the table, which blocks the relay but not the application.
+ALTER TABLE {table} ALTER COLUMN {column} TYPE {type} USING {value}
 
 -- name: relay_create_batch
 -- Create the table of the batches in flight: stripe, number and row ids of each. Needs CREATE on the schema.
@@ -115,11 +119,7 @@ SELECT
         SELECT FROM pg_trigger
         WHERE tgrelid = to_regclass(%(table)s) AND tgname = 'wake_relay' AND tgenabled IN ('O', 'A')
     ) AS wakes,
-    ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = to_regclass(%(history)s)) AS history_columns,
-    ARRAY(
-        SELECT attname::text FROM pg_attribute
-        WHERE attrelid = to_regclass(%(history)s) AND attnum > 0 AND attnotnull AND NOT atthasdef
-    ) AS history_required
+    to_regclass(%(history)s) IS NOT NULL AS history_name_used
 
 -- name: relay_read_destinations
 -- Read to which of the given destinations a worker of the outbox publishes.

@@ -140,27 +140,6 @@ def test_recover_leaves_to_switch_what_is_its(new_relayed: NewRelayed) -> None:
 
 
 @pytest.mark.slow
-def test_an_older_copy_of_the_database_is_recognised(new_relayed: NewRelayed) -> None:
-    """Restored: the publisher is the relay's, as it was, but Kafka has later batches than the database."""
-    relayed = new_relayed(stripes=1)
-    relayed.write(20)
-    start(relayed)
-    relayed.write(20)
-    relayed.copied()
-    start(relayed)
-    relayed.restored()
-    with pytest.raises(
-        Refused, match="20 rows are in the topics already; a restore or failover rewound the database"
-    ):
-        start(relayed)
-    with relayed.connect() as conn:
-        conn.execute(on_purpose("DELETE FROM outbox"))
-    relayed.write(5)
-    assert start(relayed) == 5  # proven by ids: none of these is in a topic
-    assert relayed.ledger().clean
-
-
-@pytest.mark.slow
 def test_a_first_start_is_not_hindered_by_what_others_wrote_into_the_topics(relayed: Relayed) -> None:
     producer = Producer(dict(relayed.definition.kafka.client))
     topic = relayed.definition.kafka.topic_of("order")
@@ -188,4 +167,4 @@ def test_the_guard_says_what_is_missing_before_it_asks_for_proof(relayed: Relaye
     with relayed.connect() as conn:
         conn.execute(sql.SQL("DROP TABLE outbox_relay_batch"))
         with pytest.raises(Exception, match="table of batches is missing"):
-            admission.check_start(conn, relayed.definition, SETTINGS)
+            admission.check_start(conn, relayed.definition)

@@ -133,7 +133,7 @@ def test_a_mirrored_topic_whose_rows_were_pruned(relayed: Relayed) -> None:
 
 def test_a_mirrored_topic_whose_transaction_markers_are_not_copied(relayed: Relayed) -> None:
     relayed.write(10)
-    relayed.carry(transactions=True)
+    relayed.publish_in_transaction()
     age_history(relayed)
     assert run(command_line(relayed), "prune")["rows"] == 10
     mirror(relayed)

@@ -25,7 +25,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import cutover, maintenance
 from outbox_pipeline.provision import indexes, pipeline
 from outbox_pipeline.reconciliation import Reconciler
-from outbox_pipeline.relay import RelaySettings, admission, relay_objects
+from outbox_pipeline.relay import admission, relay_objects
 from outbox_pipeline.servers.plan import State
 from outbox_pipeline.servers.postgres import open_writers
 from support.fewer_majors import by_default_on
@@ -144,11 +144,11 @@ def test_a_relay_refuses_an_interrupted_index_until_it_is_rebuilt(
                 set_up_relay(relayed, conn)
         assert conn.execute(INVALID).fetchone() == (1,)
         with pytest.raises(Failed, match="index is missing"):
-            admission.check_start(conn, relayed.definition, RelaySettings())
+            admission.check_start(conn, relayed.definition)
         monkeypatch.undo()
         set_up_relay(relayed, conn)
         assert conn.execute(INVALID).fetchone() == (0,)
-        admission.check_start(conn, relayed.definition, RelaySettings())
+        admission.check_start(conn, relayed.definition)
 
 
 @pytest.mark.matrix

@@ -1,8 +1,4 @@
-"""Graceful restarts of the only broker under load, in which Kafka 4.3 can lose a transaction (KAFKA-20734).
-
-The long form has 30 restarts. A relay with transactions shows that the defect occurs, until it has met it
-three times, because each repair takes a minute.
-"""
+"""Graceful restarts of the only broker under load. The long form has 30 restarts."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ import pytest
 from fixtures.stack import Database, Stack
 from support.ledger_pipeline import LedgerPipeline, Publisher, define_pipeline
 from support.outages import Fault, interrupt_service, survive
-from support.run_length import LONG, sized
+from support.run_length import sized
 
 RESTARTS = sized(1, 30)
 RATE = sized(30, 50)  # events a second, in each pipeline
-OUTAGE_SECONDS = 12  # longer than a transaction of the relay may last
+OUTAGE_SECONDS = 12  # longer than the time limit of a batch
 
 
 @pytest.mark.slow
@@ -30,21 +26,19 @@ def test_every_event_takes_effect_once(
 ) -> None:
     with ExitStack() as started:
 
-        def start_pipeline(*, transactions: bool) -> LedgerPipeline:
+        def start_pipeline() -> LedgerPipeline:
             defined = define_pipeline(
                 new_database(relay_servers), tmp_path, kafka={"defaults": {"partitions": 6}}
             )
-            pipeline = LedgerPipeline(defined, Publisher.RELAY, transactions=transactions, rate=RATE)
+            pipeline = LedgerPipeline(defined, Publisher.RELAY, rate=RATE)
             return started.enter_context(pipeline.running())
 
-        busy, quiet = [start_pipeline(transactions=False)], [start_pipeline(transactions=False)]
-        if LONG:
-            quiet.append(start_pipeline(transactions=True))
+        busy, quiet = [start_pipeline()], [start_pipeline()]
         survive([lambda: None], busy=busy + quiet, quiet=[])  # until everything has started
 
         restart = partial(interrupt_service, relay_servers, "kafka", Fault.RESTART, OUTAGE_SECONDS)
         for number in range(1, RESTARTS + 1):
-            survive([restart], busy=busy, quiet=[one for one in quiet if len(one.followed) < 3])
+            survive([restart], busy=busy, quiet=quiet)
             print(f"restart {number} of {RESTARTS}: every event has taken effect", flush=True)
 
         for pipeline in busy + quiet:

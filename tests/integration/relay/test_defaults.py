@@ -1,13 +1,10 @@
-"""When the relay uses Kafka transactions, and what becomes of the rows that it has published."""
+"""How the relay treats compacted topics, and what becomes of the rows that it has published."""
 
 from __future__ import annotations
-
-from dataclasses import replace
 
 import pytest
 from confluent_kafka import Producer
 
-from fixtures.provision import Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline.reconciliation import Reconciler
@@ -33,21 +30,26 @@ def history(relayed: Relayed) -> set[str]:
 
 
 @pytest.mark.slow
-def test_transactions_are_used_only_once_a_topic_is_compacted(new_relayed: NewRelayed) -> None:
+def test_a_compacted_topic_gets_a_warning_and_no_transactions(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(1)
-    assert not has_markers(relayed)
+
+    def warnings() -> tuple[bool, bool]:
+        init, doctor = relayed.run("relay", "--init"), relayed.run("--json", "doctor")
+        assert init.code == ExitCode.OK, init.err
+        return "older value" in init.err, "relay_compacted_topic" in doctor.out
+
+    relayed.carry()
+    assert warnings() == (False, False)
     topics.alter_config(relayed.definition.kafka, {relayed.definition.kafka.topic_of("order"): COMPACTED})
-    assert has_markers(relayed)
+    assert warnings() == (True, True)
+    assert not has_markers(relayed)
     assert history(relayed) == relayed.written.keys()
     assert relayed.ledger().clean
 
 
 @pytest.mark.slow
-def test_deleted_rows_are_unverified_and_allow_no_transactions(new_relayed: NewRelayed) -> None:
+def test_deleted_rows_are_unverified(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(1, outbox=DELETED)
-    refused = relayed.run("relay", "--until-empty", "--transactions", "on")
-    assert (refused.code, "outbox.rows: kept" in refused.err) == (ExitCode.REFUSED, True), refused.err
-
     relayed.write(3)
     relayed.start()
     relayed.await_left(0)
@@ -58,31 +60,16 @@ def test_deleted_rows_are_unverified_and_allow_no_transactions(new_relayed: NewR
 
 
 @pytest.mark.slow
-def test_a_compacted_topic_waits_while_rows_are_deleted(new_relayed: NewRelayed) -> None:
-    relayed = new_relayed(1, outbox=DELETED)
-    kafka = relayed.definition.kafka
-    declared = Pipeline(relayed.site, relayed.path.parent).changed(kafka={"defaults": {"config": COMPACTED}})
-    assert declared.run("relay", "--until-empty").code == ExitCode.REFUSED
-
-    topics.create(kafka, [replace(kafka.defaults, name=kafka.topic_of("price"), config=COMPACTED)])
-    relayed.write(2, aggregate_type="price")
-    relayed.write(3)
-    assert "--transactions off" in relayed.run("relay", "--until-empty").err
-    assert relayed.left() == 2
-    assert relayed.carry(transactions=False) == 2
-
-
-@pytest.mark.slow
 def test_a_deployment_without_a_history_and_with_an_open_transaction_is_taken_over(
     new_relayed: NewRelayed,
 ) -> None:
     """A relay that used transactions and deleted rows was killed while it published a batch."""
     relayed = new_relayed(1)
     relayed.write(5)
-    relayed.carry(transactions=True)
+    relayed.carry()
     earlier = set(relayed.written)
     relayed.write(5)
-    killed = relayed.start_killed_at("before commit", 1, "on")
+    killed = relayed.start_killed_at("before produce", 1)
     killed.communicate(timeout=PATIENCE_SECONDS)
     with relayed.connect() as conn:
         conn.execute("DROP TABLE outbox_history")

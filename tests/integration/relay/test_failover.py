@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
-from concurrent.futures import ThreadPoolExecutor
 from subprocess import Popen
-from threading import Event
 
 import pytest
-from confluent_kafka.admin import NewTopic
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.errors import ExitCode, Unreachable
-from outbox_pipeline import relay
+from outbox_connectors.errors import ExitCode
 from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.servers.state.relay_names import relay_names
 from support.kafka_admin import administrator
@@ -26,8 +22,8 @@ def end(process: Popen[str]) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-def test_a_failover_that_lost_the_end_of_the_log_is_noticed_at_work(new_relayed: NewRelayed) -> None:
-    """The session comes back on a database that has not seen what Kafka has; nothing is published twice."""
+def test_a_relay_continues_after_a_failover_that_lost_commits(new_relayed: NewRelayed) -> None:
+    """The session comes back on a database that has not seen what Kafka has."""
     relayed = new_relayed(stripes=1, notify=False)
     relayed.write(30)
     relayed.carry()
@@ -35,21 +31,24 @@ def test_a_failover_that_lost_the_end_of_the_log_is_noticed_at_work(new_relayed:
     relayed.copied()
     process = relayed.start()
     relayed.await_left(0)
+    until(lambda: progress.read(relayed.definition)[0].number == 2, "the number of the batch")
     os.kill(process.pid, signal.SIGSTOP)
     relayed.restored()
     until(lambda: relayed.end_sessions() == 0, "the end of the worker's session")
     os.kill(process.pid, signal.SIGCONT)
+    relayed.write(5)
+    relayed.await_left(0)
+    process.terminate()
     code, out = end(process)
-    assert code == ExitCode.REFUSED, out
-    assert "20 rows are in the topics already; a restore or failover rewound the database" in out
-    assert "switch --to relay" in out
+    assert code == ExitCode.OK, out
+    assert "a failover or a restore, so the relay may repeat some events" in out
     ledger = relayed.ledger()
-    assert (ledger.duplicated, ledger.missing) == (0, 0)
+    assert (ledger.duplicated, ledger.at_least_once) == (20, True)
 
 
 @pytest.mark.slow
 def test_an_admitted_copy_needs_no_second_proof(new_relayed: NewRelayed) -> None:
-    """Where no row is in a topic, the numbers are set right: a session lost later proves nothing again."""
+    """The numbers are raised to Kafka's, so that a later session does not report the restore again."""
     relayed = new_relayed(stripes=2)
     for _ in range(3):
         relayed.write(20)
@@ -65,7 +64,8 @@ def test_an_admitted_copy_needs_no_second_proof(new_relayed: NewRelayed) -> None
             relayed.await_left(0)
         behind = conn.execute("SELECT count(*) FROM outbox_relay_batch WHERE n < 4").fetchone()
     process.send_signal(signal.SIGTERM)
-    assert end(process)[0] == 0
+    code, out = end(process)
+    assert (code, out.count("a failover or a restore")) == (0, 1), out
     assert behind == (0,)
     assert relayed.ledger().at_least_once
 
@@ -105,35 +105,17 @@ def test_a_stop_is_noticed_while_the_road_is_switched(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_topic_of_numbers_that_lost_partitions_blames_no_row(
-    relayed: Relayed, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As when it was deleted and the broker made it again by itself, while a relay is at work."""
-    monkeypatch.setattr(progress, "MISSING_SECONDS", 2.0)
-    topic = f"{relayed.definition.pipeline}.relay"
-    admin = administrator(relayed.definition.kafka.client)
-    config = {"cleanup.policy": "compact"}
-    relayed.write(10)
-    stop, settings = Event(), relay.RelaySettings(transactions=True)
-    with ThreadPoolExecutor(1) as aside:
-        working = aside.submit(relay.run, relayed.definition, settings, on_progress=print, stop=stop)
-        relayed.await_left(0)
-        admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
-        again = NewTopic(topic, 1, 1, config=config)
-        until(lambda: admin.create_topics([again])[topic].exception(PATIENCE_SECONDS) is None, "the topic")
-        relayed.write(100)
-        failure = working.exception(PATIENCE_SECONDS)
-    assert isinstance(failure, Unreachable), failure
-    assert failure.where == f"topic {topic}"
-    assert "partition" in failure.problem
-    assert "relay --init" in failure.remedy
+def test_a_backup_from_before_the_first_start_is_published_again(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(stripes=1)
+    relayed.write(20)
+    relayed.copied()
+    relayed.carry()
+    relayed.put_back()
     with relayed.connect() as conn:
-        assert conn.execute("SELECT count(*) FROM outbox_dead_letter").fetchone() == (0,)
-    mended = relayed.outboxctl("relay", "--init")
-    assert mended.returncode == 0, mended.stderr
-    relayed.until_empty()
-    ledger = relayed.ledger()
-    assert (ledger.missing, ledger.unexpected) == (0, 0)
+        conn.execute("TRUNCATE outbox_relay_batch, outbox_publisher")
+
+    assert relayed.carry() == 20
+    assert relayed.ledger().at_least_once
 
 
 @pytest.mark.slow
@@ -153,7 +135,7 @@ def test_a_topic_that_is_recreated_under_a_running_relay(new_relayed: NewRelayed
 
 
 @pytest.mark.slow
-def test_the_step_after_a_restore_needs_no_connect(new_relayed: NewRelayed) -> None:
+def test_a_switch_after_a_restore_avoids_repeats_and_needs_no_connect(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(stripes=1, connect={"url": "http://127.0.0.1:1"})
     relayed.write(20)
     relayed.copied()

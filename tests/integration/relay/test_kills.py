@@ -1,4 +1,4 @@
-"""Workers killed at each step of their work: every event arrives in order, with transactions once."""
+"""Workers killed at each step of their work: every event arrives in order."""
 
 from __future__ import annotations
 
@@ -21,21 +21,19 @@ BACKLOG = 2000
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("modes", [("on", "on"), ("off", "on")], ids=["transactions", "changing"])
 @pytest.mark.timeout(900)
-def test_killed_at_every_step(new_relayed: NewRelayed, modes: tuple[str, str]) -> None:
-    """While `changing`, each worker takes over from one that was killed in the other mode."""
+def test_killed_at_every_step(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(stripes=2)
     for point in POINTS:
-        for times, mode in zip((3, 1), modes, strict=True):
+        for times in (3, 1):
             relayed.write(BACKLOG - relayed.left())
-            process = relayed.start_killed_at(point, 1 if point == "in take-over" else times, mode)
+            process = relayed.start_killed_at(point, 1 if point == "in take-over" else times)
             output, _ = process.communicate(timeout=PATIENCE_SECONDS)
             assert process.returncode == -signal.SIGKILL, f"{point}: {output}"
     assert relayed.left() > 0
-    print(relayed.until_empty("--transactions", modes[0]))
+    print(relayed.until_empty())
     ledger = relayed.ledger()
-    assert ledger.at_least_once if "off" in modes else ledger.clean
+    assert ledger.at_least_once
 
 
 def test_ctrl_c_while_workers_start_is_no_failure(relayed: Relayed) -> None:

@@ -70,13 +70,6 @@ def test_two_workers_share_the_stripes(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_with_transactions_everything_arrives_too(relayed: Relayed) -> None:
-    relayed.write(500)
-    assert relayed.carry(transactions=True) == 500
-    assert relayed.ledger().clean
-
-
-@pytest.mark.slow
 def test_late_commits_are_neither_skipped_nor_overtaken(relayed: Relayed) -> None:
     """Writers that take turns on an aggregate, long transactions, rollbacks: positions have gaps."""
     with relayed.connect() as conn:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import json
 import random
-import threading
-import time
 
 import pytest
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import OutboxEvent
-from outbox_pipeline import outbox, relay
+from outbox_pipeline import outbox
 from outbox_pipeline.servers.kafka import topics
-from support.erasing import on_purpose
 
 SMALL = {"defaults": {"config": {"max.message.bytes": "2000"}}}
 
@@ -44,17 +41,15 @@ def dead_letters(relayed: Relayed) -> dict[str, tuple[str, int, bool]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("compression", "transactions"), [("none", "auto"), ("lz4", "auto"), ("lz4", "on")])
-def test_a_record_over_the_limit_of_its_topic(
-    new_relayed: NewRelayed, compression: str, transactions: str
-) -> None:
+@pytest.mark.parametrize("compression", ["none", "lz4"])
+def test_a_record_over_the_limit_of_its_topic(new_relayed: NewRelayed, compression: str) -> None:
     """With compression only the broker knows the size, so the row is found by halving the batch."""
     relayed = new_relayed(kafka={**SMALL, "client": {"compression.type": compression}})
     relayed.write(400, keys=7)
     poison = [large("k3"), large("k5"), large("lonely")]
     insert(relayed, *poison)
     relayed.write(400, keys=7)
-    counters = until_empty(relayed, "--transactions", transactions, code=4)
+    counters = until_empty(relayed, code=4)
     assert counters["dead_letters"] == 3
     found = dead_letters(relayed)
     assert found.keys() == {str(event.id) for event in poison}
@@ -69,7 +64,7 @@ def test_a_record_over_the_limit_of_its_topic(
     ledger = relayed.ledger()
     assert ledger.missing == relayed.left()  # only the later events of the two aggregates
     assert (ledger.unexpected, ledger.out_of_order) == (0, 0)
-    assert not ledger.duplicated or (compression, transactions) == ("lz4", "auto")
+    assert not ledger.duplicated or compression == "lz4"
 
 
 @pytest.mark.slow
@@ -97,28 +92,20 @@ def test_stop_ends_the_relay_and_moves_nothing(new_relayed: NewRelayed) -> None:
 
 @pytest.mark.slow
 def test_a_new_producer_continues_the_search(new_relayed: NewRelayed) -> None:
-    relayed = new_relayed(1, kafka={**SMALL, "client": {"compression.type": "lz4"}})
-    relayed.write(7)
-    insert(relayed, large("last"))
+    relayed = new_relayed(1, kafka={"client": {"compression.type": "lz4"}})
+    kafka = relayed.definition.kafka
+    topics.alter_config(kafka, {kafka.topic_of("order"): {"max.message.bytes": "2000"}})
+    relayed.write(7, keys=1)
+    insert(relayed, large("k0"))
     counters = until_empty(relayed, code=4)
     assert (counters["refused"], counters["dead_letters"]) == (2, 1)  # the whole batch, then the row alone
 
 
-def test_a_new_producer_continues_the_backoff(new_relayed: NewRelayed) -> None:
+def test_a_small_queue_in_the_client_only_makes_requests_smaller(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(1, kafka={"client": {"queue.buffering.max.messages": "1"}})
-    relayed.write(10)
-    refused_at: list[float] = []
-
-    def on_progress(line: str) -> None:
-        if "queue is full" in line:
-            refused_at.append(time.monotonic())
-        if len(refused_at) == 5:
-            with relayed.connect() as conn:
-                conn.execute(on_purpose("DELETE FROM outbox"))
-
-    settings = relay.RelaySettings(until_empty=True)
-    relay.run(relayed.definition, settings, on_progress=on_progress, stop=threading.Event())
-    assert refused_at[4] - refused_at[0] > 0.6  # the pauses are 0.05, 0.1, 0.2 and 0.4 s
+    relayed.write(10, keys=2)
+    assert relayed.carry() == 10
+    assert relayed.ledger().clean
 
 
 def test_a_row_without_a_key_that_slipped_in(relayed: Relayed) -> None:
@@ -166,8 +153,8 @@ def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
     relayed.written[str(poison.id)] = ("order k3", 3)
     relayed.numbers["order k3"] += 1
     relayed.write(14, keys=7)
-    until_empty(relayed, code=4)
-    assert relayed.left() == 2
+    relayed.start()  # it must notice the new size limit without a restart
+    relayed.await_left(2)
     listed = json.loads(relayed.run("--json", "dead-letters", "outbox", "list").out)
     assert [letter["id"] for letter in listed] == [str(poison.id)]
     topics.alter_config(
@@ -176,8 +163,7 @@ def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
     assert relayed.run("dead-letters", "outbox", "retry").code == 2
     done = relayed.run("dead-letters", "outbox", "retry", "--key", "k3")
     assert done.out.split() == [str(poison.id)]
-    relayed.until_empty()
-    assert relayed.left() == 0
+    relayed.await_left(0)
     assert relayed.ledger().clean
 
 

@@ -1,43 +1,60 @@
-"""The last batch numbers, as the check for a restored database reads them from a real broker."""
+"""The progress topic tells a copy of the database from the original, and never stops delivery."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from pathlib import Path
-
+import pytest
 from confluent_kafka import Producer
+from confluent_kafka.admin import AclOperation, ResourceType
 
-from fixtures.stack import Stack
-from outbox_connectors.definition import TopicSpec
-from outbox_connectors.definition_file import loading
+from fixtures.relay import Relayed
+from outbox_connectors.errors import ExitCode
 from outbox_pipeline.destinations.kafka import progress
-from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.state.relay_names import relay_names
-from support.waiting import PATIENCE_SECONDS
+from support.denied_acls import denied
+from support.kafka_admin import administrator
+from support.waiting import PATIENCE_SECONDS, until
 
-EXAMPLE = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
+
+def test_the_last_number_of_each_stripe_is_read(relayed: Relayed) -> None:
+    producer = Producer(dict(relayed.definition.kafka.client))
+    for stripe, values in {0: range(100), 1: [8], 2: [9, "foreign"]}.items():
+        for value in values:
+            producer.produce(relay_names(relayed.definition).progress_topic, str(value), str(stripe), stripe)
+    assert producer.flush(PATIENCE_SECONDS) == 0
+
+    assert progress.read(relayed.definition) == {0: (99, 99), 1: (8, 0), 2: (9, 0)}
 
 
-def test_the_last_number_is_found_behind_aborted_batches_and_foreign_records(
-    stack: Stack, pipeline_name: str
-) -> None:
-    client = {"bootstrap.servers": stack.kafka}
-    definition = replace(EXAMPLE, pipeline=pipeline_name, destination=replace(EXAMPLE.kafka, client=client))
-    names = relay_names(definition)
-    topics.create(definition.kafka, [TopicSpec(names.progress_topic, 5, 1, {})])
-    producer = Producer({**client, "transactional.id": pipeline_name})
-    producer.init_transactions(PATIENCE_SECONDS)
+@pytest.mark.slow
+@pytest.mark.parametrize("operation", [AclOperation.READ, AclOperation.WRITE], ids=["read", "write"])
+def test_a_missing_acl_is_only_a_warning(relayed: Relayed, operation: AclOperation) -> None:
+    topic, log = relay_names(relayed.definition).progress_topic, relayed.path.with_suffix(".log")
+    relayed.write(20)
+    with denied(relayed, ResourceType.TOPIC, topic, operation):
+        relayed.start(log=log)
+        relayed.await_left(0)
+        until(lambda: f"topic {topic}" in log.read_text(), "the warning")
+    assert relayed.ledger().clean
 
-    def write(values: dict[int, list[bytes]]) -> None:
-        producer.begin_transaction()
-        for stripe, of_stripe in values.items():
-            for value in of_stripe:
-                producer.produce(names.progress_topic, value, partition=stripe)
-        assert producer.flush(PATIENCE_SECONDS) == 0
 
-    many = progress.FIRST_SPAN + 1
-    write({0: [b"6", b"7"], 1: [b"8"], 2: [b"9", *[b"foreign"] * many]})
-    producer.commit_transaction(PATIENCE_SECONDS)
-    write({1: [b"10"] * many, 3: [b"1"] * many})
-    producer.abort_transaction(PATIENCE_SECONDS)
-    assert progress.read_last_published(definition, 5, PATIENCE_SECONDS) == {0: 7, 1: 8, 2: 9}
+@pytest.mark.slow
+def test_a_relay_runs_and_starts_without_the_topic(relayed: Relayed) -> None:
+    admin, topic = (
+        administrator(relayed.definition.kafka.client),
+        relay_names(relayed.definition).progress_topic,
+    )
+    relayed.write(20)
+    process = relayed.start()
+    relayed.await_left(0)
+    admin.delete_topics([topic])[topic].result(PATIENCE_SECONDS)
+    relayed.write(20)
+    relayed.await_left(0)
+    process.terminate()
+    assert "warning" not in process.communicate(timeout=PATIENCE_SECONDS)[0]
+
+    relayed.write(20)
+    done = relayed.run("relay", "--until-empty")
+    assert (done.code, "run outboxctl relay --init" in done.err) == (ExitCode.OK, True), done.err
+    assert relayed.run("relay", "--init").code == ExitCode.OK
+    assert "is a copy" not in relayed.run("relay", "--until-empty").err
+    assert relayed.ledger().clean

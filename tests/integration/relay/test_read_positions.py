@@ -35,11 +35,11 @@ class Reader:
 
     def __init__(self, relayed: Relayed) -> None:
         self.session = RelaySession.open(relayed.definition, STRIPES)
-        self.published: dict[int, int | None] = {}
+        self.published: dict[int, list[str]] = {}
         self.last: dict[int, int] = {}
         for stripe in range(STRIPES):
             assert self.session.try_lock_stripe(stripe)
-            self.last[stripe] = self.session.read_noted_number(stripe) or 0
+            self.last[stripe] = self.session.take_over(stripe)[0]
 
     def read(self, limit: int = 1000) -> list[Row]:
         """Clear away the last batches and read the next."""
@@ -48,9 +48,9 @@ class Reader:
         for stripe in range(STRIPES):
             n = self.last[stripe] + 1
             rows = self.session.take_next_rows(
-                stripe, n, limit, published=self.published.get(stripe), unwritable=()
+                stripe, n, limit, published=self.published.get(stripe, ()), held_types=()
             )
-            self.published[stripe] = n if rows else None
+            self.published[stripe] = [row.id for row in rows]
             self.last[stripe] += bool(rows)
             found += rows
         return found
@@ -163,7 +163,7 @@ def test_a_retried_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader
     read = [
         row.id
         for stripe in range(STRIPES)
-        for row in reader.session.take_next_rows(stripe, 99, 100, published=None, unwritable=())
+        for row in reader.session.take_next_rows(stripe, 99, 100, published=(), held_types=())
     ]
     assert (read[0], len(read) > 1) == (first.id, blocking)
 
@@ -201,7 +201,7 @@ def blocks(relayed: Relayed, reader: Reader) -> Callable[[bool], int]:
         values: Mapping[str, Any] = {
             "stripes": list(range(STRIPES)),
             "starts": starts,
-            "unwritable": [],
+            "held_types": [],
             "until": LAST_POSITION,
         }
         explain = b"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) "

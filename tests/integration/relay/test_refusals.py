@@ -5,22 +5,16 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 from confluent_kafka.admin import (
-    AclBinding,
-    AclBindingFilter,
     AclOperation,
-    AclPermissionType,
-    ResourcePatternType,
     ResourceType,
 )
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
-from support.kafka_admin import administrator
+from support.denied_acls import denied
 
 
 def refusal(relayed: Relayed, *arguments: str) -> tuple[int, str]:
@@ -80,41 +74,6 @@ def refusal_in_new_process(relayed: Relayed) -> tuple[int, str]:
     done = relayed.outboxctl("relay", "--until-empty")
     assert "Traceback" not in done.stderr
     return done.returncode, done.stderr.strip().splitlines()[-1]
-
-
-@contextmanager
-def denied(relayed: Relayed, kind: ResourceType, name: str, what: AclOperation) -> Iterator[None]:
-    """Let the broker refuse one thing to everybody."""
-    admin = administrator(relayed.definition.kafka.client)
-    pattern = ResourcePatternType.PREFIXED if name.endswith(".") else ResourcePatternType.LITERAL
-    rules = [
-        AclBinding(kind, name, pattern, "User:*", "*", AclOperation.ALL, AclPermissionType.ALLOW),
-        AclBinding(kind, name, pattern, "User:*", "*", what, AclPermissionType.DENY),
-    ]
-    for made in admin.create_acls(rules).values():
-        made.result()
-    try:
-        yield
-    finally:
-        every = AclBindingFilter(kind, name, pattern, "User:*", "*", AclOperation.ANY, AclPermissionType.ANY)
-        for gone in admin.delete_acls([every]).values():
-            gone.result()
-
-
-@pytest.mark.slow
-def test_rights_that_the_broker_refuses(relayed: Relayed) -> None:
-    relayed.write(20)
-    own = f"{relayed.definition.pipeline}.relay"
-    with denied(relayed, ResourceType.TRANSACTIONAL_ID, f"{own}.", AclOperation.WRITE):
-        done = relayed.outboxctl("relay", "--until-empty", "--transactions", "on")
-    assert done.returncode == ExitCode.UNREACHABLE
-    assert "grant WRITE and DESCRIBE on its transactional ids" in done.stderr
-    for what in (AclOperation.READ, AclOperation.WRITE):
-        with denied(relayed, ResourceType.TOPIC, own, what):
-            code, line = refusal_in_new_process(relayed)
-        assert code == ExitCode.UNREACHABLE
-        assert f"topic {own}: Kafka refuses {what.name}; grant these operations" in line
-    assert relayed.left() == 20
 
 
 @pytest.mark.slow

@@ -80,7 +80,6 @@ class Storm:
     folder: Path
     rng: random.Random
     writer: Writer
-    transactions: str
     workers: list[subprocess.Popen[str]] = field(default_factory=list)
     happened: Counter[str] = field(default_factory=Counter)
 
@@ -94,7 +93,7 @@ class Storm:
                 living.append(worker)
         while len(living) < WORKERS:
             log = self.folder / f"worker-{sum(self.happened.values())}-{len(living)}.log"
-            options = ("--batch", "200", "--on-poison", "skip", "--transactions", self.transactions)
+            options = ("--batch", "200", "--on-poison", "skip")
             living.append(self.relayed.start(*options, log=log))
         self.workers = living
 
@@ -173,8 +172,7 @@ class Storm:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("transactions", ["auto", "on"])
-def test_a_storm_over_four_workers(new_relayed: NewRelayed, tmp_path: Path, transactions: str) -> None:
+def test_a_storm_over_four_workers(new_relayed: NewRelayed, tmp_path: Path) -> None:
     """Each calamity happens under load, at least once."""
     print(f"OUTBOX_SEED={SEED} repeats the order of what happens")
     kafka = {
@@ -183,7 +181,7 @@ def test_a_storm_over_four_workers(new_relayed: NewRelayed, tmp_path: Path, tran
     }
     relayed = new_relayed(stripes=8, kafka=kafka)
     writer = Writer(relayed)
-    storm = Storm(relayed, tmp_path, random.Random(SEED), writer, transactions)
+    storm = Storm(relayed, tmp_path, random.Random(SEED), writer)
     thread = threading.Thread(target=writer.run)
     storm.start()
     thread.start()
@@ -198,7 +196,7 @@ def test_a_storm_over_four_workers(new_relayed: NewRelayed, tmp_path: Path, tran
     print(dict(storm.happened))
     assert "Traceback" not in storm.said()
     ledger = relayed.ledger()
-    assert ledger.clean if transactions == "on" else ledger.at_least_once
+    assert ledger.at_least_once
     with relayed.connect() as conn:
         buried = {str(found) for (found,) in conn.execute("SELECT id FROM outbox_dead_letter")}
     assert len(writer.poisoned) == 2 * ROUNDS  # one of them in front of a frozen worker

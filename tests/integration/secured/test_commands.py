@@ -167,24 +167,16 @@ def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.C
     shop.run("switch --to relay")
     try:
         shop.sql("DELETE FROM outbox_publisher")  # as at the first start: the relay stores the publisher
-        for login, options in (("scram", ""), ("oidc", "--transactions on"), ("oauth_cb", "--workers 2")):
+        for login, options in (("scram", ""), ("oidc", ""), ("oauth_cb", "--workers 2")):
             shop.send()
             replace(shop, login=login).run(f"relay {options} --until-empty")
             assert shop.sql("TABLE outbox") == []
         assert until(lambda: status(shop)["relay"], "a sample of the relay")["dead_letters"] == 0
         shop.send()
         wrong_secret = replace(shop, login="oidc", environ={"OUTBOX_KAFKA_PASSWORD": MARK})
-        for options in ("", "--transactions on"):
-            with wrong_secret.started(f"relay {options} --until-empty") as (process, log):
-                assert process.wait(PATIENCE_SECONDS) == 6
-            assert "the login failed" in log.read_text().splitlines()[-1]
-        for acl in sorted(page.RIGHTS["relay --transactions on"].acls):
-            if acl.name.startswith("shop.relay"):
-                denied = replace(shop, without=frozenset({acl})).attempt(
-                    "relay --transactions on --until-empty"
-                )
-                assert denied.code == 6, denied
-                assert acl.operation in denied.err.splitlines()[-1], denied
+        with wrong_secret.started("relay --until-empty") as (process, log):
+            assert process.wait(PATIENCE_SECONDS) == 6
+        assert "the login failed" in log.read_text().splitlines()[-1]
         assert "rdkafka" not in capfd.readouterr().err
 
         # A pipeline that began with the relay has no topic for heartbeats.

@@ -273,10 +273,9 @@ def revoked(shop: SecuredShop, user: str) -> Iterator[None]:
         shop.set_kafka_password(user, PASSWORD)
 
 
-@pytest.mark.parametrize("transactions", ["on", "off"])
-def test_a_running_relay_names_a_revoked_password(relayed_shop: SecuredShop, transactions: str) -> None:
+def test_a_running_relay_names_a_revoked_password(relayed_shop: SecuredShop) -> None:
     """It says why it waits, and continues afterwards."""
-    shop, command = relayed_shop, f"relay --transactions {transactions}"
+    shop, command = relayed_shop, "relay"
     user = shop.definition(command).kafka.client["sasl.username"]
 
     with shop.started(command) as (process, log):

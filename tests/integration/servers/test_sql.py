@@ -282,7 +282,7 @@ def _of_relay(name: str, rows: RowFormat) -> sql.Composed:
 
 
 def relay_ddl(rows: RowFormat) -> tuple[sql.Composed, ...]:
-    nothing = relay_objects.RelayObjects(False, False, False, False, False, None, False, False)
+    nothing = relay_objects.RelayObjects(False, False, False, False, False, None, False, False, False)
     names, options = relay_names(rows.definition), relay_objects.SetUpOptions(8)
     return relay_objects.plan_objects(nothing, None, names, rows, options).sql
 

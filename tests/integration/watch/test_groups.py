@@ -42,7 +42,7 @@ class Watched:
         """Publish events, and wait for the marker of their transaction."""
         self.relayed.write(count)
         end = ends(self.kafka, self.topic)[0] + count
-        self.relayed.carry(transactions=True)
+        self.relayed.publish_in_transaction()
         until(lambda: ends(self.kafka, self.topic)[0] > end, "the marker")
 
     def commit(self, offset: int | None = None) -> None:

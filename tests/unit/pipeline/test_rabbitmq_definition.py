@@ -127,7 +127,7 @@ def test_a_mistake_is_named_without_the_password(key: str, value: str | None, pr
 
 def test_doctor_warns_of_a_password_that_crosses_the_network_unencrypted() -> None:
     def risky(**relay: str | None) -> list[str]:
-        return [one.cause.split(",")[0] for one in destination_of(load(relay)).risks()]
+        return [one.cause.split(",")[0] for one in destination_of(load(relay)).read_risks()]
 
     assert risky(management_url="http://broker:15672") == ["with relay.url", "with relay.management_url"]
     assert risky(url="amqps://app@broker") == risky(url="amqp://app@localhost") == []

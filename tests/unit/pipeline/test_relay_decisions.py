@@ -1,4 +1,4 @@
-"""The relay's decisions: shares of stripes, numbers of batches, whom a refusal is about."""
+"""The relay's decisions: shares of stripes, retries and their time limits, whom a refusal is about."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ import pytest
 from confluent_kafka import KafkaError
 
 from outbox_connectors.record import Record, Row
+from outbox_pipeline.destinations.kafka.outages import REMEMBER_SECONDS, TimeLimit
 from outbox_pipeline.destinations.kafka.producers import count_fitting, fault_of, size_of
 from outbox_pipeline.destinations.protocol import Fault
 from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerReport
-from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Search, UnwritableTopics
-from outbox_pipeline.relay.stripes import Progress, moves, resume
+from outbox_pipeline.relay.history_columns import can_store
+from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Retry
+from outbox_pipeline.relay.stripes import OwnedStripe, moves
 from outbox_pipeline.relay.wakeup import PollingDelay
 from outbox_pipeline.servers.postgres.row_format import RowFormat
 
@@ -41,38 +43,56 @@ def test_a_lonely_worker_takes_everything_free_and_nothing_held() -> None:
     assert sorted(todo.take) == [0, 1, 2, 5, 6, 7]
 
 
+def test_a_request_is_given_up_only_while_kafka_responds_to_others() -> None:
+    assert not TimeLimit(responded_at=6).is_exceeded(0, 0, now=9)
+    assert TimeLimit(responded_at=6).is_exceeded(0, 0, now=11)
+    assert not TimeLimit(responded_at=6, failed_at=8).is_exceeded(0, 0, now=1000)
+    assert not TimeLimit(responded_at=101, failed_at=100).is_exceeded(0, 0, now=105)
+
+
+@pytest.mark.parametrize("seconds", [2, 12, 25, 55])
+def test_a_slow_broker_causes_only_a_few_repeats(seconds: int) -> None:
+    limit, now, failures, repeats = TimeLimit(responded_at=1e9), 0.0, 0, 0
+    for _ in range(1000):
+        sent_at, now = now, now + seconds
+        if limit.is_exceeded(sent_at, failures, now):
+            failures, repeats = failures + 1, repeats + 1
+        else:
+            failures = 0
+            limit.note_confirmation(sent_at, now)
+
+    assert repeats <= 3
+    later = now + REMEMBER_SECONDS
+    assert limit.is_exceeded(later, 0, later + 11)
+
+
 @pytest.mark.parametrize(
-    ("noted", "committed", "then"),
+    ("wide", "narrow"),
     [
-        (None, None, Progress()),
-        (None, 7, Progress(last=7)),  # the row was lost with its table: numbers go on
-        (5, 5, Progress(last=5, published=5)),  # killed between Kafka's commit and the next transaction
-        (5, 4, Progress(last=5, unsent=5)),  # killed before Kafka's commit
-        (5, None, Progress(last=5, unsent=5)),  # the group's offsets have expired: rather twice than never
-        (5, 9, Progress(last=9, published=5)),  # PostgreSQL lost commits in a fail-over
+        ("bigint", "integer"),
+        ("text", "character varying(30)"),
+        ("character varying(200)", "character varying(30)"),
     ],
 )
-def test_who_takes_over_knows_whether_the_last_batch_is_in_the_topics(
-    noted: int | None, committed: int | None, then: Progress
-) -> None:
-    assert resume(noted, committed) == then
+def test_only_a_wider_column_stores_every_value(wide: str, narrow: str) -> None:
+    assert (can_store(wide, narrow), can_store(narrow, wide)) == (True, False)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
 def test_halving_finds_the_refused_row_and_sends_every_other_one(size: int) -> None:
     for poison in {0, size // 2, size - 1}:
-        left, search, sent, rounds = list(range(size)), Search(), [], 0
+        left, retry, sent, rounds = list(range(size)), Retry(), [], 0
         while left:
             rounds += 1
-            batch = left[: search.limit(1000)]
+            batch = left[: len(retry.select([ROW] * len(left)))]
             if poison not in batch:
                 sent += batch
                 left = left[len(batch) :]
-                search = search.sent(len(batch))
+                retry = retry.confirmed(len(batch), 0.0) or Retry()
             elif len(batch) == 1:
-                left, search = left[1:], Search()
+                left, retry = left[1:], Retry()
             else:
-                search = search.refused(len(batch))
+                retry = retry.refused(Fault.ROW, len(batch), 0.0)
         assert sent == [at for at in range(size) if at != poison]
         assert rounds <= 25
 
@@ -84,7 +104,6 @@ def test_halving_finds_the_refused_row_and_sends_every_other_one(size: int) -> N
         (KafkaError.INVALID_RECORD, Fault.ROW),
         (KafkaError.TOPIC_AUTHORIZATION_FAILED, Fault.TOPIC),
         (KafkaError.UNKNOWN_TOPIC_OR_PART, Fault.TOPIC),
-        # After an abort the next transaction fails once more with this; no row is to blame.
         (KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, Fault.OTHER),
         (KafkaError.INVALID_PRODUCER_ID_MAPPING, Fault.OTHER),
         (KafkaError.NOT_ENOUGH_REPLICAS, Fault.OTHER),
@@ -128,15 +147,15 @@ def test_records_that_are_sent_together_fit_into_one_request(
 
 
 def test_parked_types_wait_longer_each_time() -> None:
-    paused, now, waits = UnwritableTopics(), 100.0, []
-    for _ in range(8):
-        paused.pause("order", now)
-        assert paused.now(now) == ("order",)
+    owned, now, waits = OwnedStripe(0, retries={"order": Retry()}), 100.0, []
+    for _ in range(10):
+        owned.retries["order"] = owned.retries["order"].refused(Fault.TOPIC, 1, now)
+        assert owned.held_types() == {"order"}
         before = now
-        while paused.now(now):
-            now += 0.5
+        while owned.due_type(now) is None:
+            now += 0.25
         waits.append(now - before)
-    assert waits[0] == 2.0
+    assert waits[0] == 0.25
     assert waits[-1] == LONGEST_SECONDS
     assert waits == sorted(waits)
 

@@ -6,27 +6,19 @@ Most commands load this module, so what only a few of them need is imported when
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
-from confluent_kafka import TopicCollection
-from confluent_kafka.admin import AclOperation
-
 from outbox_connectors.definition import Definition, TopicSpec
-from outbox_connectors.errors import AccessDenied, Failed, Refused
+from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.destinations.kafka import event_topics, progress
-from outbox_pipeline.destinations.kafka.outages import OutageReporter
-from outbox_pipeline.destinations.kafka.producers import (
-    NO_HISTORY_REMEDY,
-    PlainProducer,
-    StripeProducer,
-    TopicLimits,
-    is_compacted,
-)
-from outbox_pipeline.destinations.protocol import Destination, DestinationNames, NewProducer, Producer
+from outbox_pipeline.destinations.kafka.outages import OutageMonitor, reach_brokers
+from outbox_pipeline.destinations.kafka.producers import KafkaProducer, TopicLimits
+from outbox_pipeline.destinations.protocol import Destination, DestinationNames, Producers, ProgressRecord
 from outbox_pipeline.servers import Connection, OnProgress, time_limits
 from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.plan import (
@@ -39,11 +31,11 @@ from outbox_pipeline.servers.plan import (
     removal_of,
 )
 from outbox_pipeline.servers.postgres import snapshots
-from outbox_pipeline.servers.postgres.row_format import RowFormat
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 # The progress topic is compacted, because only the newest number is needed.
 _PROGRESS_CONFIG = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
+_USUAL_REPLICAS = 3
 _UNDECLARED = "kafka.aggregates does not list it, so it may belong to another pipeline"
 
 
@@ -54,18 +46,29 @@ class KafkaDestination(Destination):
 
     def steps(self, stripes: int) -> Iterator[ProvisioningStep]:
         kafka, name = self.definition.kafka, relay_names(self.definition).progress_topic
-        own = TopicSpec(name, stripes, kafka.defaults.replication_factor, _PROGRESS_CONFIG)
 
         def plan(spec: TopicSpec) -> ObjectPlan:
-            live = topics.inspect(kafka, [spec.name])[spec.name]
-            planned = event_topics.plan(live, spec, add_partitions=spec is own)
-            if spec is own and planned.state is State.BLOCKED:  # no change affects the batch numbers
-                return replace(planned, state=State.DIFFERENT, why="", remedy="")
-            return planned
+            return event_topics.plan(topics.inspect(kafka, [spec.name])[spec.name], spec)
 
-        for spec in [*kafka.aggregates.values(), own]:
+        def read_progress_spec() -> TopicSpec:
+            brokers = len(open_administrator(kafka).read_metadata(time_limits.KAFKA_ADMIN).brokers)
+            replicas = max(kafka.defaults.replication_factor, min(brokers, _USUAL_REPLICAS))
+            return TopicSpec(name, stripes, replicas, _PROGRESS_CONFIG)
+
+        def plan_progress() -> ObjectPlan:
+            live = topics.inspect(kafka, [name])[name]
+            planned = event_topics.plan(live, read_progress_spec(), add_partitions=True)
+            # The objections and warnings of that plan concern events, and this topic has none.
+            state = State.DIFFERENT if planned.state is State.BLOCKED else planned.state
+            return replace(planned, state=state, why="", remedy="", warnings=())
+
+        def change_progress(planned: ObjectPlan) -> None:
+            event_topics.create_or_alter(kafka, read_progress_spec(), planned)
+
+        for spec in kafka.aggregates.values():
             change = partial(event_topics.create_or_alter, kafka, spec)
             yield ProvisioningStep(event_topics.KIND, spec.name, partial(plan, spec), change)
+        yield ProvisioningStep(event_topics.KIND, name, plan_progress, change_progress)
 
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterator[tuple[str, str, RemovalStep]]:
         for name in _declared_topics(shards):
@@ -92,19 +95,29 @@ class KafkaDestination(Destination):
 
         registration.refuse_other_form(self.definition, None)
 
-    def admit(self, stripes: int, *, transactions: bool | None) -> None:
-        if not self.definition.keeps_history:
-            _refuse_transactions(self.definition, transactions)
+    def admit(self) -> None:
+        reach_brokers(self.definition.kafka, time_limits.KAFKA_ADMIN)
 
-        name = relay_names(self.definition).progress_topic
-        found = topics.inspect(self.definition.kafka, [name])[name]
-        if found is None or found.partitions < stripes:
-            have = f"has {found.partitions} partitions for {stripes} stripes" if found else "is missing"
-            raise Failed(have, where=f"topic {name}", remedy="run outboxctl relay --init")
-        _check_rights(self.definition, name)
+    def read_progress(self) -> dict[int, ProgressRecord]:
+        return progress.read(self.definition)
 
-    def read_last_published(self, stripes: int, seconds: float) -> dict[int, int]:
-        return progress.read_last_published(self.definition, stripes, seconds)
+    def read_risks(self) -> Iterator[Finding]:
+        from outbox_connectors import checks
+
+        kafka, live = self.definition.kafka, event_topics.read_retentions(self.definition)
+        yield from checks.retention(self.definition) or checks.retention(self.definition, live)
+
+        specs = {spec.name: spec for spec in (kafka.defaults, *kafka.aggregates.values(), *live)}
+        compacted = [
+            name for name, spec in specs.items() if "compact" in spec.config.get("cleanup.policy", "")
+        ]
+        if compacted:
+            cause = (
+                f"compaction is enabled for {some_of(compacted)}. A frozen worker or broker can repeat an "
+                "older value after a newer one, and a compacted topic then keeps the older value"
+            )
+            advice = "let readers compare a version number in the payload, or use cleanup.policy=delete"
+            yield Finding("relay_compacted_topic", Severity.WARNING, cause, NextStep(advice))
 
     @snapshots.repeated_after_rewrite
     def count_published(self, conn: Connection) -> int:
@@ -116,20 +129,17 @@ class KafkaDestination(Destination):
             return sum(1 for _ in find_in_outbox(conn, self.definition, published))
 
     @contextmanager
-    def open_producers(self, on_progress: OnProgress, *, transactions: bool | None) -> Iterator[NewProducer]:
+    def open_producers(self, on_progress: OnProgress) -> Iterator[Producers]:
         limits = TopicLimits(self.definition.kafka)
-        may_use_transactions = transactions is None and self.definition.keeps_history
-
-        def list_topics() -> list[str]:
-            return [*limits.topics(), relay_names(self.definition).progress_topic]
-
-        def new_producer(stripe: int, row_format: RowFormat) -> Producer:
-            if transactions or (may_use_transactions and limits.compacted):
-                return StripeProducer(stripe, row_format, limits, outages)
-            return PlainProducer(stripe, row_format, limits, outages, allow_compacted=transactions is False)
-
-        with OutageReporter(self.definition.kafka, list_topics, on_progress) as outages:
-            yield new_producer
+        with (
+            OutageMonitor(self.definition.kafka, on_progress) as outages,
+            closing(progress.ProgressWriter(self.definition, on_progress)) as writer,
+        ):
+            yield Producers(
+                lambda _, row_format: KafkaProducer(row_format, limits, outages),
+                outages.is_cut_off,
+                writer.write,
+            )
 
     def route(self, event: OutboxEvent) -> dict[str, str]:
         return {"topic": self.definition.kafka.topic_of(event.aggregate_type)}
@@ -140,38 +150,3 @@ class KafkaDestination(Destination):
 
 def _declared_topics(shards: Sequence[Definition]) -> list[str]:
     return list(dict.fromkeys(spec.name for shard in shards for spec in event_topics.specs(shard)))
-
-
-def _refuse_transactions(definition: Definition, transactions: bool | None) -> None:
-    """Raise Refused if a relay that deletes published rows would use transactions.
-
-    A broker can abort a transaction that it has reported as committed (KAFKA-20734).
-    """
-    if transactions:
-        raise Refused(
-            "Kafka can lose a committed transaction, and with outbox.rows: deleted no copy would be left",
-            where=definition.source,
-            remedy="set outbox.rows: kept and run outboxctl relay --init, or leave out --transactions on",
-        )
-
-    specs = (*definition.kafka.aggregates.values(), definition.kafka.defaults)
-    compacted = [spec.name for spec in specs if is_compacted(spec.config)]
-    if compacted and transactions is None:
-        problem = "is compacted, so it needs transactions, which outbox.rows: deleted does not allow"
-        raise Refused(problem, where=f"topic {compacted[0]}", remedy=NO_HISTORY_REMEDY)
-
-
-def _check_rights(definition: Definition, topic: str) -> None:
-    # When Kafka refuses a transaction, it does not name the topic, so the rows would seem to be the cause.
-    admin = open_administrator(definition.kafka)
-    asked = admin.client.describe_topics(TopicCollection([topic]), include_authorized_operations=True)
-    allowed = admin.wait(
-        asked[topic], time_limits.KAFKA_ADMIN, "DESCRIBE", f"topic {topic}"
-    ).authorized_operations
-    missing = [one.name for one in (AclOperation.READ, AclOperation.WRITE) if one not in (allowed or (one,))]
-    if missing:
-        raise AccessDenied(
-            f"Kafka refuses {' and '.join(missing)}",
-            where=f"topic {topic}",
-            remedy="grant these operations",
-        )

@@ -27,7 +27,7 @@ from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
-from outbox_pipeline.servers.state.relay_names import RelayNames
+from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 KIND = "topic"
 # Lowering one of these settings deletes stored events, or makes Kafka refuse events that it used to accept.
@@ -212,6 +212,8 @@ def read_cluster(definition: Definition) -> ClusterTopics:
         return ClusterTopics(brokers)
     with Reader(definition.kafka) as reader:
         names = reader.list_topics(re.compile(".+"))
+    # Delivery does not depend on the relay's progress topic.
+    names = [name for name in names if name != relay_names(definition).progress_topic]
     of_connect = _read_topic_states(definition, [name for name in names if _CONNECT_TOPIC.search(name)])
     return ClusterTopics(
         brokers,

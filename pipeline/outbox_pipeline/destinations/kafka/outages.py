@@ -1,48 +1,97 @@
-"""Say why a relay's worker is waiting for Kafka.
+"""Find out why a relay's worker is waiting for Kafka, and decide how long a request may wait.
 
 A producer retries in the background, and reports a broker that is down or a refused login only to an
-`error_cb`. The relay's producers cannot have one (see `producers`), so a separate client finds the reason.
+`error_cb`. The relay's producers cannot have one (see `producers`), so a new client tries to reach Kafka:
+
+- If Kafka responds, only one connection, broker or topic has a problem. The request is given up at its time
+  limit, and its rows are sent again by a new producer.
+- If Kafka does not respond, a new producer would only cause duplicates. The worker is then cut off, and the
+  request waits until Kafka is back or another worker can take over the stripe.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from math import inf
 from threading import Event, Lock, Thread
 from typing import Final
 
+from confluent_kafka.admin import TopicMetadata
+
 from outbox_connectors.definition import Kafka
-from outbox_connectors.errors import AccessDenied, Failed, OutboxError, Unreachable
-from outbox_pipeline.destinations.protocol import Fault, RefusedBatch
+from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.service import backoff
 from outbox_pipeline.servers import OnProgress
-from outbox_pipeline.servers.kafka import open_administrator, place, topics
+from outbox_pipeline.servers.kafka import open_administrator, place
 
+# Kafka replaces a silent leader after 9 seconds (broker.session.timeout.ms).
+FIRST_LIMIT_SECONDS: Final = 10.0
+LONGEST_LIMIT_SECONDS: Final = 160.0
+REMEMBER_SECONDS: Final = 300.0  # for how long a slow confirmation raises the limit
 SLOW_SECONDS: Final = 5.0  # how long a producer may wait before the reason is looked for
-UNEXPLAINED_SECONDS: Final = 30.0  # after this time, a wait is reported even if no reason was found
 CHECK_SECONDS: Final = 2.0  # between two checks
-ANSWER_SECONDS: Final = 5.0  # for the brokers' answer to the separate client
+ANSWER_SECONDS: Final = 5.0  # for the brokers' answer to the new client
 
 
-class OutageReporter:
-    """Prints each reason for an outage once, and prints its end. Shared by a worker's stripes.
+def reach_brokers(kafka: Kafka, seconds: float) -> Mapping[str, TopicMetadata]:
+    """Check that a broker responds at the address that it advertises, and return the visible topics.
 
-    It runs a thread for the duration of a `with` block, and contacts Kafka only when a producer is slow.
+    The bootstrap address can work while these do not. Raises Unreachable after `seconds` for each of the two.
+    """
+    brokers = open_administrator(kafka).read_metadata(seconds).brokers.values()
+    addresses = (
+        f"[{one.host}]:{one.port}" if ":" in str(one.host) else f"{one.host}:{one.port}" for one in brokers
+    )
+    advertised = replace(kafka, client={**kafka.client, "bootstrap.servers": ",".join(addresses)})
+    return open_administrator(advertised).read_metadata(seconds).topics
+
+
+@dataclass(slots=True)
+class TimeLimit:
+    """How long a worker's requests may wait for their confirmation. Times come from the monotonic clock."""
+
+    responded_at: float = -inf  # when a new client last reached Kafka
+    failed_at: float = -inf  # when a new client last failed to
+    raised_to: float = 0.0
+    raised_until: float = -inf
+
+    def is_exceeded(self, sent_at: float, failures: int, now: float) -> bool:
+        """Return whether to give up a request. Its limit doubles with each earlier failure."""
+        limit = backoff.delay(failures + 1, FIRST_LIMIT_SECONDS, LONGEST_LIMIT_SECONDS)
+        if now < self.raised_until:
+            limit = max(limit, self.raised_to)
+
+        # The time starts again after an outage, so that the producer can reconnect.
+        since = max(sent_at, self.failed_at)
+        return self.responded_at > since and now - since > limit
+
+    def note_confirmation(self, sent_at: float, now: float) -> None:
+        """Give later requests more time if this one took long, so that a slow broker causes few repeats."""
+        seconds = now - max(sent_at, self.failed_at)
+        if seconds > FIRST_LIMIT_SECONDS:
+            self.raised_to = min(2 * seconds, LONGEST_LIMIT_SECONDS)
+            self.raised_until = now + REMEMBER_SECONDS
+
+
+class OutageMonitor:
+    """Checks Kafka while a producer is waiting, and logs each outage and its end. Thread-safe.
+
+    It runs a thread for the duration of a `with` block.
     """
 
-    def __init__(
-        self, kafka: Kafka, list_topics: Callable[[], Sequence[str]], on_progress: OnProgress
-    ) -> None:
-        """`list_topics` returns the topics that the producers write to."""
-        self._kafka, self._list_topics, self._on_progress = kafka, list_topics, on_progress
-        self._reported_remedies: set[str] = set()
-        self._waiting_since: dict[int, float] = {}  # by stripe
-        self._reported: OutboxError | None = None
+    def __init__(self, kafka: Kafka, on_progress: OnProgress) -> None:
+        self.time_limit = TimeLimit()
+        self.topics: Mapping[str, TopicMetadata] = {}  # as of the last successful check
+        self._kafka, self._on_progress = kafka, on_progress
+        self._outage: str | None = None  # its remedy, because the text of an error varies between attempts
+        self._confirmed_at = -inf
         self._lock = Lock()
-        self._stopped = Event()
+        self._check_wanted, self._stopped = Event(), Event()
         self._thread = Thread(target=self._run, name="kafka-outages", daemon=True)
 
-    def __enter__(self) -> OutageReporter:
+    def __enter__(self) -> OutageMonitor:
         self._thread.start()
         return self
 
@@ -51,91 +100,40 @@ class OutageReporter:
         # No client should outlive the interpreter, but the user's `oauth_cb` may never return.
         self._thread.join(2 * ANSWER_SECONDS)
 
-    @contextmanager
-    def waiting(self, stripe: int) -> Iterator[None]:
-        """Note that the producer of a stripe waits for Kafka until the block ends.
+    def is_cut_off(self) -> bool:
+        """Return whether neither the producers nor a new client get a response from Kafka."""
+        return self._outage is not None
 
-        The wait continues after an error for which the worker sends the same batch again, such as a time-out.
-        """
-        with self._lock:
-            self._waiting_since.setdefault(stripe, time.monotonic())
+    def request_check(self) -> None:
+        self._check_wanted.set()
 
-        try:
-            yield
-        except Exception as error:
-            if not _is_retried(error):
-                self.forget(stripe)
-            raise
-
-        self.forget(stripe)
-        with self._lock:
-            if self._reported is not None and not self._is_slow():
-                self._reported = None
-                self._on_progress(f"{place(self._kafka)}: answers again")
-
-    def forget(self, stripe: int) -> None:
-        """Note that the producer of a stripe no longer waits."""
-        with self._lock:
-            self._waiting_since.pop(stripe, None)
-
-    def report_once(self, problem: OutboxError) -> None:
-        """Print a problem that delays no event, unless one with the same remedy was printed before."""
-        with self._lock:
-            if problem.remedy not in self._reported_remedies:
-                self._reported_remedies.add(problem.remedy)
-                self._on_progress(str(problem))
+    def note_confirmation(self, sent_at: float, now: float) -> None:
+        self._confirmed_at = now
+        self.time_limit.note_confirmation(sent_at, now)
+        self._set_outage(None)
 
     def _run(self) -> None:
         while not self._stopped.wait(CHECK_SECONDS):
-            with self._lock:
-                is_slow = self._is_slow()
-                is_unexplained = self._reported is None and self._is_slow(UNEXPLAINED_SECONDS)
-            if not is_slow:
-                continue
+            if self._check_wanted.is_set() or self.is_cut_off():
+                self._check_wanted.clear()
+                self._check()
 
-            if (problem := _find_problem(self._kafka, self._list_topics())) is not None:
-                self._report(problem)
-            elif is_unexplained:
-                cause = f"the brokers respond, but have not confirmed a batch for {UNEXPLAINED_SECONDS:.0f} s"
-                remedy = "check their logs, and that each partition has min.insync.replicas replicas in sync"
-                self._report(OutboxError(cause, where=place(self._kafka), remedy=remedy))
+    def _check(self) -> None:
+        try:
+            self.topics = reach_brokers(self._kafka, ANSWER_SECONDS)
+        except OutboxError as error:
+            self.time_limit.failed_at = time.monotonic()
+            # Open connections can work while a new one fails, for example after a change of password.
+            if self.time_limit.failed_at - self._confirmed_at > FIRST_LIMIT_SECONDS:
+                self._set_outage(error)
+        else:
+            self.time_limit.responded_at = time.monotonic()
+            self._set_outage(None)
 
-    def _report(self, problem: OutboxError) -> None:
+    def _set_outage(self, error: OutboxError | None) -> None:
         with self._lock:
-            # The text of an error varies from one attempt to the next, but its remedy does not.
-            is_new = self._reported is None or problem.remedy != self._reported.remedy
-            # Open connections can work while a new one fails, so the producers may have gone on meanwhile.
-            if is_new and self._is_slow():
-                self._reported = problem
-                self._on_progress(f"{problem}; the rows wait in the outbox")
-
-    def _is_slow(self, seconds: float = SLOW_SECONDS) -> bool:
-        return any(time.monotonic() - since > seconds for since in self._waiting_since.values())
-
-
-def _is_retried(error: Exception) -> bool:
-    if isinstance(error, RefusedBatch):
-        return error.fault is Fault.OTHER
-    return isinstance(error, Unreachable)
-
-
-def _find_problem(kafka: Kafka, names: Sequence[str]) -> OutboxError | None:
-    """Return why a new client gets no answer from Kafka, or which of these topics lacks a leader."""
-    described = {}
-    try:
-        admin = open_administrator(kafka)
-        admin.read_metadata(ANSWER_SECONDS)
-        with suppress(AccessDenied, Failed):  # the producers report these themselves
-            described = topics.describe(admin, names, ANSWER_SECONDS)
-    except OutboxError as error:
-        # A copy: its traceback would keep the client, which would go on trying to connect.
-        return OutboxError(error.problem, where=error.where, remedy=error.remedy)
-
-    for name, topic in described.items():
-        leaderless = [part.id for part in topic.partitions if part.leader is None] if topic else []
-        if leaderless:
-            remedy = "start a broker that has an in-sync replica of it"
-            return OutboxError(
-                f"partition {leaderless[0]} has no leader", where=f"topic {name}", remedy=remedy
-            )
-    return None
+            if error is not None and error.remedy != self._outage:
+                self._on_progress(f"{error}; the rows wait in the outbox")
+            elif error is None and self.is_cut_off():
+                self._on_progress(f"{place(self._kafka)}: answers again")
+            self._outage = error.remedy if error else None

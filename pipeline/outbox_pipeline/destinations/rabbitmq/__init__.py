@@ -22,7 +22,7 @@ from outbox_pipeline.destinations.protocol import (
     Destination,
     DestinationNames,
     DestinationSource,
-    NewProducer,
+    Producers,
 )
 from outbox_pipeline.destinations.rabbitmq.message import routing_key_of
 from outbox_pipeline.servers import OnProgress
@@ -63,18 +63,19 @@ class RabbitMQDestination(Destination):
         delete = partial(client.call, broker, client.ExchangeClient.delete)
         yield client.KIND, broker.exchange, RemovalStep(partial(client.plan_removal, broker), delete)
 
-    def admit(self, stripes: int, *, transactions: bool | None) -> None:
+    def admit(self) -> None:
         _require_pika()
         from outbox_pipeline.destinations.rabbitmq import client
 
         client.require_writable(self._broker)
 
     @contextmanager
-    def open_producers(self, on_progress: OnProgress, *, transactions: bool | None) -> Iterator[NewProducer]:
+    def open_producers(self, on_progress: OnProgress) -> Iterator[Producers]:
         from outbox_pipeline.destinations.rabbitmq.producer import ExchangeProducer, SharedExchange
 
         with closing(SharedExchange(self._broker, self.definition.pipeline, on_progress)) as exchange:
-            yield lambda stripe, _: ExchangeProducer(exchange, stripe, self.definition.outbox.header_columns)
+            header_columns = self.definition.outbox.header_columns
+            yield Producers(lambda stripe, _: ExchangeProducer(exchange, stripe, header_columns))
 
     def route(self, event: OutboxEvent) -> dict[str, str]:
         return {
@@ -88,7 +89,7 @@ class RabbitMQDestination(Destination):
         parts = (("exchange", self._broker.exchange),)
         return DestinationNames(RabbitMQ.name, (RabbitMQ.name,), "queue", parts, (behind, NextStep(step)))
 
-    def risks(self) -> Iterator[Finding]:
+    def read_risks(self) -> Iterator[Finding]:
         broker, management = self._broker, urlsplit(self._broker.management_url)
         for key, host, plain, scheme in (
             ("url", broker.host, not broker.tls, "amqps"),

@@ -36,7 +36,6 @@ from outbox_connectors.errors import DefinitionError, Failed, Unreachable
 from outbox_connectors.record import Row
 from outbox_pipeline.destinations.protocol import (
     UNROUTABLE,
-    Abandoned,
     BrokenRows,
     Producer,
     UnconfirmedBatch,
@@ -334,47 +333,43 @@ class SharedExchange:
 class ExchangeProducer(Producer):
     """Publishes the batches of one stripe on a dedicated RabbitMQ channel."""
 
-    hands_over_unsent = True
-
     def __init__(self, exchange: SharedExchange, stripe: int, header_columns: Sequence[str]) -> None:
         super().__init__()
         self._header_columns = header_columns
         self._exchange, self._stripe = exchange, stripe
-        self._batch = 0
-        self._delivered: set[str] = set()  # ids already delivered from the current batch
-        self._sent: set[str] = set()  # ids of the current batch that the broker may have received
+        self._sent: set[str] = set()  # unconfirmed ids that the broker may have received
         self._window = 1
 
-    def release(self) -> None:
+    def close(self) -> None:
+        super().close()
         self._exchange.forget(self._stripe)
 
-    def send(self, rows: Sequence[Row], n: int) -> None:
+    def send(self, rows: Sequence[Row], failures: int) -> Sequence[Row]:
         """Publish `rows` and wait until RabbitMQ has confirmed every row and routed it to a queue.
 
-        A retry with the same number skips the rows that were already delivered.
-
         Raises BrokenRows if some rows cannot be routed or sent. Raises UnconfirmedBatch if confirmations are
-        missing. Raises Abandoned if the relay worker is no longer waiting for this call to finish.
+        missing.
         """
-        if n != self._batch:
-            self._batch, self._delivered, self._sent = n, set(), set()
+        if not rows:
+            return ()
         try:
             self._exchange.require_queues()
         except Unreachable as error:
             raise self._unconfirmed(error) from error
-        before = len(self._delivered)
-        for waiting in rounds(row for row in rows if row.id not in self._delivered):
+
+        for waiting in rounds(rows):
             routing_key = self._exchange.broker.routing_key
             messages = [row_message(row, routing_key, self._header_columns) for row in waiting]
             _refuse(rows, {one.message_id: cause for one in messages if (cause := why_unsendable(one))})
             while messages:
-                if self.abandoned.is_set():
-                    raise Abandoned("the worker has stopped waiting")
+                if self.closed.is_set():
+                    return ()
                 some, messages = messages[: self._window], messages[self._window :]
                 confirms = self._exchange.connection.publish(self._stripe, some)
                 self.sent_again += len(confirms.sent & self._sent)
                 self._sent |= confirms.sent
-                self._delivered |= confirms.delivered
+                self._sent.difference_update(confirms.delivered, confirms.undeliverable)
+                self.confirmed += confirms.delivered
                 if confirms.error is not None:
                     self._window = 1
                 elif len(some) == self._window:
@@ -382,15 +377,16 @@ class ExchangeProducer(Producer):
                 _refuse(rows, confirms.undeliverable)
                 if confirms.error is not None:
                     rejected = len(confirms.sent - confirms.delivered)
-                    raise self._unconfirmed(confirms.error, len(self._delivered) - before, rejected)
+                    raise self._unconfirmed(confirms.error, len(self.confirmed), rejected)
         self._exchange.report_success(self._stripe)
+        return ()
 
     def _unconfirmed(self, error: Unreachable, delivered: int = 0, rejected: int = 0) -> UnconfirmedBatch:
-        if not self.abandoned.is_set():
+        if not self.closed.is_set():
             self._exchange.report_failure(self._stripe, error)
         return UnconfirmedBatch(error.problem, delivered=delivered, rejected=rejected)
 
 
 def _refuse(rows: Sequence[Row], causes: Mapping[str, str]) -> None:
     if causes:
-        raise BrokenRows([(at, causes[row.id]) for at, row in enumerate(rows) if row.id in causes])
+        raise BrokenRows([(row, causes[row.id]) for row in rows if row.id in causes])

@@ -88,12 +88,8 @@ class RelayNames:
 
     @property
     def progress_topic(self) -> str:
-        """The topic that records how far the relay has published, with one partition per stripe."""
+        """The topic in which a running relay writes its batch numbers, with one partition per stripe."""
         return f"{self.pipeline}.relay"
-
-    def transactional_id(self, stripe: int) -> str:
-        """Return a stripe's Kafka `transactional.id`, which lets a new producer fence its predecessor."""
-        return f"{self.pipeline}.relay.{stripe}"
 
     def qualified(self, name: str) -> sql.Identifier:
         return sql.Identifier(self.schema, name)

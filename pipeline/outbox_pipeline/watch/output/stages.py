@@ -310,9 +310,7 @@ def _topics(facts: Facts) -> list[Stage]:
         return [_absent(3, "topic", name, facts.sample.kafka) for name in names]
     ends = kafka.totals()
     shown = sorted(ends)[:TOPICS_SHOWN]
-    # The end offsets also count the marker with which Kafka ends each transaction, if the relay uses any.
-    counted = " so far, including any transaction markers" if relayed(facts) else " so far"
-    stages = [Stage(3, "topic", name, "", count(ends[name], "record") + counted) for name in shown]
+    stages = [Stage(3, "topic", name, "", count(ends[name], "record") + " so far") for name in shown]
     return stages + [
         Stage(3, "topic", name, "missing", "", Severity.WARNING) for name in kafka.missing_topics
     ]

@@ -37,9 +37,7 @@ class UnreadExpiry:
             for loss in (*open_losses, *filter(None, map(ExpiredRecords.of, closed)))
         }
 
-        relay = sample.postgres.relay
-        transactional = self._definition.connect.exactly_once or bool(relay and relay.set_up)
-
+        transactional = self._definition.connect.exactly_once
         gaps = []
         for group in sample.kafka.groups:
             for loss in self._detect_losses(sample.kafka, group, sample.at, transactional=transactional):
