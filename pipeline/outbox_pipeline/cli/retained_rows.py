@@ -50,6 +50,9 @@ def replay_(
     give. In a compacted topic, replaying only older events would overwrite newer ones. For such topics,
     --until is ignored, and --id also publishes the newest event with the same key.
 
+    If an id is unknown, or the relay has not published its event yet, the command publishes nothing and
+    exits 1.
+
     The user, selection, time and reason are recorded in the table OUTBOX_replay, where OUTBOX is the name of
     the outbox table.
     """
@@ -59,6 +62,8 @@ def replay_(
         relayed = publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
         identity.refuse_copy(pipeline, ask_connect=not relayed)
 
+        if selection.ids:
+            replay.check_ids(pipeline, selection.ids)
         selection = replay.add_newest_of_keys(pipeline, selection)
         published = replay.replay(pipeline, selection, reason, rate=rate, dry_run=dry_run)
 

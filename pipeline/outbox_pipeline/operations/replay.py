@@ -24,6 +24,7 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed, UsageError
 from outbox_connectors.record import Record, Row
 from outbox_connectors.shared.text.formatting import RunningTotal
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.connect.client import ConnectClient
@@ -140,6 +141,28 @@ def replay(
 
     conn.execute(statements.compose("replay_end", **log), {"events": sent, "id": entry_id})
     return sent
+
+
+def check_ids(pipeline: Pipeline, ids: Sequence[EventId]) -> None:
+    """Raise Failed unless each id has a row that can be replayed, and Refused if a privilege is missing."""
+    conn, definition, names = pipeline.conn, pipeline.definition, relay_names(pipeline.definition)
+    tables = _find_tables_with_published_events(conn, definition, names)
+    preflight.check_table_rights(conn, names.schema, dict.fromkeys(tables, ("SELECT",)))
+
+    shape = outbox_shape.read(conn, definition.outbox)
+    shape.require("outboxctl replay --id", "id")
+    unknown = [str(event_id) for event_id in dict.fromkeys(ids)]
+    for table in tables:
+        query = shape.statement("replay_find_unknown", table=names.qualified(table))
+        unknown = [event_id for (event_id,) in conn.execute(query, {"ids": unknown})]
+
+    if unknown:
+        raise Failed(
+            f"no published row is kept for {some_of(unknown)}, so nothing was replayed",
+            where=f"outbox {definition.outbox.table}",
+            remedy="check each id with outboxctl trace. The row may have been deleted, or the event may "
+            "not have been published yet",
+        )
 
 
 def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:

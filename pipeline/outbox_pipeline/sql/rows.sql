@@ -110,6 +110,12 @@ CREATE TABLE IF NOT EXISTS {replay_log} (
 -- Log the number of events that a replay has published.
 UPDATE {replay_log} SET events = %(events)s WHERE id = %(id)s
 
+-- name: replay_find_unknown
+-- Read which of the given ids have no row in a table.
+SELECT given.id
+FROM unnest(%(ids)s::text[]) AS given (id)
+WHERE NOT EXISTS (SELECT FROM {table} AS o WHERE o.{id} = given.id::{id_type})
+
 -- name: replay_read_rows
 -- Read the rows of a selection in the order of their positions, or of their times; reads the whole table unless ids are given.
 SELECT

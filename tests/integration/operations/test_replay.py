@@ -67,3 +67,19 @@ def test_the_outbox_is_read_until_a_relay_has_become_its_publisher(relayed: Rela
     relayed.write(5)
     done = relayed.run("--json", "replay", "--since", "2020-01-01T00:00:00Z", "--reason", "x", "--dry-run")
     assert json.loads(done.out)["events"] == 5, done.err
+
+
+def test_one_unknown_id_fails_the_whole_replay(relayed: Relayed) -> None:
+    relayed.write(1)
+    relayed.carry()
+    relayed.write(1)
+    (known, waiting), unknown = relayed.written, str(UUID(int=7))
+
+    for wrong, *options in ([unknown], [waiting], [unknown, "--id", known], [unknown, "--dry-run"]):
+        failed = relayed.run("--json", "replay", "--reason", "test", "--id", wrong, *options)
+        error = str(failed.document()["error"])
+        assert (failed.code, wrong in error, known in error) == (1, True, False)
+    assert len(relayed.read()) == 1
+
+    done = relayed.run("replay", "--reason", "test", "--id", known, "--id", known.upper())
+    assert (done.code, len(relayed.read())) == (0, 2)
