@@ -13,6 +13,10 @@ from outbox_pipeline.operations import identity, reshard, switch, take_over
 from outbox_pipeline.servers.postgres import slots
 
 _START_RELAY = "the relay is the publisher now: start outboxctl relay"
+_START_WATCH = (
+    "the connector is the publisher now: stop the relay's service, and run outboxctl watch as a service. "
+    "The watch sends heartbeats and compares the outbox with Kafka"
+)
 _STEPS = {
     "relay": "move published rows to the history table, stop the connector, drop its slot",
     "cdc": "stop the relay's workers, create a slot, let the relay publish the earlier rows, "
@@ -55,7 +59,8 @@ def switch_(
     interrupted, run it again.
 
     After switching with --to relay, start the relay yourself by running outboxctl relay. With --to cdc,
-    the command stops the relay's workers and starts the connector for you.
+    the command stops the relay's workers and starts the connector for you. Then stop the relay's service,
+    and start outboxctl watch.
 
     Use --to relay --published to take over a table from your own poller. Stop the poller first. The rows that
     the poller has already published are moved to the table OUTBOX_legacy. Kafka Connect is not needed.
@@ -86,7 +91,7 @@ def switch_(
             rows = switch.move_to_relay(pipeline, delivered_until=delivered_until)
         else:
             rows = switch.move_to_cdc(pipeline)
-    line = _START_RELAY if publisher == "relay" else "the connector is the publisher now"
+    line = _START_RELAY if publisher == "relay" else _START_WATCH
     return CommandResult({"publisher": publisher, "rows": rows}, [line])
 
 

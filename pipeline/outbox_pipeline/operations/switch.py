@@ -181,6 +181,7 @@ def check_to_cdc(pipeline: Pipeline) -> None:
     Raises Refused if:
 
     - outbox rows are waiting behind a dead letter, because the connector would never publish them;
+    - a relay is running, and this role may not terminate its sessions;
     - the connector's records would differ from the relay's;
     - `apply` would be unable to create an object, or privileges, topics or disk space are missing.
 
@@ -193,6 +194,7 @@ def check_to_cdc(pipeline: Pipeline) -> None:
     provision.check(pipeline, error=Refused)
     if is_relayed(pipeline):
         _refuse_waiting_rows(pipeline, "relay_count_blocked")
+        check_may_stop_workers(pipeline.conn, relay_names(definition))
     _check_preconditions(pipeline)
 
 
@@ -449,13 +451,34 @@ def _keep_connector(pipeline: Pipeline) -> int:
     return 0
 
 
+def check_may_stop_workers(conn: Connection, names: RelayNames) -> None:
+    """Raise Refused if a relay is running, and this role may not terminate its sessions. Changes nothing."""
+    protected = conn.execute(statements.get("switch_find_protected_worker"), {"lock": names.lock}).fetchone()
+    if protected is None:
+        return
+
+    relay_role, is_superuser, own_role = protected
+    alternative = f"have a superuser run: GRANT pg_signal_backend TO {own_role}"
+    if is_superuser:
+        alternative = "run the command as a superuser"
+    raise Refused(
+        f"the relay is running as role {relay_role}, and role {own_role} may not terminate its sessions",
+        where=f"table {names.schema}.{names.outbox}",
+        remedy=f"stop the relay and run the command again, or {alternative}",
+    )
+
+
 @contextmanager
 def keep_workers_out(conn: Connection, names: RelayNames) -> Iterator[None]:
-    """Terminate the relay workers' database sessions and lock the workers out until the context exits."""
+    """Terminate the relay workers' database sessions and lock the workers out until the context exits.
+
+    Raises Refused if this role may not terminate them.
+    """
     lock = {"lock": names.lock}
     for _ in backoff.pace_attempts(WORKERS_EXIT_SECONDS, 0.05):
         if next(iter(conn.execute(statements.get("switch_block_relay_start"), lock)))[0]:
             break
+        check_may_stop_workers(conn, names)
         conn.execute(statements.get("switch_end_workers"), lock)
     else:
         raise Failed("the relay's workers keep reconnecting", remedy="stop the relay first")

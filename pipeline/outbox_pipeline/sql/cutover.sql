@@ -133,6 +133,22 @@ WHERE locktype = 'advisory' AND objsubid = 2 AND objid = 0 AND pid <> pg_backend
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
     AND classid::bigint = (hashtext(%(lock)s)::bigint & 4294967295)
 
+-- name: switch_find_protected_worker
+-- Read the role of a relay worker that the current role may not terminate, by the rules of pg_terminate_backend.
+SELECT worker.rolname, worker.rolsuper, quote_ident(current_user)
+FROM pg_locks
+JOIN pg_stat_activity USING (pid)
+JOIN pg_roles AS worker ON worker.oid = usesysid
+WHERE locktype = 'advisory' AND objsubid = 2 AND objid = 0 AND pid <> pg_backend_pid()
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND classid::bigint = (hashtext(%(lock)s)::bigint & 4294967295)
+    AND NOT CASE
+        WHEN worker.rolsuper THEN current_setting('is_superuser')::boolean
+        ELSE pg_has_role(worker.oid, 'USAGE') OR pg_has_role('pg_signal_backend', 'USAGE')
+    END
+ORDER BY worker.rolsuper DESC
+LIMIT 1
+
 -- name: switch_read_cutover
 -- Read the cutover position, up to which the relay publishes; NULL when no switch is running.
 SELECT until_position FROM {settings}
