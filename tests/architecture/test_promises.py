@@ -339,6 +339,7 @@ AUDIT_FIELDS = {
     "unexpected",
     "unknown",
     "unknown_count",
+    "waiting",
     "written",
     "written_off",
 }

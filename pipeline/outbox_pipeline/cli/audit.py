@@ -85,7 +85,7 @@ def audit_(
     """Compare the event ids in the outbox, the topics and an inbox.
 
     Exits 5 if an event is missing from the topics, or if a hanging Kafka transaction blocks consumers.
-    Exits 4 if the delivery of an event could not be verified.
+    Exits 4 if the delivery of an event could not be verified, or if the relay has yet to publish an event.
 
     With --inbox, also reports what the consumer did with each delivered event. Exits 5 if an event is missing
     from the inbox. Exits 4 if an event is a dead letter, has an unknown type or has not been processed yet.
@@ -227,6 +227,7 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
     if not report.limits:
         always |= {"duplicated": report.duplicated, "unexpected": report.unexpected}
     others = {
+        "waiting": report.waiting,
         "pruned": report.pruned,
         "superseded": report.superseded,
         "unknown": report.unknown,
@@ -248,6 +249,9 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
             f"{report.in_flight:,} of the missing events may still arrive, because the publisher has not "
             "confirmed them. See outboxctl status"
         )
+    if report.waiting:
+        waiting = formatting.count(report.waiting, "event is", "events are")
+        yield output.warning_line(f"{waiting} still waiting in the outbox. {report.why_waiting}")
     if report.unknown:
         yield output.warning_line(
             f"could not verify the delivery of {formatting.count(report.unknown, 'event')}. The outbox keeps "

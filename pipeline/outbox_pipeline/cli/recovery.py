@@ -50,9 +50,8 @@ from outbox_pipeline.watch.past.gap_files import GapFiles
 @click.option(
     "--settle",
     type=FiniteRange(min=0),
-    default=recover.SETTLE_SECONDS,
-    show_default=True,
-    help="Maximum number of seconds to wait for the connector to confirm the events in flight.",
+    help="Maximum number of seconds to wait for the events in flight.  "
+    f"[default: {recover.SETTLE_SECONDS:.0f}, or {recover.RELAY_SETTLE_SECONDS:.0f} with the relay]",
 )
 @click.option(
     "--include-unknown",
@@ -67,7 +66,7 @@ def recover_(
     invocation: Invocation,
     since: str | None,
     rate: float,
-    settle: float,
+    settle: float | None,
     include_unknown: bool,
     delivered_until: int | None,
     moved: bool,
@@ -82,6 +81,8 @@ def recover_(
     Delivery then resumes, and all rows are audited. The audit determines the exit code, and reports how many
     events have an unknown delivery status. The command also exits 5 if the slot or the connector has failed
     again during the recovery. In that case, or if the command is interrupted, run it again.
+
+    Events that the relay has yet to publish are left to the relay, and are reported as waiting (exit code 4).
 
     An externally managed connector is not started automatically. The command prints instructions and exits 3.
     Start the connector, then run the command again.

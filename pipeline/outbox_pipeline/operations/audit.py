@@ -20,6 +20,7 @@ from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.errors import ExitCode, Failed, UsageError
 from outbox_connectors.findings import Finding
 from outbox_connectors.record import time_text
+from outbox_connectors.shared.text.formatting import count
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import delivery, spool
@@ -27,6 +28,7 @@ from outbox_pipeline.operations.spool import Spool, open_spool
 from outbox_pipeline.provision import preflight
 from outbox_pipeline.reconciliation import Comparison, Outcome, ReasonCode, Reconciler, compare
 from outbox_pipeline.reconciliation.hanging_transactions import find_hanging
+from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.reconciler import KEEP_HISTORY
 from outbox_pipeline.reconciliation.records import RecordIds
 from outbox_pipeline.relay import dead_letters, relay_objects
@@ -62,6 +64,7 @@ class AuditReport:
     delivered: int = 0
     missing: int = 0  # not on Kafka when the audit stopped waiting
     in_flight: int = 0  # those of the missing that the publisher has not confirmed yet
+    waiting: int = 0  # still in the outbox of a relay, and therefore not missing
     superseded: int = 0  # not in a compacted topic, which has a later record of the key
     unknown: int = 0  # not found, and may have been delivered; retention is one reason
     written_off: int = 0
@@ -74,15 +77,16 @@ class AuditReport:
     reasons: tuple[str, ...] = ()  # why rows are missing or unknown, where that is known
     gaps: tuple[Gap, ...] = ()  # those still open after the audit
     why_open: str = ""
+    why_waiting: str = ""
     limits: str = ""  # a caveat about the counts, if the destination could not be read
     hanging: Finding | None = None  # about Kafka transactions that block the consumers
 
     @property
     def exit_code(self) -> ExitCode:
-        """Return CRITICAL if an event was not delivered or consumers are blocked, WARNING if in doubt."""
+        """Return CRITICAL if an event is missing or consumers are blocked, WARNING if any is unverified."""
         if self.missing or self.hanging:
             return ExitCode.CRITICAL
-        return ExitCode.WARNING if self.unknown or self.gaps else ExitCode.OK
+        return ExitCode.WARNING if self.unknown or self.waiting or self.gaps else ExitCode.OK
 
     def document(self) -> dict[str, Any]:
         return {
@@ -91,6 +95,7 @@ class AuditReport:
             "missing": self.missing_ids,
             "missing_count": self.missing,
             "in_flight": self.in_flight,
+            "waiting": self.waiting,
             "superseded": self.superseded,
             "unknown": self.unknown_ids,
             "unknown_count": self.unknown,
@@ -184,7 +189,7 @@ def audit(
             lock_holder=holder,
             on_progress=pipeline.on_progress,
         ) as comparison:
-            report = _read_report(comparison)
+            report = _read_report(pipeline, comparison)
             records.note_expired(comparison)
             decided = [gap for gap in checkable_gaps or () if _is_decided(pipeline, gap, comparison, records)]
             with suppress(*_MAY_NOT_WRITE):
@@ -235,18 +240,43 @@ def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _
     return set(event_ids).isdisjoint(str(row.id) for row in unresolved) and records.cover(event_ids)
 
 
-def _read_report(comparison: Comparison) -> AuditReport:
-    counts = comparison.status
+def _read_waiting(pipeline: Pipeline, comparison: Comparison) -> PositionSet:
+    """Return the rows that the relay has yet to publish; none unless it is known to be the publisher."""
+    if comparison.status.in_flight:
+        with suppress(psycopg.errors.InsufficientPrivilege):
+            if publisher.read_current(pipeline.conn, pipeline.definition) is publisher.Publisher.RELAY:
+                return comparison.read_unarchived()
+    return PositionSet()
+
+
+def _explain_waiting(pipeline: Pipeline) -> str:
+    """Return why the relay has not published some rows, and what to do."""
+    conn, definition = pipeline.conn, pipeline.definition
+    reasons = []
+    if not publisher.relay_runs(conn, definition):
+        reasons.append("No relay is running: start outboxctl relay")
+    with suppress(psycopg.errors.InsufficientPrivilege):
+        if blocked := dead_letters.count_blocked(conn, definition):
+            reasons.append(f"Dead letters block {count(blocked, 'event')} until you retry or discard them")
+    return ". ".join(reasons) or "The relay is running: see its log and outboxctl status"
+
+
+def _read_report(pipeline: Pipeline, comparison: Comparison) -> AuditReport:
+    counts, waiting = comparison.status, _read_waiting(pipeline, comparison)
+    in_flight = counts.in_flight - len(waiting)
+    missing = comparison.numbers(Outcome.MISSING, Outcome.IN_FLIGHT) - waiting
     return AuditReport(
         written=comparison.written,
         delivered=counts.delivered,
-        missing=counts.missing + counts.in_flight,
-        in_flight=counts.in_flight,
+        missing=counts.missing + in_flight,
+        in_flight=in_flight,
+        waiting=len(waiting),
+        why_waiting=_explain_waiting(pipeline) if waiting else "",
         superseded=counts.superseded,
         unknown=counts.unknown,
         written_off=counts.written_off,
         duplicated=comparison.duplicated,
-        missing_ids=delivery.first_ids(comparison.rows(Outcome.MISSING, Outcome.IN_FLIGHT), MAX_LISTED),
+        missing_ids=delivery.first_ids(comparison.session().read_batches(missing), MAX_LISTED),
         unknown_ids=delivery.first_ids(comparison.rows(Outcome.UNKNOWN), MAX_LISTED),
         reasons=delivery.reasons(counts),
     )

@@ -74,6 +74,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 # A working connector confirms within this time: Connect stores offsets, and then Debezium confirms them,
 # every offset.flush.interval.ms, which is 60 s by default.
 SETTLE_SECONDS = 150.0
+RELAY_SETTLE_SECONDS = 10.0
 PREVIEW_SECONDS = 10.0
 _UNFINISHED = Gap(RECOVERY_UNFINISHED, "a recovery was unfinished")
 _NOT_RESUMED = "not_resumed"  # the code of a gap
@@ -430,7 +431,7 @@ def recover(
     since: datetime | None = None,
     delivered_until: int | None = None,
     rate: float = missing_rows.RATE,
-    settle_seconds: float = SETTLE_SECONDS,
+    settle_seconds: float | None = None,
     include_unknown: bool = False,
     moved: bool = False,
 ) -> RecoveryResult:
@@ -445,8 +446,8 @@ def recover(
     TransactionStaysOpen, the connectors and their offsets are as they were.
 
     It holds the pipeline's lock, for which it waits up to two minutes. It publishes up to `rate` events per
-    second, and gives a running publisher `settle_seconds` to confirm its rows. `include_unknown` also
-    publishes rows that may have been delivered.
+    second, and gives a running publisher `settle_seconds` to confirm its rows; the default depends on the
+    publisher. `include_unknown` also publishes rows that may have been delivered.
     """
     conn, definition = pipeline.conn, pipeline.definition
     pipeline = replace(pipeline, recovering=True)
@@ -460,6 +461,8 @@ def recover(
         if moved:
             origin.record(conn, definition)
         relayed = switch.is_relayed(pipeline)
+        if settle_seconds is None:
+            settle_seconds = RELAY_SETTLE_SECONDS if relayed else SETTLE_SECONDS
         if not relayed:
             # This writes only if the relay is still stored as the publisher.
             publisher.store_connector(conn, definition, publisher.Why.RECOVERED)
@@ -532,7 +535,7 @@ def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePo
 def _verify(
     pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
 ) -> AuditReport:
-    """Audit all rows. If the checkpoint has kept some from being published, publish them and audit again.
+    """Audit all rows. If the first comparison may have overlooked some, publish them and audit again.
 
     An audit also writes: it stores what is still missing, and may close the gaps.
     """
@@ -543,7 +546,8 @@ def _verify(
 
     has_missing_rows = bool(report.missing_ids) and report.missing > report.in_flight
     has_wanted_unknown_rows = missing.include_unknown and bool(report.unknown_ids)
-    if missing.resume_at is None or not (has_missing_rows or has_wanted_unknown_rows):
+    was_complete = missing.resume_at is None and not missing.relayed  # a relay was not waited for
+    if was_complete or not (has_missing_rows or has_wanted_unknown_rows):
         return report
 
     pipeline.on_progress("the audit has found further rows that are not on Kafka")
@@ -571,7 +575,8 @@ def _publish_beside_publisher(
     """
     pipeline.on_progress("comparing the rows with the topics")
     cause = recovery.cause if recovery.code == EVENTS_MISSING else "not delivered"
-    rows = missing.find(pipeline, wait=settle_seconds)
+    # A relay's history already shows which rows it has published, so there is no confirmation to wait for.
+    rows = missing.find(pipeline, wait=0.0 if missing.relayed else settle_seconds)
     if rows and not missing.relayed:
         _record_unseen_fault(pipeline)
 
@@ -591,7 +596,7 @@ def preview(
 ) -> list[EventId]:
     """Return the ids that a recovery would publish, as far as that is known now. Changes nothing.
 
-    It waits up to PREVIEW_SECONDS for the rows in flight of each shard that is not broken. While a shard is
+    It waits up to PREVIEW_SECONDS for the rows in flight of each working connector. While a shard is
     broken, delivery waits for the preview too, so only the rows that a recovery compares first are compared.
     """
     definition = pipeline.definition
@@ -607,7 +612,7 @@ def preview(
     ids: list[EventId] = []
     for shard in definition.shards:
         broken = shard in recovery.broken_shards
-        wait = 0.0 if broken else PREVIEW_SECONDS
+        wait = 0.0 if broken or switch.is_relayed(pipeline) else PREVIEW_SECONDS
         with compare(
             definition,
             since=since,

@@ -22,6 +22,7 @@ from psycopg import sql
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import time_text
+from outbox_connectors.shared.text import formatting
 from outbox_pipeline import sql as statements
 from outbox_pipeline.reconciliation import expiry, kept_rows
 from outbox_pipeline.reconciliation.checkpoint import MAX_BIGINT, Checkpoint, Mark, TopicProgress
@@ -38,7 +39,7 @@ from outbox_pipeline.reconciliation.status import (
     ReasonCode,
     ReconciliationStatus,
 )
-from outbox_pipeline.servers import Connection, OnProgress, postgres
+from outbox_pipeline.servers import Connection, OnProgress, postgres, time_limits
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 from outbox_pipeline.servers.postgres import shard_layout, snapshots
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters
@@ -79,6 +80,14 @@ class Comparison:
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
         """Yield the rows with these outcomes in batches, in the order in which they were written."""
         return self._rows.read_batches(self.numbers(*outcomes))
+
+    def read_unarchived(self) -> PositionSet:
+        """Return the rows in flight that were in the outbox table at the snapshot, and not in the history."""
+        numbers = self.checkpoint.in_flight
+        if not numbers:
+            return numbers
+        groups = self._rows.read_groups(numbers.first, numbers.last, only=numbers, as_of=inf)
+        return PositionSet.union(group.numbers for group in groups if not group.archived)
 
     def session(self, conn: Connection | None = None) -> Rows:
         """Return the compared rows. Another session, `conn`, sees those of them that are still the same."""
@@ -146,7 +155,7 @@ def compare(
     TableRewritten, also inside the block: see `snapshots.repeated_after_rewrite`.
 
     With `resume_at`, the rows that its checkpoint has decided are left out, and so are the records that it
-    has read. `on_progress` is told how far a long reading has come.
+    has read. `on_progress` is told how far a long reading has come, and what a long wait is for.
 
     It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
     row is in flight. With `on_records` the whole topics are read, also `other_topics`, and it gets the
@@ -380,7 +389,7 @@ class ComparisonRun:
         )
         checkpoint.relayed = not final and round_.is_relayed()
 
-        deadline = inf
+        deadline, next_line = inf, time_limits.FIRST_LINE
         for attempt, _ in enumerate(poll_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):
             rows.refresh()
             rows.state = replace(rows.state, sequence=sequence)  # the rows must keep their numbers
@@ -394,7 +403,8 @@ class ComparisonRun:
 
             deadline = min(deadline, time.monotonic() + wait)  # only the first round sets it
             awaited = (checkpoint.in_flight & self._wanted) - self._delivered_earlier
-            if not awaited - self._stored.positions(Outcome.MISSING):
+            awaited -= self._stored.positions(Outcome.MISSING)
+            if not awaited:
                 break
             if time.monotonic() >= deadline and (
                 attempt >= REREADS or not self._retention_overtook(kafka, mark)
@@ -402,8 +412,19 @@ class ComparisonRun:
                 self._judge_passed(round_, mark)
                 break
 
+            waited = time.monotonic() - (deadline - wait)
+            if next_line <= waited < wait:
+                self._report_wait(len(awaited), waited, wait)
+                next_line = waited + time_limits.NEXT_LINE
+
         checkpoint.advance_compared_until()
         return self._conclude()
+
+    def _report_wait(self, events: int, waited: float, limit: float) -> None:
+        if self._on_progress:
+            action = "the relay to publish" if self._checkpoint.relayed else "the connector to confirm"
+            awaited = f"{action} {formatting.count(events, 'event')}"
+            self._on_progress(f"waiting for {awaited}: {waited:.0f} s of at most {limit:.0f}")
 
     def _judge_passed(self, round_: Round, mark: Mark) -> None:
         """Judge the rows that the stored checkpoint has decided, even if the slot is behind them now."""

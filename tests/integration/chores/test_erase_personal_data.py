@@ -126,7 +126,7 @@ def test_a_dead_letter_of_the_relay_and_the_rows_behind_it(untouched: Pipeline) 
 
     with service(shop, "relay"):
         until(lambda: verdict(shop).startswith("relay_dead_letters"), "the relay runs")
-        assert len(shop.run("--json", "audit", "--settle", "1").document()["missing"]) == 2
+        assert shop.run("--json", "audit", "--settle", "1").document()["waiting"] == 2
         execute(shop, DELETE_ROWS)
         assert tables_with(shop.site.database, ERASED) == set()
         until(lambda: verdict(shop) == "ok", "the alarm ends")

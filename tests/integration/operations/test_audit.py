@@ -40,8 +40,8 @@ def test_the_books_of_an_outbox_with_a_history(relayed: Relayed) -> None:
     relayed.write(3)
     done = relayed.run("--json", "audit", "--settle", "0")
     document = json.loads(done.out)
-    assert done.code == ExitCode.CRITICAL
-    assert set(document["missing"]) == relayed.written.keys() - known.keys()
+    assert done.code == ExitCode.WARNING
+    assert (document["missing"], document["waiting"]) == ([], 3)
     assert (document["duplicated"], document["unexpected"]) == (0, 0)
     produce(relayed, str(uuid.uuid4()))
     relayed.run("replay", "--id", next(iter(known)), "--reason", "a copy")
@@ -100,7 +100,7 @@ def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
             on_purpose("UPDATE outbox SET occurred_at = now() + interval '1 day' WHERE mod(position, 2) = 0")
         )
     books = audited(relayed)
-    assert (books.written, books.delivered, books.missing) == (900, 500, 400)
+    assert (books.written, books.delivered, books.waiting) == (900, 500, 400)
 
 
 def test_what_a_consumer_has_not_applied(relayed: Relayed) -> None:
