@@ -19,7 +19,7 @@ FILES = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")
 FOREIGN = {
     "invocation.py": "--pythonpath --settings",  # of manage.py
     "definition_file.py": "--volumes",
-    "event_topics.py": "--add-config --alter --bootstrap-server",
+    "event_topics.py": "--add-config --alter --bootstrap-server --partitions",
     "groups.py": "--bootstrap-server --max-messages --offset --property",
     "hanging_transactions.py": "--bootstrap-server --command-config --isolation-level --max-messages "
     "--max-transaction-timeout --offset --property --start-offset --timeout-ms",

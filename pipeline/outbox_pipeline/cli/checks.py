@@ -15,6 +15,7 @@ from outbox_pipeline.cli.options import all_findings_option
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.cli.provision import open_for_provisioning, set_up_relay
 from outbox_pipeline.cli.secret_options import connection_string
+from outbox_pipeline.connect import identity
 from outbox_pipeline.operations import doctor as examination
 from outbox_pipeline.operations import failover_check as failover
 from outbox_pipeline.operations.doctor import Report
@@ -55,7 +56,9 @@ def _examine_setup(definition: Definition) -> Report:
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
     with open_for_provisioning(definition) as pipeline:
-        if publisher.read_current(pipeline.conn, definition) is publisher.Publisher.RELAY:
+        current = publisher.read_current(pipeline.conn, definition)
+        awaits_relay = current is None and identity.is_meant_for_relay(pipeline.conn, definition)
+        if awaits_relay or current is publisher.Publisher.RELAY:
             return examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
         return examination.examine(pipeline)
 

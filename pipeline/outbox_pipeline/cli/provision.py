@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -37,11 +38,12 @@ from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import identity
 from outbox_pipeline.provision import auxiliary, delivery_check, external_connector, newer_servers
 from outbox_pipeline.provision import destroy as destruction
-from outbox_pipeline.provision.pipeline import awaits_operator
+from outbox_pipeline.provision.pipeline import awaits_operator, refuse_blocked
 from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.servers.plan import Plan, Removal, State
 from outbox_pipeline.servers.postgres.positions import APPLY
 from outbox_pipeline.servers.state import origin, publisher
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 _COLOURS = {State.PRESENT: "green", State.MISSING: "yellow", State.DIFFERENT: "yellow", State.BLOCKED: "red"}
 
@@ -107,7 +109,7 @@ def _plan(definition: Definition, add_partitions: bool) -> Plan:
     """Compare the definition with the objects of whoever publishes the outbox: connector or relay."""
     with open_for_provisioning(definition, only_look=definition.has_kafka) as pipeline:
         if not definition.has_kafka or _is_relayed(pipeline):
-            return set_up_relay(pipeline, dry_run=True)
+            return set_up_relay(pipeline, dry_run=True, add_partitions=add_partitions)
         return provision.plan(pipeline, add_partitions=add_partitions)
 
 
@@ -172,18 +174,17 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
     If connect.managed_by is set to external, the command prints the connector's configuration for you to
     deploy. It exits 3 as long as the connector is not reading its slot.
 
+    If the relay publishes the outbox, the command updates the relay's tables and topics instead, and does not
+    need Kafka Connect. A running relay is paused while partitions are added.
+
     For a RabbitMQ pipeline, the command creates the outbox, the relay's tables and the exchange.
     """
     definition = invocation.load_definition()
     with open_for_provisioning(definition) as pipeline:
-        identity.refuse_copy(pipeline)
-
-        if not definition.has_kafka:
-            _note_newer_servers(pipeline)
-            comparison = set_up_relay(pipeline, dry_run=dry_run)
-            if dry_run:
-                return CommandResult(comparison.document(), _plan_lines(comparison), comparison.exit_code)
-            return _apply_result(comparison)
+        relayed = publisher.read_current(pipeline.conn, definition) is publisher.Publisher.RELAY
+        identity.refuse_copy(pipeline, ask_connect=not relayed)
+        if relayed:
+            return _apply_for_relay(pipeline, dry_run=dry_run, add_partitions=add_partitions)
 
         if dry_run:
             comparison = provision.plan(pipeline, add_partitions=add_partitions)
@@ -211,8 +212,22 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
         return _apply_result(done, delivery)
 
 
-def _note_newer_servers(pipeline: Pipeline) -> None:
-    client = pipeline.client if pipeline.definition.has_kafka else None
+def _apply_for_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool) -> CommandResult:
+    _note_newer_servers(pipeline, ask_connect=False)
+    if pipeline.definition.has_kafka:
+        pipeline.on_progress(
+            "note: the relay publishes this outbox, so no connector is set up. Restart the relay if you have "
+            "changed the definition. To use a connector instead, see outboxctl switch --help"
+        )
+
+    comparison = set_up_relay(pipeline, dry_run=dry_run, add_partitions=add_partitions)
+    if dry_run:
+        return CommandResult(comparison.document(), _plan_lines(comparison), comparison.exit_code)
+    return _apply_result(comparison)
+
+
+def _note_newer_servers(pipeline: Pipeline, *, ask_connect: bool = True) -> None:
+    client = pipeline.client if ask_connect else None
     for finding in newer_servers.check(pipeline.conn, client):
         pipeline.on_progress(f"note: {finding.cause}")
 
@@ -252,19 +267,29 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
     return CommandResult(document, lines, ExitCode.DIFFERENT)
 
 
-def set_up_relay(pipeline: Pipeline, *, dry_run: bool) -> Plan:
-    """Plan or create the objects of a pipeline that only the relay can publish.
+def set_up_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool = False) -> Plan:
+    """Plan or create the objects of a pipeline that the relay publishes.
 
     These include the destination's, so its broker is asked too. Creating them waits up to two minutes for the
     pipeline's lock, commits each change, and returns the states from before the changes.
     """
+    from outbox_pipeline.operations import switch
     from outbox_pipeline.relay import relay_objects  # imports the whole relay
 
     conn, definition = pipeline.conn, pipeline.definition
-    options = relay_objects.read_current_options(conn, definition)
+    options = replace(relay_objects.read_current_options(conn, definition), add_partitions=add_partitions)
     if dry_run:
         return relay_objects.plan(conn, definition, options)
-    return relay_objects.init(conn, definition, options, on_progress=output.print_progress)
+
+    with ExitStack() as paused:
+        planned = relay_objects.plan(conn, definition, options).objects if add_partitions else ()
+        if event_topics.adds_partitions(planned):
+            # A running producer would use the old number for minutes, and then move keys while events flow.
+            # A worker that has lost its session continues with new producers.
+            refuse_blocked(planned)
+            paused.enter_context(pipeline.hold_lock())
+            paused.enter_context(switch.keep_workers_out(conn, relay_names(definition)))
+        return relay_objects.init(conn, definition, options, on_progress=output.print_progress)
 
 
 def _apply_result(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:

@@ -73,11 +73,11 @@ def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
     return Refused(
         f"is not the database of pipeline {definition.pipeline}, so nothing was changed: {reason}",
         where=f"database {definition.postgres.database}",
-        remedy=advice(relayed=_is_relayed(conn, definition)),
+        remedy=advice(relayed=is_meant_for_relay(conn, definition)),
     )
 
 
-def _is_relayed(conn: Connection, definition: Definition) -> bool:
+def is_meant_for_relay(conn: Connection, definition: Definition) -> bool:
     """Return whether a relay publishes this outbox, or is set up for it and has not started yet."""
     stored = publisher.read_stored(conn, definition)
     if stored is None:  # a relay's first start stores it, and so does a switch

@@ -198,8 +198,12 @@ class Destination(ABC):
         self.definition = definition
 
     @abstractmethod
-    def steps(self, stripes: int) -> Iterable[ProvisioningStep]:
-        """Return the steps that create its objects, after the relay's objects in PostgreSQL."""
+    def steps(self, stripes: int, *, add_partitions: bool, has_publisher: bool) -> Iterable[ProvisioningStep]:
+        """Return the steps that create its objects, after the relay's objects in PostgreSQL.
+
+        Existing event topics get more partitions only with `add_partitions`. Until the outbox
+        `has_publisher`, no step may advise `apply`, which would create a connector.
+        """
 
     @abstractmethod
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterable[tuple[str, str, RemovalStep]]:

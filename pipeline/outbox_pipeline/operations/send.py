@@ -64,7 +64,9 @@ def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -
         return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
     problem = " ".join((error.diag.message_primary or str(error)).split())
     if isinstance(error, psycopg.errors.UndefinedTable):
-        return Failed(problem, where=place, remedy="run outboxctl apply")
+        return Failed(
+            problem, where=place, remedy="run outboxctl apply, or for a relay outboxctl relay --init"
+        )
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         return AccessDenied(
             problem, where=place, remedy="connect as one of outbox.writers, or add this role there"

@@ -70,6 +70,7 @@ class SetUpOptions:
 
     stripes: int
     notify: bool = True  # create a trigger that notifies the workers; without it they poll
+    add_partitions: bool = False  # to existing event topics; no worker may run meanwhile
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +119,9 @@ def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Pla
     objects = tuple(step.plan() for step in _steps(Pipeline(conn, definition), options))
     if not definition.has_kafka:
         return Plan(objects)
-    # With Kafka, `apply` is for the connector, and refuses an outbox that the relay publishes.
+    if options.add_partitions:
+        return Plan(objects, "outboxctl apply --add-partitions")
+    # With Kafka, `apply` would create a connector if the relay has never run.
     return Plan(objects, "outboxctl relay --init" if options.notify else "outboxctl relay --init --no-notify")
 
 
@@ -210,7 +213,11 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
     for wanted in indexes.history_indexes(outbox) if definition.keeps_history else ():
         yield index_step(pipeline, wanted)
     yield from monitoring_steps(pipeline)
-    yield from destination_of(definition).steps(options.stripes)
+    yield from destination_of(definition).steps(
+        options.stripes,
+        add_partitions=options.add_partitions,
+        has_publisher=publisher.read_current(conn, definition) is not None,
+    )
 
 
 def _columns_step(pipeline: Pipeline) -> ProvisioningStep:

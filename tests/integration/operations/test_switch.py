@@ -172,7 +172,7 @@ def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:
     with pipeline.site.admin() as conn:
         relay_objects.init(conn, pipeline.site.definition, relay_objects.SetUpOptions(2), on_progress=print)
     stayed = pipeline.run("switch", "--to", "cdc")
-    assert (stayed.code, stayed.out) == (0, "the connector is the publisher now\n"), stayed.err
+    assert (stayed.code, "the connector is the publisher now" in stayed.out) == (0, True), stayed.err
     pipeline.run("send", "order", "1", "Placed", "{}")
     with pipeline.site.admin() as conn:
         assert (
@@ -195,4 +195,5 @@ def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:
     assert relayed.document()["published"] == 1
     books = pipeline.run("--json", "audit").document()
     assert (books["written"], books["missing_count"], books["duplicated"]) == (2, 0, 0)
-    assert pipeline.run("apply", "--no-wait").code == ExitCode.REFUSED
+    assert pipeline.run("apply", "--no-wait").code == ExitCode.OK
+    assert not pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE slot_name = {slot}")

@@ -44,11 +44,12 @@ class KafkaDestination(Destination):
 
     unsupported: ClassVar[Mapping[str, str]] = {}
 
-    def steps(self, stripes: int) -> Iterator[ProvisioningStep]:
+    def steps(self, stripes: int, *, add_partitions: bool, has_publisher: bool) -> Iterator[ProvisioningStep]:
         kafka, name = self.definition.kafka, relay_names(self.definition).progress_topic
 
         def plan(spec: TopicSpec) -> ObjectPlan:
-            return event_topics.plan(topics.inspect(kafka, [spec.name])[spec.name], spec)
+            live = topics.inspect(kafka, [spec.name])[spec.name]
+            return event_topics.plan(live, spec, add_partitions=add_partitions, advise_apply=has_publisher)
 
         def read_progress_spec() -> TopicSpec:
             brokers = len(open_administrator(kafka).read_metadata(time_limits.KAFKA_ADMIN).brokers)

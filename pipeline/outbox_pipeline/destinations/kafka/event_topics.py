@@ -37,6 +37,7 @@ _NARROWED_BY_CHANGE = frozenset({"cleanup.policy", "delete.retention.ms"})
 # Debezium's and Confluent's images, in Strimzi and in MSK Connect.
 _CONNECT_TOPIC: Final = re.compile(r"connect.*(config|offset|status)", re.IGNORECASE)
 _KAFKA_TOPICS: Final = ("__consumer_offsets", "__transaction_state")
+_SERVERS: Final = shell.ShellVariable("KAFKA_SERVERS", "set it to the address of a broker")
 _SOURCE: Final = "Kafka docs, replication"
 _ADD_REPLICAS: Final = "add replicas with kafka-reassign-partitions.sh"
 
@@ -49,12 +50,15 @@ def specs(definition: Definition) -> tuple[TopicSpec, ...]:
     return (*definition.kafka.aggregates.values(), *heartbeats)
 
 
-def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False) -> ObjectPlan:
+def plan(
+    live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = False, advise_apply: bool = True
+) -> ObjectPlan:
     """Compare a topic with its specification and return the plan for it. Pure.
 
     The plan is blocked, so that `apply` refuses it, in two cases:
 
     - Partitions must be added and `add_partitions` is not set. Adding them moves keys to other partitions.
+      Without `advise_apply`, the remedy uses Kafka's own tool.
     - Changing a setting could make Kafka delete or refuse events.
 
     Extra partitions and a different replication factor are left unchanged.
@@ -67,12 +71,13 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
     if live.partitions < spec.partitions:
         changes.insert(0, FieldChange("partitions", str(live.partitions), str(spec.partitions)))
         if not add_partitions:
+            add = "outboxctl apply --add-partitions" if advise_apply else _add_partitions_command(spec)
             return blocked(
                 KIND,
                 spec.name,
                 f"has {live.partitions} partitions, the definition asks for {spec.partitions}, and adding "
                 "partitions moves keys to other partitions",
-                "wait until consumers have caught up and run apply --add-partitions, or write "
+                f"stop the writers, wait until consumers have caught up and run {add}, or write "
                 f"{live.partitions} in the definition",
                 changes=changes,
             )
@@ -80,7 +85,7 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
         first = narrowing[0]
         alter = shell.command(
             "kafka-configs.sh --bootstrap-server {} --alter --topic {} --add-config {}",
-            shell.ShellVariable("KAFKA_SERVERS", "set it to the address of a broker"),
+            _SERVERS,
             spec.name,
             f"{first.field}={first.want}",
         )
@@ -102,6 +107,23 @@ def plan(live: TopicState | None, spec: TopicSpec, *, add_partitions: bool = Fal
         statement=_statement(spec, {change.field: change.want for change in config}),
         warnings=warnings,
     )
+
+
+def _add_partitions_command(spec: TopicSpec) -> str:
+    return shell.command(
+        "kafka-topics.sh --bootstrap-server {} --alter --topic {} --partitions {}",
+        _SERVERS,
+        spec.name,
+        str(spec.partitions),
+    )
+
+
+def adds_partitions(objects: Iterable[ObjectPlan]) -> bool:
+    """Return whether carrying out these plans would add partitions to an existing topic. Pure."""
+    counts, _ = _requested_changes(
+        planned for planned in objects if planned.kind == KIND and planned.state is State.DIFFERENT
+    )
+    return bool(counts)
 
 
 def create_or_alter(kafka: Kafka, spec: TopicSpec, planned: ObjectPlan) -> None:

@@ -44,7 +44,7 @@ class RabbitMQDestination(Destination):
         assert isinstance(definition.destination, RabbitMQ)
         self._broker = definition.destination
 
-    def steps(self, stripes: int) -> Iterator[ProvisioningStep]:
+    def steps(self, stripes: int, *, add_partitions: bool, has_publisher: bool) -> Iterator[ProvisioningStep]:
         _require_pika()
         from outbox_pipeline.destinations.rabbitmq import client
 

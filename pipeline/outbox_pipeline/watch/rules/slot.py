@@ -76,6 +76,15 @@ def loss_of(slot: Slot) -> tuple[str, str]:
     return reason, _REASONS.get(reason, "the server invalidated it")
 
 
+def _awaits_relay(facts: Facts) -> bool:
+    """Return whether a relay is set up but has never run, and nothing shows that a slot ever existed."""
+    relay = facts.postgres.relay if facts.postgres else None
+    if relay is None or not relay.set_up or relay.stored is not None or relay.unreadable:
+        return False
+    finding = position(facts, PositionCode.SLOT_MISSING)
+    return finding is not None and finding.next_step == SET_UP
+
+
 @VerdictKind(
     "slot_missing",
     "slot",
@@ -97,9 +106,7 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     if postgres is None or finding is None:
         return None
 
-    relay = postgres.relay
-    awaits_relay = relay is not None and relay.set_up and relay.stored is None and not relay.unreadable
-    if awaits_relay and finding.next_step == SET_UP:  # nothing shows that the slot ever existed
+    if _awaits_relay(facts):
         return Diagnosis(
             "no events are being published, because the relay has never run and there is no replication slot",
             NextStep(
@@ -231,7 +238,7 @@ def _due(seconds: float) -> str:
 def publication_missing(facts: Facts) -> Diagnosis | None:
     """Report that the publication does not exist on the server that the connector reads."""
     postgres, names = facts.postgres, facts.names
-    if postgres is None or postgres.publication is not None or facts.read_elsewhere:
+    if postgres is None or postgres.publication is not None or facts.read_elsewhere or _awaits_relay(facts):
         return None
 
     if postgres.server.major >= 18:
