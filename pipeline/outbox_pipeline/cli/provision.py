@@ -284,7 +284,7 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool = Fa
     with ExitStack() as paused:
         planned = relay_objects.plan(conn, definition, options).objects if add_partitions else ()
         if event_topics.adds_partitions(planned):
-            # A running producer would use the old number for minutes, and then move keys while events flow.
+            # A running producer would use the old number at first, and then move keys while events flow.
             # A worker that has lost its session continues with new producers.
             refuse_blocked(planned)
             paused.enter_context(pipeline.hold_lock())

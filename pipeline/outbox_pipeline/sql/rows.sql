@@ -112,9 +112,9 @@ UPDATE {replay_log} SET events = %(events)s WHERE id = %(id)s
 
 -- name: replay_find_unknown
 -- Read which of the given ids have no row in a table.
-SELECT given.id
-FROM unnest(%(ids)s::text[]) AS given (id)
-WHERE NOT EXISTS (SELECT FROM {table} AS o WHERE o.{id} = given.id::{id_type})
+SELECT outboxctl_id
+FROM unnest(%(ids)s::text[]) AS given (outboxctl_id)
+WHERE NOT EXISTS (SELECT FROM {table} WHERE {id} = outboxctl_id::{id_type})
 
 -- name: replay_read_rows
 -- Read the rows of a selection in the order of their positions, or of their times; reads the whole table unless ids are given.
