@@ -32,8 +32,9 @@ from outbox_connectors.connector.versions import (
     has_property,
 )
 from outbox_connectors.definition import Definition, TopicSpec
-from outbox_connectors.findings import Finding, FindingKind, Severity
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.masking import holds_reference
+from outbox_connectors.shared.text.quantities import some_of
 
 __all__ = ["CapturedTable", "Finding", "Severity", "TableColumn", "check", "releases", "retention", "worst"]
 
@@ -193,15 +194,23 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
 
 
-def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Finding]:
+def retention(
+    definition: Definition, live: Sequence[TopicSpec] = (), *, relayed: bool = False
+) -> list[Finding]:
     """Return a warning for each topic that may not keep records longer than the outbox keeps rows.
 
     `outboxctl prune` deletes a row once it is older than `outbox.retention`, but only after finding its
-    record in the topic, unless `outbox.prune_expired` is set. The `live` topics have their settings from the
-    broker.
+    record in the topic, unless `outbox.prune_expired` is set. If the outbox is `relayed`, it is enough that
+    the record was found before it expired. The `live` topics have their settings from the broker.
     """
-    if definition.outbox.prune_expired:
+    if definition.outbox.prune_expired or (relayed and not definition.keeps_history):
         return []
+
+    effect = "a row whose record has expired is never pruned"
+    accept = "let prune believe the checkpoint, with outbox.prune_expired: true"
+    if relayed:
+        effect = "prune has to rely on the checkpoint, and keeps any row whose record expired unverified"
+        accept = "accept this with outbox.prune_expired: true"
 
     findings = []
     for spec in live or (definition.kafka.defaults, *definition.kafka.aggregates.values()):
@@ -212,25 +221,24 @@ def retention(definition: Definition, live: Sequence[TopicSpec] = ()) -> list[Fi
         if expires and re.fullmatch("[0-9]{1,19}", kept) and int(kept) <= outbox_ms:
             cause = (
                 f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.retention "
-                f"({outbox_ms} ms): a row whose record has expired is never pruned"
+                f"({outbox_ms} ms): {effect}"
             )
-            remedy = (
-                f"set its retention.ms well above {outbox_ms}, or outbox.retention below it; "
-                "or let prune believe the checkpoint, with outbox.prune_expired: true"
-            )
+            remedy = f"set its retention.ms well above {outbox_ms}, or outbox.retention below it; or {accept}"
             findings.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
 
         size = spec.config.get("retention.bytes", "-1")
         if expires and re.fullmatch("[0-9]{1,19}", size):
             cause = (
                 f"topic {spec.name} has retention.bytes={size}, so it can remove records that are younger "
-                "than outbox.retention: a row whose record has expired is never pruned"
+                f"than outbox.retention: {effect}"
             )
-            remedy = (
-                "set its retention.bytes to -1, or let prune believe the checkpoint, with "
-                "outbox.prune_expired: true"
-            )
+            remedy = f"set its retention.bytes to -1, or {accept}"
             findings.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
+
+    if hidden := [spec.name for spec in live if not spec.config]:
+        cause = f"the retention of {some_of(hidden)} was not checked, because Kafka denied access"
+        step = NextStep("give this Kafka user DESCRIBE_CONFIGS on the event topics")
+        findings.append(Finding("topics_not_checked", Severity.OK, cause, step))
     return findings
 
 

@@ -278,8 +278,7 @@ def _check_topics(definition: Definition) -> Iterator[Finding]:
         return
 
     yield from event_topics.replica_findings(event_topics.read_cluster(definition))
-    if not checks.retention(definition):  # a topic may have the broker's default
-        yield from checks.retention(definition, event_topics.read_retentions(definition))
+    yield from checks.retention(definition, event_topics.read_retentions(definition))
 
 
 def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:

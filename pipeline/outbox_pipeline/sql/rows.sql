@@ -142,6 +142,10 @@ SELECT
     to_json(CAST(ARRAY[{texts}] AS text[])) AS headers
 FROM {table}
 
+-- name: sample_aggregate_types
+-- Read the aggregate types of a limited number of rows.
+SELECT DISTINCT kind FROM (SELECT {aggregate_type}::text AS kind FROM {table} LIMIT %(rows)s) AS sample
+
 -- name: set_iso_dates
 -- Print dates in ISO style, the only one that psycopg can parse.
 SELECT set_config('DateStyle', 'ISO', false)

@@ -106,9 +106,12 @@ class KafkaDestination(Destination):
         from outbox_connectors import checks
 
         kafka, live = self.definition.kafka, event_topics.read_retentions(self.definition)
-        yield from checks.retention(self.definition) or checks.retention(self.definition, live)
+        declared = checks.retention(self.definition, relayed=True)
+        yield from dict.fromkeys([*declared, *checks.retention(self.definition, live, relayed=True)])
 
-        specs = {spec.name: spec for spec in (kafka.defaults, *kafka.aggregates.values(), *live)}
+        specs = {
+            spec.name: spec for spec in (kafka.defaults, *kafka.aggregates.values(), *live) if spec.config
+        }
         compacted = [
             name for name, spec in specs.items() if "compact" in spec.config.get("cleanup.policy", "")
         ]

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from confluent_kafka import KafkaError, KafkaException
+from psycopg import errors
 
 from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.connector.profile import HEARTBEAT_TOPIC_RETENTION_MS
@@ -22,12 +23,13 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import DEFAULT_TOPIC_LIMIT_BYTES
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.quantities import some_of
-from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.servers.kafka import open_administrator, topics
 from outbox_pipeline.servers.kafka.topic_reader import Reader, topic_pattern
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import FieldChange, ObjectPlan, State, blocked
-from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
+from outbox_pipeline.servers.postgres import outbox_shape
+from outbox_pipeline.servers.state.relay_names import relay_names
 
 KIND = "topic"
 # Lowering one of these settings deletes stored events, or makes Kafka refuse events that it used to accept.
@@ -38,6 +40,7 @@ _NARROWED_BY_CHANGE = frozenset({"cleanup.policy", "delete.retention.ms"})
 _CONNECT_TOPIC: Final = re.compile(r"connect.*(config|offset|status)", re.IGNORECASE)
 _KAFKA_TOPICS: Final = ("__consumer_offsets", "__transaction_state")
 _SERVERS: Final = shell.ShellVariable("KAFKA_SERVERS", "set it to the address of a broker")
+_SAMPLED_ROWS: Final = 100_000
 _SOURCE: Final = "Kafka docs, replication"
 _ADD_REPLICAS: Final = "add replicas with kafka-reassign-partitions.sh"
 
@@ -246,10 +249,40 @@ def read_cluster(definition: Definition) -> ClusterTopics:
 
 
 def read_retentions(definition: Definition) -> list[TopicSpec]:
-    """Return the declared topics that exist, with the broker's settings. Raises Unreachable."""
+    """Return the existing event topics, declared or not, with the broker's settings.
+
+    A topic's `config` is empty if the Kafka user may not read it. Raises Unreachable.
+    """
+    names = _list_event_topics(definition)
+    states = _read_topic_states(definition, names)
+    if not states and len(names) > 1:  # one forbidden topic fails the whole request
+        states = tuple(state for name in names for state in _read_topic_states(definition, [name]))
+
+    configs = {state.name: state.config for state in states}
+    return [replace(definition.kafka.defaults, name=name, config=configs.get(name, {})) for name in names]
+
+
+def _list_event_topics(definition: Definition) -> list[str]:
     kafka = definition.kafka
-    states = _read_topic_states(definition, [spec.name for spec in kafka.aggregates.values()])
-    return [replace(kafka.defaults, name=state.name, config=state.config) for state in states]
+    names = set(list_existing(definition))
+    names -= {relay_names(definition).progress_topic, *heartbeat_topics(definition)}
+
+    if kafka.topic == "{aggregate_type}" and not kafka.only_aggregates:  # every topic of the cluster matches
+        names &= {*kafka.aggregates, *_sample_aggregate_types(definition)}
+    return sorted(names)
+
+
+def _sample_aggregate_types(definition: Definition) -> set[str]:
+    """Read the aggregate types of a limited number of rows, from the outbox and from its history."""
+    names = relay_names(definition)
+    types: set[str] = set()
+    with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:
+        shape = outbox_shape.read_planned(conn, definition.outbox)
+        for table in (names.outbox, names.history):
+            query = shape.statement("sample_aggregate_types", table=names.qualified(table))
+            with suppress(errors.UndefinedTable, errors.UndefinedColumn, errors.InsufficientPrivilege):
+                types.update(name for (name,) in conn.execute(query, {"rows": _SAMPLED_ROWS}))
+    return types
 
 
 def list_existing(definition: Definition) -> list[str]:
@@ -262,9 +295,9 @@ def list_existing(definition: Definition) -> list[str]:
 
 
 def _own_names(definition: Definition, names: Sequence[str]) -> list[str]:
-    kafka, table = definition.kafka, definition.outbox.table
+    kafka = definition.kafka
     named = {spec.name for spec in specs(definition)}
-    named.add(RelayNames(table.schema, table.name, definition.pipeline).progress_topic)
+    named.add(relay_names(definition).progress_topic)
     pattern = topic_pattern(kafka.topic)
     return [
         name for name in names if name in named or (pattern.fullmatch(name) and not kafka.only_aggregates)
