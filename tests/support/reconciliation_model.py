@@ -184,6 +184,9 @@ class ModelRows(Rows):
             numbers = PositionSet.of(row.position for row in rows)
             yield RowGroup(TOPIC, 0, False, numbers, len(rows), min(row.occurred_at for row in rows))
 
+    def read_in_outbox(self, numbers: PositionSet) -> PositionSet:
+        return self.read_existing(numbers)
+
     def read_keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
         rows = (row for position, row in self.servers.rows.items() if position in numbers)
         return (RowKeyAndTime(row.position, row.key, row.occurred_at) for row in rows)

@@ -57,6 +57,17 @@ class LogLine:
     is_warning: bool = False
 
 
+def settle_seconds(previous: ReconciliationStatus | None) -> float:
+    """Return how long the next comparison waits for rows in flight. Pure.
+
+    Waiting repeats the queries ten times a second, which is wasted while a row is blocked.
+    """
+    if previous is None or not previous.in_flight:
+        return SETTLE_SECONDS
+    is_blocked = previous.at - (previous.compared_until or 0.0) > 2 * COMPARE_SECONDS
+    return 0.0 if is_blocked else SETTLE_SECONDS
+
+
 def describe_problem(status: ReconciliationStatus, comparing_since: float) -> str:
     """Return the most important problem in the result of a comparison, with its next step, or "". Pure.
 
@@ -100,7 +111,7 @@ class _Jobs:
             return
 
         try:
-            status = delivery.catch_up(self._reconciler, SETTLE_SECONDS, lambda _: None)
+            status = delivery.catch_up(self._reconciler, settle_seconds(self.report.status), lambda _: None)
         except OutboxError as error:
             self.report = replace(self.report, failures=self.report.failures + 1)
             # The text of an error varies from one attempt to the next, but its remedy does not.

@@ -160,7 +160,10 @@ def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
 def history_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
     """Yield the indexes by which the relay's archived rows are found: by position, by id and by age."""
     history = auxiliary_tables.name(outbox.table, "history")
-    yield from _position_index(outbox, history)
+    if outbox.columns and outbox.columns.position not in ("", outbox.column("id")):
+        yield WantedIndex(history, "position", outbox.columns.position, brin=True)
+    else:
+        yield from _position_index(outbox, history)
     yield WantedIndex(history, "id", outbox.column("id"), brin=False)
     yield WantedIndex(history, "age", "relayed_at", brin=False)
 

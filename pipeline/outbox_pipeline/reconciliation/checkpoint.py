@@ -136,9 +136,10 @@ class Checkpoint:
     template: str = ""  # the `kafka.topic` of the definition
     renamed_after: int = 0  # rows up to this position may have been found under a former template
     late_trigger: LateTrigger | None = None
-    # If writers may take a position long before their INSERT: the recent positions that have no row, and for
-    # each row in flight that has filled one, its position and an LSN after its commit.
+    # The positions at which a row may still appear: those of dead letters and, if writers may take a position
+    # long before their INSERT, the recent ones without a row.
     holes: PositionSet = field(default_factory=PositionSet)
+    # For each row in flight that has filled a hole, its position and an LSN after its commit.
     late: list[list[int]] = field(default_factory=list)
     # For the module `doubt`.
     numbering: list[int] = field(default_factory=list)  # the table's oid, its file, its sequence's file
@@ -320,20 +321,25 @@ class Checkpoint:
             self.topics.setdefault(name, TopicProgress()).former_template = ""
         new = PositionSet.union(by_topic.values())
         self.in_flight |= new - self.positions(*Outcome)
+        self.holes -= new
         self.position = position
 
     def note_holes(self, after: int, by_topic: Mapping[str, PositionSet]) -> None:
-        """Remember which positions above `after` were passed without a row, and forget the older ones."""
+        """Remember which of the recent positions above `after` were passed without a row."""
         oldest = self.position - HOLE_POSITIONS
         passed = PositionSet.of(range(max(after, oldest) + 1, self.position + 1))
-        self.holes = (self.holes - self.holes.up_to(oldest)) | (passed - PositionSet.union(by_topic.values()))
+        self.holes |= passed - PositionSet.union(by_topic.values())
+
+    def keep_holes(self, dead: PositionSet, *, recent_too: bool) -> None:
+        """Make the positions of the `dead` letters the only holes, or keep the recent holes too."""
+        recent = self.holes.within(self.position - HOLE_POSITIONS + 1, self.position)
+        self.holes = dead | recent if recent_too else dead
 
     def add_late_rows(self, by_topic: Mapping[str, PositionSet], lsn: int) -> None:
         """Add rows that have appeared in `holes`. `lsn` must have been read after them."""
         new = PositionSet.union(by_topic.values())
         self.late = [[position, end] for position, end in self.late if position in self.in_flight]
         self.late += [[position, lsn] for position in new]
-        self.holes -= new
         self.add_rows(by_topic, self.position)
 
     def delivered_among(self, numbers: PositionSet) -> PositionSet:

@@ -296,14 +296,23 @@ class Round:
     def add_rows(self, target: Mark) -> None:
         """Add the rows up to the target as in flight, or as many as there is time for."""
         checkpoint = self.checkpoint
-        holes = checkpoint.holes
-        if holes and (filled := self.rows.read_by_topic(holes.first, holes.last, holes)):
-            checkpoint.add_late_rows(filled, self.rows.read_log_end())
+        self._add_late_rows()
 
         while checkpoint.position < target.position:
             self._add_next_rows(target.position)
             if time.monotonic() > self.deadline:
                 break
+
+    def _add_late_rows(self) -> None:
+        """Add the rows that have appeared at positions already passed, such as retried dead letters."""
+        checkpoint, rows = self.checkpoint, self.rows
+        dead = rows.read_dead_letters()
+        holes = checkpoint.holes.up_to(checkpoint.position) - dead
+        if holes and (filled := rows.read_by_topic(holes.first, holes.last, holes)):
+            checkpoint.add_late_rows(filled, rows.read_log_end())
+
+        reused = rows.read_existing(dead - checkpoint.holes)  # another row may have taken the position
+        checkpoint.keep_holes(dead - reused, recent_too=not rows.state.always)
 
     def _add_next_rows(self, limit: int) -> None:
         """Add the rows of the next WINDOW positions as in flight, but none beyond the position `limit`."""
@@ -540,9 +549,15 @@ class Round:
             passed = max(map(checkpoint.passed_position, target.confirmed), default=-MAX_BIGINT)
             candidates = candidates.up_to(passed)
 
+        waiting_count = 0
         for part in candidates.parts(WINDOW if self.rows.state.sequence else MAX_BIGINT):
             in_flight_before = len(checkpoint.in_flight)
-            due, gone = self._find_due(part, target)
+            # Rows can wait for the relay for days. Looking for them in the history would read every row
+            # that has been published since.
+            waiting = self.rows.read_in_outbox(part) if checkpoint.relayed else PositionSet()
+            waiting_count += len(waiting)
+
+            due, gone = self._find_due(part - waiting, target)
             if due or (gone and not checkpoint.relayed):  # their records may be at offsets that count as read
                 skipped, self._skipped = self._skipped, []
                 if self._start_over_if_rewritten(skipped):
@@ -557,8 +572,9 @@ class Round:
             else:
                 checkpoint.set_outcome(Outcome.UNKNOWN, "", ReasonCode.ROW_DELETED, gone, now)
 
-            decided_none = len(checkpoint.in_flight) == in_flight_before
-            if self.deadline < inf and (decided_none or time.monotonic() > self.deadline):
+            # A backlog is not read to its end, but a few blocked rows must not hide a later loss.
+            is_backlog = len(checkpoint.in_flight) == in_flight_before and not 0 < waiting_count < WINDOW
+            if self.deadline < inf and (is_backlog or time.monotonic() > self.deadline):
                 break
 
     def _leave_out_dead_letters(self) -> None:
@@ -567,6 +583,7 @@ class Round:
             dead = self.rows.read_dead_letters() & unresolved
             reused = self.rows.read_existing(dead)  # another row may have taken the position
             self.checkpoint.clear_outcome(dead - reused)
+            self.checkpoint.holes |= dead - reused
 
     def _note_newly_superseded(self) -> None:
         """Decide missing rows again in the topics in which this round has found records."""
@@ -623,6 +640,9 @@ class Round:
 
         Without Kafka, a row that the relay has archived counts as gone, which `judge` takes for delivered.
         """
+        if not numbers:
+            return {}, numbers
+
         due: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         gone = numbers
         for group in self.rows.read_groups(numbers.first, numbers.last, only=numbers, as_of=target.at):

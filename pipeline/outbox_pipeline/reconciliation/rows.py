@@ -367,6 +367,12 @@ class Rows:
             return numbers
         return PositionSet.union(self.read_by_topic(numbers.first, numbers.last, numbers).values())
 
+    def read_in_outbox(self, numbers: PositionSet) -> PositionSet:
+        """Return those of these numbers that have a row in the outbox itself. The history is not read."""
+        outbox = copy(self)
+        outbox._select([self.names.outbox], [], None)
+        return outbox.read_existing(numbers)
+
     def read_keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
         """Yield the time of each row, and its key if that tells its partition (`keyed`)."""
         if not numbers:

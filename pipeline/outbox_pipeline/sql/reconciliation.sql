@@ -61,8 +61,8 @@ WITH ranked AS (
     FROM ({rows}) AS o
     WHERE replace(%(template)s::text, '{{aggregate_type}}', coalesce(kind, '')) = %(topic)s::text
         AND (
-            number BETWEEN %(first)s::bigint AND %(last)s::bigint
-            OR number BETWEEN %(later_first)s::bigint AND %(later_last)s::bigint
+            indexed_number BETWEEN %(first)s::bigint AND %(last)s::bigint
+            OR indexed_number BETWEEN %(later_first)s::bigint AND %(later_last)s::bigint
         )
 ),
 judged AS (
@@ -85,7 +85,7 @@ SELECT array_agg(position) FROM {dead_letter}
 -- Read a digest of the row with a number, or NULL if there is none. An id that is not a UUID can come again, so more than the id counts.
 SELECT min(encode(sha256(textsend(concat_ws(' ', id, CASE WHEN NOT %(only_id)s THEN details END))), 'hex'))
 FROM ({rows}) AS o, concat_ws(' ', key, extract(epoch FROM occurred_at), encode(content, 'hex')) AS details
-WHERE number = %(number)s::bigint
+WHERE indexed_number = %(number)s::bigint
 
 -- name: reconcile_read_groups
 -- Read the numbers of a range of rows, by aggregate type and shard, at most 65,536 in each result row.
@@ -96,7 +96,7 @@ SELECT
     array_agg(number),
     date_part('epoch', min(occurred_at))
 FROM ({rows}) AS o
-WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint
+WHERE indexed_number BETWEEN %(first)s::bigint AND %(last)s::bigint
     AND (%(before)s::float8 IS NULL OR coalesce(relayed_at, occurred_at) < to_timestamp(%(before)s::float8))
     AND (%(only)s::int8multirange IS NULL OR number <@ %(only)s::int8multirange)
 GROUP BY 1, 2, 3, number >> 16
@@ -123,7 +123,7 @@ ORDER BY kind, key, rank DESC
 
 -- name: reconcile_read_next
 -- Read the lowest number of a row above a number.
-SELECT min(number) FROM ({rows}) AS o WHERE number > %(after)s::bigint
+SELECT min(indexed_number) FROM ({rows}) AS o WHERE indexed_number > %(after)s::bigint
 
 -- name: reconcile_read_numbers
 -- Read the numbers of the rows with these ids.
@@ -133,7 +133,7 @@ SELECT array_agg(number) FROM ({rows}) AS o WHERE id = ANY (%(ids)s::{id_type}[]
 -- Read the numbers, keys and times of some rows, at most 65,536 in each result row.
 SELECT array_agg(number), array_agg(CASE WHEN %(keyed)s THEN key END), array_agg(date_part('epoch', occurred_at))
 FROM ({rows}) AS o
-WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
+WHERE indexed_number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
 GROUP BY number >> 16
 
 -- name: reconcile_read_ranks
@@ -151,7 +151,7 @@ SELECT bool_or((SELECT count(*) FROM ({rows_by_id}) AS o WHERE o.id = given.id) 
 -- Read the id, position, aggregate type and key of some rows, in the order in which they were written.
 SELECT id, position, kind, key
 FROM ({rows}) AS o
-WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
+WHERE indexed_number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
 ORDER BY position, occurred_at, number
 
 -- name: reconcile_read_sequence
@@ -258,8 +258,10 @@ SELECT
 
 -- name: reconcile_rows
 -- Present the outbox or its history under the names that the other statements of the reconciliation use.
+-- Search by `indexed_number`: the cast of `number` keeps PostgreSQL from using an index on an integer column.
 SELECT
-    ({number})::bigint AS number, {id} AS id, {aggregate_type}::text AS kind, {aggregate_id}::text AS key,
+    ({number})::bigint AS number, {number} AS indexed_number,
+    {id} AS id, {aggregate_type}::text AS kind, {aggregate_id}::text AS key,
     {position}::bigint AS position, {occurred_at} AS occurred_at, {payload} IS NULL AS tombstone,
     ({rank})::numeric AS rank, {content} AS content, {relayed_at} AS relayed_at
 FROM {table}
@@ -302,7 +304,7 @@ SELECT
 INSERT INTO {write_off} (event_id, occurred_at, reason)
 SELECT id::text, coalesce(occurred_at, '-infinity'), %(reason)s
 FROM ({rows}) AS o
-WHERE number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
+WHERE indexed_number BETWEEN %(first)s::bigint AND %(last)s::bigint AND number <@ %(only)s::int8multirange
 ON CONFLICT DO NOTHING
 
 -- name: write_off_create
@@ -321,5 +323,5 @@ CREATE TABLE IF NOT EXISTS {table} (
 SELECT w.reason || ' (' || w.written_off_by || ')', array_agg(o.number)
 FROM ({rows}) AS o
 JOIN {write_off} AS w ON w.event_id = o.id::text COLLATE "C" AND w.occurred_at = coalesce(o.occurred_at, '-infinity')
-WHERE o.number BETWEEN %(first)s::bigint AND %(last)s::bigint AND o.number <@ %(only)s::int8multirange
+WHERE o.indexed_number BETWEEN %(first)s::bigint AND %(last)s::bigint AND o.number <@ %(only)s::int8multirange
 GROUP BY 1, o.number >> 16
