@@ -278,7 +278,8 @@ class Outbox:
         "outbox.columns or connect.adopted, the default is deleted, but the relay still keeps a history.")
     prune_expired: bool = key(FLAG, "false",
         "Let prune delete rows whose records have expired if the checkpoint says that they were delivered. "
-        "Whoever may write the checkpoint, as the monitoring role may, can then have old rows deleted.")
+        "Whoever may write the checkpoint, as the monitoring role may, can then have old rows deleted. "
+        "The relay's history is always pruned in this way, so there it only turns off the warning.")
     header_columns: tuple[str, ...] = key(types.HEADER_COLUMNS, "",
         "Further text columns that apply adds, such as tenant_id. Each becomes a header of the same name.")
     columns: OutboxColumns | None = none_if_absent(key(section(OutboxColumns), "",

@@ -105,9 +105,9 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     are removed.
 
     A row is removed only if its record is still in Kafka, if a newer record in a compacted topic supersedes
-    it, or if it was written off. If Kafka has already deleted the record, the row is kept unless
-    outbox.prune_expired is set. In a table partitioned by day, whole partitions are dropped. Otherwise rows
-    are deleted in small batches.
+    it, or if it was written off. If Kafka has already deleted the record, the row is removed only if the
+    record was found earlier, and either the row is in the relay's history or outbox.prune_expired is set.
+    In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
 
     The command is refused (exit code 7) if it cannot verify that any of the old rows were delivered. It is
     also refused if a long-running transaction would prevent VACUUM from removing the deleted rows.

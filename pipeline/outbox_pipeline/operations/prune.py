@@ -1,7 +1,8 @@
 """Remove old rows from the outbox after verifying that they were delivered.
 
 A row may go if its record has just been found on Kafka, a compacted topic has superseded it, or it is written
-off. What only the checkpoint remembers counts if `outbox.prune_expired` says so.
+off. If the checkpoint has found a record that has expired since, that is enough for a row in the relay's
+history, which the broker has also confirmed. A row in the outbox then needs `outbox.prune_expired`.
 
 A partitioned outbox is pruned by dropping daily partitions. Otherwise rows are deleted in small batches, to
 avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snapshot exists.
@@ -12,12 +13,15 @@ A run reads the old rows, which it finds by their partitions or by an index, and
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, LiteralString
 
-from psycopg import sql
+from psycopg import errors, sql
 
+from outbox_connectors.definition import Partitioning
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text.formatting import RunningTotal
@@ -31,7 +35,14 @@ from outbox_pipeline.reconciliation.rows import Rows
 from outbox_pipeline.reconciliation.status import ONCE_DELIVERED, UNRESOLVED
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import catalog, delete_trigger, outbox_shape, shard_layout, snapshots
+from outbox_pipeline.servers.postgres import (
+    catalog,
+    delete_trigger,
+    live_table,
+    outbox_shape,
+    shard_layout,
+    snapshots,
+)
 from outbox_pipeline.servers.postgres.outbox_shape import EVERY_ROW, OutboxShape
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.publisher import Publisher
@@ -40,6 +51,7 @@ from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 Pages = Mapping[str, str]  # the first and the last page of a range in a table
 RELAYED_AT = sql.Identifier("relayed_at")
 BATCH_PAGES = 128  # of 8 kB: a few thousand rows
+BATCH_PARTITIONS = 20  # empty partitions that are dropped under one lock of the outbox
 # While a snapshot older than this exists, nothing is deleted: VACUUM could not remove the dead rows.
 OLD_SNAPSHOT_SECONDS = 60.0
 SETTLE_SECONDS = 2.0  # old rows are not in flight on a working pipeline, so a longer wait gains nothing
@@ -82,7 +94,8 @@ def read_clock(conn: Connection) -> datetime:
 def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneResult:
     """Remove delivered rows that are older than the retention period `outbox.retention`.
 
-    The relay's history is pruned too. While the relay is the publisher, the outbox itself is left alone.
+    The relay's history is pruned too. While the relay is the publisher, no row is removed from the outbox
+    itself. Only its old daily partitions are dropped, if they are empty.
 
     `now` must come from `read_clock`, and `conn` must be in autocommit mode. Interrupted and concurrent
     runs are safe.
@@ -113,9 +126,22 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
         tables.refuse_referenced(conn, definition.outbox.table)
         shard_layout.refuse_other(conn, definition)
         old_tables += of_outbox
-    if not old_tables:
-        return run.done
 
+    # The partitions have a separate result, so that neither they nor the rows hold up the other.
+    emptied = PruneResult()
+    if relayed:
+        _drop_empty_partitions(replace(run, done=emptied))
+    if old_tables:
+        _prune_tables(run, old_tables)
+
+    run.done.partitions += emptied.partitions
+    run.done.freed_bytes += emptied.freed_bytes
+    run.done.stopped = run.done.stopped or emptied.stopped
+    return run.done
+
+
+def _prune_tables(run: _Run, old_tables: Sequence[_OldTable]) -> None:
+    """Remove the delivered old rows of these tables. Raises Refused if none is known to be delivered."""
     undelivered = _read_undelivered(run)
     old_tables = [table for table in old_tables if not _keep_partition(run, table, undelivered)]
     if old_tables:
@@ -123,8 +149,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
 
     done = run.done
     if done.unverified and not (done.rows or done.partitions or done.stopped):
-        raise _nothing_verified(done, f"table {definition.outbox.table}")
-    return done
+        raise _nothing_verified(done, f"table {run.pipeline.definition.outbox.table}")
 
 
 def _remove_old_rows(run: _Run, old_tables: Sequence[_OldTable], undelivered: PositionSet) -> None:
@@ -302,8 +327,9 @@ def _find_deletable(run: _Run, old: OldRows) -> _Deletable:
             is_stored = comparison.update_checkpoint(reconciler)
             numbers = comparison.numbers(*delivery.DELETABLE)
             if not definition.outbox.prune_expired:
-                numbers -= comparison.delivered_earlier
-                run.done.expired = len(comparison.delivered_earlier)
+                unconfirmed = comparison.session().read_in_outbox(comparison.delivered_earlier)
+                numbers -= unconfirmed
+                run.done.expired = len(unconfirmed)
             deletable = _Deletable(comparison.session(conn), numbers, comparison.session().snapshot)
 
         # What has removed these records may have removed those of younger rows too. They are all found now,
@@ -358,6 +384,64 @@ def _drop(run: _Run, name: str, size: int) -> None:
     run.done.partitions.append(name)
     run.done.rows += count
     run.done.freed_bytes += size
+
+
+def _drop_empty_partitions(run: _Run) -> None:
+    """Drop the old daily partitions that the relay has emptied. Each one slows down all of its queries.
+
+    A later row for such a day, such as a retried dead letter, goes to the default partition.
+    """
+    conn, outbox = run.pipeline.conn, run.pipeline.definition.outbox
+    is_daily = outbox.partition is Partitioning.DAILY and outbox.columns is None
+    live = live_table.read(conn, outbox.table) if is_daily else None
+    if live is None or f"{outbox.table.name}_default" not in live.partitions:
+        return
+
+    partitions = _read_partitions(run, run.names.outbox)
+    sizes = {name: size for name, end, size in partitions if end and end <= run.before}
+    if sizes and not live.ours:
+        run.pipeline.on_progress("warning: to drop old partitions, run outboxctl prune as the table's owner")
+        return
+
+    parent = run.names.qualified(run.names.outbox)
+    try:
+        empty = _find_empty(run, list(sizes))
+        for start in range(0, len(empty), BATCH_PARTITIONS):
+            names = empty[start : start + BATCH_PARTITIONS]
+            if not run.dry_run:
+                drop = partial(_drop_if_empty, run, names)
+                names = table_locks.run(conn, [parent], drop, on_progress=run.pipeline.on_progress)
+            run.done.partitions += names
+            run.done.freed_bytes += sum(sizes[name] for name in names)
+    except table_locks.TableBusy as error:
+        run.done.stopped = f"old partitions were not dropped: {error.problem}"
+    except (errors.InsufficientPrivilege, errors.DependentObjectsStillExist) as error:
+        run.done.stopped = f"old partitions were not dropped: {error.diag.message_primary}"
+
+
+def _find_empty(run: _Run, partitions: Sequence[str]) -> list[str]:
+    """Return those of these partitions that have no committed row. Another prune may have dropped some."""
+    conn, empty = run.pipeline.conn, []
+    for name in partitions:
+        query = statements.compose("prune_find_row", partition=run.names.qualified(name))
+        with suppress(errors.UndefinedTable), conn.transaction():
+            if not conn.execute(query).rowcount:
+                empty.append(name)
+    return empty
+
+
+def _drop_if_empty(run: _Run, partitions: Sequence[str]) -> list[str]:
+    """Wait for all writers, then drop and return the partitions that are still empty. Needs a transaction."""
+    conn, names = run.pipeline.conn, run.names
+    conn.execute(statements.compose("prune_lock_parent", table=names.qualified(names.outbox)))
+    partitions = _find_empty(run, partitions)
+    for name in partitions:
+        conn.execute(statements.compose("prune_lock_empty_partition", partition=names.qualified(name)))
+
+    empty = _find_empty(run, partitions)  # a row may have been inserted directly before that lock
+    for name in empty:
+        conn.execute(statements.compose("prune_drop_partition", partition=names.qualified(name)))
+    return empty
 
 
 def _delete(run: _Run, table: _OldTable) -> None:

@@ -220,7 +220,7 @@ def _begin_run(
     """Read which rows take part. If only `old` ones are judged, others are left out where that is safe."""
     if old and rows.state.ids_indexed and rows.detect_renumbering(share_positions=False) is rows:
         run = ComparisonRun(definition, rows.only(old), routing, stored, on_progress)
-        if not run.depends_on_others(rows):
+        if not run.depends_on_others(rows, old):
             run.select_old(old)
             return run
 
@@ -304,8 +304,9 @@ class ComparisonRun:
         self._matched = 0
         self._delivered_earlier = PositionSet()
         self._before: float | None = None  # the epoch time that the wanted rows precede
+        self._prunes_expired = False  # whether every wanted row may be deleted if it was delivered earlier
 
-    def depends_on_others(self, every: Rows) -> bool:
+    def depends_on_others(self, every: Rows, old: OldRows) -> bool:
         """Read whether the outcome of these rows can depend on the others among `every` row.
 
         Another row may supersede one in a compacted topic, or own the record with its id. If the stored
@@ -315,10 +316,14 @@ class ComparisonRun:
             return True
         with kafka_lender(self._definition)() as kafka:
             existing = [name for name, state in kafka.describe(self._by_topic).items() if state.id]
-            if any(kafka.read_retention(name).tombstones_ms is not None for name in existing):
-                return True
+            retentions = [kafka.read_retention(name) for name in existing]
+        if any(retention.tombstones_ms is not None for retention in retentions):
+            return True
 
-        if self._all and self._definition.outbox.prune_expired and self._stored.position:
+        age = self._rows.state.at - (self._earliest or 0.0) + MARGIN_SECONDS
+        may_have_expired = any(retention.by_size or retention.seconds < age for retention in retentions)
+        uses_checkpoint = self._definition.outbox.prune_expired or (old.history_tables and may_have_expired)
+        if self._all and uses_checkpoint and self._stored.position:
             groups = every.read_groups(self._all.first, self._all.last, only=self._all)
             if sum(group.count for group in groups) > len(self._all):
                 return True
@@ -333,6 +338,7 @@ class ComparisonRun:
         self._wanted = PositionSet.union(group.numbers for group in groups)
         self._earliest = min((group.earliest for group in groups if group.earliest is not None), default=None)
         self._before = old.before.timestamp()
+        self._prunes_expired = self._definition.outbox.prune_expired or not old.outbox_tables
 
     def observe(self, on_records: OnRecords, other_topics: Iterable[str], *, messages: bool) -> None:
         """Read the whole of the rows' topics and of `other_topics`, and pass on their records."""
@@ -495,7 +501,7 @@ class ComparisonRun:
                 for name, ends in mark.ends.items()
             }
             round_.read(self._still_needed(replace(mark, ends=old_ends)))
-            if self._definition.outbox.prune_expired:
+            if self._prunes_expired:
                 self._stop_looking_for_expired(round_)
 
         round_.read(self._still_needed(mark))
@@ -552,6 +558,7 @@ class ComparisonRun:
         found_before = (
             (numbers & checkpoint.unresolved).up_to(stored.position)
             - stored.unresolved
+            - stored.holes
             - self._delivered_earlier
         )
 

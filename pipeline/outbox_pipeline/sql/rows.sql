@@ -59,6 +59,18 @@ SELECT count(*) AS rows, coalesce(sum(bytes), 0)::bigint AS bytes FROM gone
 -- Drop a partition whose rows have all been delivered. Holds ACCESS EXCLUSIVE on the outbox briefly.
 DROP TABLE {partition}
 
+-- name: prune_find_row
+-- Return a row if a partition is not empty.
+SELECT FROM {partition} LIMIT 1
+
+-- name: prune_lock_empty_partition
+-- Lock out sessions that use a partition directly. It does not wait, because the outbox is locked already.
+LOCK TABLE {partition} IN ACCESS EXCLUSIVE MODE NOWAIT
+
+-- name: prune_lock_parent
+-- Take the lock that dropping a partition needs. The relay also locks the outbox before its partitions, so the reverse order would deadlock.
+LOCK TABLE ONLY {table} IN ACCESS EXCLUSIVE MODE
+
 -- name: prune_lock_partition
 -- Keep new rows out of a partition that is about to be dropped. Readers pass: they hold the parent, which the DROP needs.
 LOCK TABLE {partition} IN SHARE MODE

@@ -82,7 +82,7 @@ def test_a_retention_that_was_lowered_for_a_while(relayed: Relayed) -> None:
     assert (pipeline.sql("SELECT count(*) FROM outbox_history"), relayed.read()) == ([(20,)], [])
 
 
-def test_a_retention_by_size_is_named_with_the_way_to_prune(new_relayed: NewRelayed) -> None:
+def test_a_retention_by_size_is_named_and_does_not_stop_the_pruning(new_relayed: NewRelayed) -> None:
     by_size = {"order": {"partitions": 1, "config": {"retention.bytes": 1_000_000, "retention.ms": -1}}}
     relayed = new_relayed(kafka={"aggregates": by_size})
     deliver(relayed, 10)
@@ -91,13 +91,10 @@ def test_a_retention_by_size_is_named_with_the_way_to_prune(new_relayed: NewRela
     expire(relayed.definition.kafka, relayed.definition.kafka.topic_of("order"))
     deliver(relayed, 1)
     pipeline = command_line(relayed)
-    refusal = str(run(pipeline, "prune", exits=ExitCode.REFUSED))
-    assert "retention.bytes" in refusal
-    assert "outbox.prune_expired: true" in refusal
     assert "has retention.bytes=1000000" in pipeline.run("--json", "doctor").out
     assert run(pipeline, "recover")["published"] == 0
+    assert run(pipeline, "prune")["rows"] == 10
     advised = pipeline.changed(outbox={"prune_expired": True})
-    assert run(advised, "prune")["rows"] == 10
     assert "retention.bytes" not in advised.run("--json", "doctor").out
 
 

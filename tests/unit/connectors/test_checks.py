@@ -357,6 +357,13 @@ def test_a_topic_that_is_limited_by_size_may_forget_before_the_outbox() -> None:
     assert retention(definition(topics % (1000, "delete") + "outbox: {prune_expired: true}\n")) == []
 
 
+def test_retention_matters_to_a_relay_only_if_it_keeps_a_history() -> None:
+    topics = "  aggregates: {order: {config: {retention.ms: 1000}}}\n"
+    [found] = retention(definition(topics), relayed=True)
+    assert "expired unverified" in found.cause
+    assert retention(definition(topics + "outbox: {rows: deleted}\n"), relayed=True) == []
+
+
 def test_the_worst_comes_first_and_decides_the_exit_code() -> None:
     found = check({})
     assert found[0].severity is Severity.CRITICAL
