@@ -83,11 +83,7 @@ class Comparison:
 
     def read_unarchived(self) -> PositionSet:
         """Return the rows in flight that were in the outbox table at the snapshot, and not in the history."""
-        numbers = self.checkpoint.in_flight
-        if not numbers:
-            return numbers
-        groups = self._rows.read_groups(numbers.first, numbers.last, only=numbers, as_of=inf)
-        return PositionSet.union(group.numbers for group in groups if not group.archived)
+        return self._rows.read_in_outbox(self.checkpoint.in_flight)
 
     def session(self, conn: Connection | None = None) -> Rows:
         """Return the compared rows. Another session, `conn`, sees those of them that are still the same."""

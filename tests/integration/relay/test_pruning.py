@@ -80,6 +80,7 @@ def test_doctor_checks_the_retention_of_undeclared_topics(new_relayed: NewRelaye
 
     pipeline = Pipeline(relayed.site, relayed.path.parent)
     assert warned_about(pipeline) == [kafka.topic_of("short")]
+    assert f"{kafka.topic_of('short')} keeps" in relayed.run("relay", "--init", "--stripes", "4").err
     assert warned_about(pipeline.changed(kafka={"only_aggregates": True})) == []
 
 

@@ -19,6 +19,7 @@ from outbox_connectors.checks import (
 )
 from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.versions import Version
+from outbox_connectors.definition import TopicSpec
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
 from outbox_connectors.record import COLUMNS
@@ -362,6 +363,11 @@ def test_retention_matters_to_a_relay_only_if_it_keeps_a_history() -> None:
     [found] = retention(definition(topics), relayed=True)
     assert "expired unverified" in found.cause
     assert retention(definition(topics + "outbox: {rows: deleted}\n"), relayed=True) == []
+
+
+def test_a_topic_with_unreadable_settings_is_reported_as_not_checked() -> None:
+    [found] = retention(definition(""), [TopicSpec("hidden", 1, 1, {})])
+    assert (found.code, "hidden" in found.cause) == ("topics_not_checked", True)
 
 
 def test_the_worst_comes_first_and_decides_the_exit_code() -> None:
