@@ -262,6 +262,7 @@ DURABLE_OUTCOMES = {
     "dead",
     "done",
     "failed",
+    "fenced",
     "given_back",
     "rescued",
     "taken",

@@ -17,7 +17,7 @@ LONGEST_SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Retry:
+class TypeRetry:
     """When and how a stripe sends the rows of an aggregate type again after a failure.
 
     One bad record fails its whole request, and Kafka's response does not identify the record. The batch is
@@ -33,16 +33,16 @@ class Retry:
         """Return which of the type's next rows to send."""
         return rows[: max(1, self.suspects // 2)] if self.suspects else rows
 
-    def refused(self, fault: Fault, count: int, now: float) -> Retry:
+    def refused(self, fault: Fault, count: int, now: float) -> TypeRetry:
         """Return the next retry after `count` rows of the type have failed."""
         if fault is Fault.ROW:
-            return Retry(now, fault, suspects=count)
+            return TypeRetry(now, fault, suspects=count)
         failures = self.failures + 1
-        return Retry(now + backoff.delay(failures, FIRST_SECONDS, LONGEST_SECONDS), fault, failures)
+        return TypeRetry(now + backoff.delay(failures, FIRST_SECONDS, LONGEST_SECONDS), fault, failures)
 
-    def confirmed(self, count: int, now: float) -> Retry | None:
+    def confirmed(self, count: int, now: float) -> TypeRetry | None:
         """Return the next retry after `count` rows were published, or None if the type works again."""
-        return Retry(now, Fault.ROW, suspects=self.suspects - count) if self.suspects > count else None
+        return TypeRetry(now, Fault.ROW, suspects=self.suspects - count) if self.suspects > count else None
 
 
 def choose_dead_letters(found: Sequence[tuple[Row, str]], on_poison: OnPoison) -> list[tuple[Row, str]]:

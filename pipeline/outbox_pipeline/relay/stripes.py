@@ -28,7 +28,7 @@ from typing import Final
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.destinations.protocol import Producer
-from outbox_pipeline.relay.refusals import Retry
+from outbox_pipeline.relay.refusals import TypeRetry
 
 FIRST_PAUSE_SECONDS: Final = 0.05
 LONGEST_PAUSE_SECONDS: Final = 10.0
@@ -86,7 +86,7 @@ class OwnedStripe:
     inherited: Sequence[str] = ()  # the ids in the previous owner's last batch, until the first read
     batches: list[Batch] = field(default_factory=list)
     idle_producers: list[Producer] = field(default_factory=list)
-    retries: dict[str, Retry] = field(default_factory=dict)  # by aggregate type
+    retries: dict[str, TypeRetry] = field(default_factory=dict)  # by aggregate type
     published: list[str] = field(default_factory=list)  # confirmed ids that are still in the outbox
     may_have_rows: bool = True
     release_at: float | None = None  # set to release the stripe; batches in flight have until then

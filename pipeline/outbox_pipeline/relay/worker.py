@@ -30,7 +30,7 @@ from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.protocol import BrokenRows, Fault, RefusedBatch, UnconfirmedBatch
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.health import RelayCounters, WorkerReport
-from outbox_pipeline.relay.refusals import Retry
+from outbox_pipeline.relay.refusals import TypeRetry
 from outbox_pipeline.relay.settings import OnPoison, RelaySettings
 from outbox_pipeline.relay.stripes import Batch, OwnedStripe, moves
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
@@ -349,7 +349,7 @@ class RelayWorker:
 
     def _plan_retries(self, owned: OwnedStripe, error: RefusedBatch) -> None:
         for name, count in Counter(row.aggregate_type for row in error.rows).items():
-            retry = owned.retries.get(name, Retry())
+            retry = owned.retries.get(name, TypeRetry())
             owned.retries[name] = retry.refused(error.fault, count, time.monotonic())
 
             if error.fault is not Fault.ROW and self._logged.get(name) != error.problem:

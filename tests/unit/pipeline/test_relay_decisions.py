@@ -14,7 +14,7 @@ from outbox_pipeline.destinations.kafka.producers import count_fitting, fault_of
 from outbox_pipeline.destinations.protocol import Fault
 from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerReport
 from outbox_pipeline.relay.history_columns import can_store
-from outbox_pipeline.relay.refusals import LONGEST_SECONDS, Retry
+from outbox_pipeline.relay.refusals import LONGEST_SECONDS, TypeRetry
 from outbox_pipeline.relay.stripes import OwnedStripe, moves
 from outbox_pipeline.relay.wakeup import PollingDelay
 from outbox_pipeline.servers.postgres.row_format import RowFormat
@@ -81,16 +81,16 @@ def test_only_a_wider_column_stores_every_value(wide: str, narrow: str) -> None:
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
 def test_halving_finds_the_refused_row_and_sends_every_other_one(size: int) -> None:
     for poison in {0, size // 2, size - 1}:
-        left, retry, sent, rounds = list(range(size)), Retry(), [], 0
+        left, retry, sent, rounds = list(range(size)), TypeRetry(), [], 0
         while left:
             rounds += 1
             batch = left[: len(retry.select([ROW] * len(left)))]
             if poison not in batch:
                 sent += batch
                 left = left[len(batch) :]
-                retry = retry.confirmed(len(batch), 0.0) or Retry()
+                retry = retry.confirmed(len(batch), 0.0) or TypeRetry()
             elif len(batch) == 1:
-                left, retry = left[1:], Retry()
+                left, retry = left[1:], TypeRetry()
             else:
                 retry = retry.refused(Fault.ROW, len(batch), 0.0)
         assert sent == [at for at in range(size) if at != poison]
@@ -147,7 +147,7 @@ def test_records_that_are_sent_together_fit_into_one_request(
 
 
 def test_parked_types_wait_longer_each_time() -> None:
-    owned, now, waits = OwnedStripe(0, retries={"order": Retry()}), 100.0, []
+    owned, now, waits = OwnedStripe(0, retries={"order": TypeRetry()}), 100.0, []
     for _ in range(10):
         owned.retries["order"] = owned.retries["order"].refused(Fault.TOPIC, 1, now)
         assert owned.held_types() == {"order"}
