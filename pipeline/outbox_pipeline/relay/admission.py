@@ -176,10 +176,10 @@ def refuse_relay_elsewhere(
         return {}
 
     time.sleep(PROGRESS_DELAY_SECONDS)  # numbers from before a failover may still be on their way
-    first_offsets: dict[int, int] = {}
+    first = _read_stripes_ahead(conn, definition, on_progress)
     for _ in backoff.pace_attempts(OTHER_RELAY_SECONDS, 1.0):
-        for stripe, record in _read_stripes_ahead(conn, definition).items():
-            if record.offset > first_offsets.setdefault(stripe, record.offset):
+        for stripe, record in _read_stripes_ahead(conn, definition, on_progress).items():
+            if record.offset > first.setdefault(stripe, record).offset:
                 raise identity.refusal(conn, definition, "its relay is publishing from another database")
     return {stripe: record.number for stripe, record in ahead.items()}
 

@@ -27,7 +27,7 @@ from typing import Final
 
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.destinations.protocol import Producer
+from outbox_pipeline.destinations.protocol import Fault, Producer
 from outbox_pipeline.relay.refusals import TypeRetry
 
 FIRST_PAUSE_SECONDS: Final = 0.05
@@ -121,8 +121,8 @@ class OwnedStripe:
         """Return the aggregate type to retry now, if any."""
         in_flight = {batch.retried_type for batch in self.batches}
         for name, retry in sorted(self.retries.items(), key=lambda item: item[1].at):
-            # One batch is reserved for the working types, and one for a type that has failed only once.
-            reserved = 1 if retry.failures <= 1 else 2
+            # One batch is reserved for the working types, and one for retries that are unlikely to hang.
+            reserved = 2 if retry.fault is Fault.OTHER and retry.failures > 1 else 1
             if now >= retry.at and name not in in_flight and len(self.batches) + reserved < MAX_BATCHES:
                 return name
         return None

@@ -352,7 +352,8 @@ class RelayWorker:
             retry = owned.retries.get(name, TypeRetry())
             owned.retries[name] = retry.refused(error.fault, count, time.monotonic())
 
-            if error.fault is not Fault.ROW and self._logged.get(name) != error.problem:
+            is_news = self._logged.get(name) != error.problem and not self.report.cut_off
+            if is_news and error.fault is not Fault.ROW:
                 self._logged[name] = error.problem
                 self._on_progress(f"{name}: {error.problem}; its rows wait, the others are published")
 
@@ -384,13 +385,19 @@ class RelayWorker:
         now = time.monotonic()
         for owned in list(self._mine.values()):
             if owned.should_release(now):
-                with self._pausing_if_move_fails(owned):
-                    session.remove(owned.published)
-                self._forget(owned)
-                session.release_stripe(owned.stripe)
+                self._release(session, owned)
             elif owned.should_read(now):
                 with self._pausing_if_move_fails(owned):
                     self._read(session, owned, now)
+
+    def _release(self, session: RelaySession, owned: OwnedStripe) -> None:
+        self._forget(owned)
+        of_unfinished = [event_id for batch in owned.batches for event_id in batch.producer.confirmed]
+        self.counters.published += len(of_unfinished)
+        if published := owned.published + of_unfinished:
+            with self._pausing_if_move_fails(owned):
+                session.remove(published)
+        session.release_stripe(owned.stripe)
 
     @contextmanager
     def _pausing_if_move_fails(self, owned: OwnedStripe) -> Iterator[None]:

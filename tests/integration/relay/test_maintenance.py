@@ -46,8 +46,9 @@ def history(relayed: Relayed) -> list[str]:
 
 @pytest.mark.core
 def test_the_guide(untouched: Pipeline) -> None:
+    pipeline = untouched.changed(kafka={"defaults": {"config": {"retention.ms": 1209600000}}})  # as from init
     for line in pages.blocks(pages.read("how-to/relay"))[0].commands():
-        done = untouched.run(*shlex.split(line, comments=True)[1:])
+        done = pipeline.run(*shlex.split(line, comments=True)[1:])
         assert (done.code, "warning" in done.err) == (ExitCode.OK, False), done.err
     assert "delivered 1 " in done.out
 

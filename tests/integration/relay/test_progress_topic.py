@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AclOperation, ResourceType
 
 from fixtures.relay import Relayed
-from outbox_connectors.errors import ExitCode
+from outbox_connectors.definition import Definition
+from outbox_connectors.errors import ExitCode, Refused
 from outbox_pipeline.destinations.kafka import progress
+from outbox_pipeline.destinations.protocol import ProgressRecord
+from outbox_pipeline.relay import admission
 from outbox_pipeline.servers.state.relay_names import relay_names
 from support.denied_acls import denied
 from support.kafka_admin import administrator
@@ -58,3 +63,21 @@ def test_a_relay_runs_and_starts_without_the_topic(relayed: Relayed) -> None:
     assert relayed.run("relay", "--init").code == ExitCode.OK
     assert "is a copy" not in relayed.run("relay", "--until-empty").err
     assert relayed.ledger().clean
+
+
+@pytest.mark.slow
+def test_a_copy_is_noticed_even_if_reading_is_slow(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One silent broker makes each read take longer than the relay intends to watch the topic."""
+    relayed.carry()
+    original, read = Producer(dict(relayed.definition.kafka.client)), progress.read
+
+    def read_slowly(definition: Definition) -> dict[int, ProgressRecord]:
+        original.produce(relay_names(definition).progress_topic, "7", "0", 0)
+        original.flush(PATIENCE_SECONDS)
+        time.sleep(admission.OTHER_RELAY_SECONDS)
+        return read(definition)
+
+    monkeypatch.setattr(admission, "OTHER_RELAY_SECONDS", 0.1)
+    monkeypatch.setattr(progress, "read", read_slowly)
+    with pytest.raises(Refused, match="publishing from another database"):
+        relayed.carry()

@@ -105,6 +105,23 @@ def test_a_silent_connection_is_replaced(relayed: Relayed, proxy: NetworkProxy) 
     assert relayed.ledger().at_least_once
 
 
+def test_a_hand_over_in_a_long_batch_repeats_only_the_last_request(
+    new_relayed: NewRelayed, proxy: NetworkProxy
+) -> None:
+    relayed = new_relayed(2, kafka={"client": {"batch.size": "1"}})  # one record in each request
+    proxy.delay_seconds = 0.1
+    relayed.write(300)
+    behind(proxy, relayed).start()
+    until(relayed.read, "the first records")
+    relayed.start()
+    await_owners(relayed, 2)
+
+    proxy.delay_seconds = 0
+    relayed.await_left(0)
+    ledger = relayed.ledger()
+    assert (ledger.at_least_once, ledger.duplicated <= 1) == (True, True)
+
+
 def write_both_types(relayed: Relayed) -> None:
     """Commit payments and later orders together, so that they are in the same batches."""
     keys = [f"k{number}" for number in range(10)]

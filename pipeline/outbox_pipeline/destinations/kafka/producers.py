@@ -210,6 +210,8 @@ def _check_topics(rows: Sequence[Row], records: Sequence[Record], limits: TopicL
                     raise BrokenRows(too_large)
         except (AccessDenied, Failed) as error:
             raise RefusedBatch(Fault.TOPIC, str(error), [row for row, _ in pairs]) from error
+        except Unreachable as error:
+            raise RefusedBatch(Fault.OTHER, str(error), [row for row, _ in pairs]) from error
 
 
 def _find_too_large(pairs: Sequence[tuple[Row, Record]], limit: int | None) -> list[tuple[Row, str]]:
@@ -249,7 +251,7 @@ class KafkaProducer(protocol.Producer):
         try:
             _check_topics(rows, records, self._limits)
             client = self._client = self._client or new_client(Producer, self._config)
-        except Unreachable:
+        except (RefusedBatch, Unreachable):
             self._outages.request_check()
             raise
 
