@@ -581,13 +581,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "a relay of pipeline shop is missing a worker, cannot reach its database, or hangs"
+              summary: "a relay of pipeline shop is missing a worker, cannot read the outbox, or hangs"
               runbook: outboxctl runbook OutboxRelayUnhealthy
   - name: OutboxRelayUnhealthy keeps quiet
     interval: 1m
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x30'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0x30'
     alert_rule_test:
       - eval_time: 10m
         alertname: OutboxRelayUnhealthy
@@ -638,20 +640,20 @@ tests:
       - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
         values: '0x5 1x5 2x30'
     alert_rule_test:
-      - eval_time: 20m
+      - eval_time: 43m
         alertname: OutboxNotMaintained
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "the watch of pipeline shop fails to run outbox maintenance, so the outbox keeps growing; the watch's log says why"
+              summary: "pruning keeps failing for pipeline shop, so its tables keep growing; see the log of the watch or the relay"
               runbook: outboxctl runbook OutboxNotMaintained
   - name: OutboxNotMaintained keeps quiet
     interval: 1m
     input_series:
       - series: 'outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}'
-        values: '1x30'
+        values: '1x45'
     alert_rule_test:
-      - eval_time: 15m
+      - eval_time: 43m
         alertname: OutboxNotMaintained
         exp_alerts: []
   - name: OutboxNotMaintained resolves when its metric vanishes
@@ -973,7 +975,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no heartbeats from it"
+              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, or the relay has never been scraped"
               runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone fires when the watch is stuck
     interval: 1m
@@ -988,7 +990,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, and the slot gets no heartbeats from it"
+              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, or the relay has never been scraped"
               runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone keeps quiet
     interval: 1m
@@ -1001,3 +1003,127 @@ tests:
       - eval_time: 20m
         alertname: OutboxWatchGone
         exp_alerts: []
+
+  # Whole situations of a relay. Each case lists all alerts that fire.
+  - name: nothing has ever been scraped
+    interval: 1m
+    input_series: []
+    promql_expr_test:
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OutboxWatchGone"}', value: 1}
+  - name: the only relay is down for three minutes
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x5 stale _x2 1x20'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0x5 stale _x2 0x20'
+    promql_expr_test:
+      - expr: group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[25m]))
+        eval_time: 25m
+        exp_samples: []
+  - name: the relay stays dead
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x5 stale'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0x5 stale'
+    promql_expr_test:
+      - expr: group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[3h]))
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="OutboxRelayStopped"}', value: 1}
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="OutboxRelayStopped"}', value: 1}
+  - name: the relay keeps exiting at once
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1 stale _ 1 stale _ 1 stale _ 1 stale _ 1 stale _'
+    promql_expr_test:
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="OutboxRelayUnhealthy"}', value: 1}
+  - name: a restart does not clear the alert for a stall
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x20'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0+60x10 10+60x9'
+    promql_expr_test:
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 13m
+        exp_samples:
+          - {labels: '{alertname="OutboxRelayStopped"}', value: 1}
+  - name: pruning succeeds at the third attempt
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x50'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0x50'
+      - series: 'outbox_relay_pruning_failed{pipeline="shop"}'
+        values: '1x21 0x28'
+    promql_expr_test:
+      - expr: group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[50m]))
+        eval_time: 50m
+        exp_samples: []
+  - name: the relay does not know whether events arrived
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x10'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0x10'
+      - series: 'outbox_relay_events_unknown{pipeline="shop"}'
+        values: '2x10'
+    promql_expr_test:
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OutboxEventsUnknown"}', value: 1}
+  - name: after a switch to the connector, the watch is missed and the relay is not
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x5 stale'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0x5 stale'
+      - series: 'outbox_relay_waiting_dead_letters{pipeline="shop"}'
+        values: '1x5 stale'
+      - series: 'outbox_severity{pipeline="shop"}'
+        values: '_x7 0x15 stale'
+      - series: 'outbox_relay_publishes{pipeline="shop"}'
+        values: '_x7 0x15 stale'
+    promql_expr_test:
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="OutboxWatchGone"}', value: 1}
+  - name: the watch of a relay is missed for one day
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x1450'
+      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+        values: '0x1450'
+      - series: 'outbox_severity{pipeline="shop"}'
+        values: '0x2 stale'
+    promql_expr_test:
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="OutboxWatchGone"}', value: 1}
+      - expr: group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1450m
+        exp_samples: []

@@ -14,13 +14,12 @@ from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline.destinations.rabbitmq.client import BoundQueue, sample_of
-from outbox_pipeline.reconciliation import ReconciliationStatus
-from outbox_pipeline.relay.health import MaintenanceReport, MonitoredRelay
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.sources.sample import DiskSample
 from outbox_pipeline.watch.thresholds import Thresholds
+from support.relay_samples import monitored_relay
 from support.watch_samples import HEALTHY, MIB, WAL, history_of, later, relayed, with_slot
 
 
@@ -29,12 +28,11 @@ def sections() -> str:
     state = ProcessState(lag={("topic", 0): 0})
     counters = ConsumerCounters()
     counters.skipped_types.note(Message(), b"type", [b"type"])
-    compared = MaintenanceReport(ReconciliationStatus())
     served = {
         "The watch": _of_the_watch(),
         "A consumer": MonitoredConsumer("", counters, state, 1.0).collect(),
         "A worker of a durable inbox": MonitoredWorker("", WorkCounters(), lambda: None).collect(),
-        "The relay": MonitoredRelay("", 1, lambda: (), maintenance=lambda: compared).collect(),
+        "The relay": monitored_relay().collect(),
     }
     return "\n".join(f"## {process}\n\n{_table(metrics)}\n" for process, metrics in served.items())
 

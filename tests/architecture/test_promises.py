@@ -26,8 +26,7 @@ from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_pipeline import outbox
 from outbox_pipeline.operations.audit import AuditReport
-from outbox_pipeline.reconciliation import ReconciliationStatus
-from outbox_pipeline.relay.health import MaintenanceReport, MonitoredRelay, WorkerReport
+from outbox_pipeline.relay.health import MonitoredRelay
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
 from outbox_pipeline.servers.state.relay_names import relay_names
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
@@ -37,6 +36,7 @@ from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
+from support.relay_samples import monitored_relay
 from support.watch_samples import HEALTHY, MIB, history_of, later, relayed
 
 ROOT = Path(__file__).parents[2]
@@ -273,17 +273,21 @@ DURABLE_OUTCOMES = {
 RELAY_METRICS = {
     "outbox_relay_batches_total",
     "outbox_relay_compared_until_timestamp_seconds",
+    "outbox_relay_comparison_current",
     "outbox_relay_dead_letters_total",
     "outbox_relay_events_missing",
     "outbox_relay_events_unknown",
     "outbox_relay_healthy",
     "outbox_relay_maintenance_failures_total",
+    "outbox_relay_oldest_waiting_seconds",
     "outbox_relay_owned_stripes",
+    "outbox_relay_pruning_failed",
     "outbox_relay_published_total",
     "outbox_relay_refused_total",
     "outbox_relay_seconds_since_loop",
     "outbox_relay_sent_again_total",
     "outbox_relay_taken_total",
+    "outbox_relay_waiting_dead_letters",
     "outbox_relay_worker_processes",
 }
 PLAN_FIELDS = {"objects", "differences"}
@@ -432,9 +436,7 @@ def test_metrics_of_a_durable_inbox() -> None:
 
 
 def test_metrics_of_a_relay() -> None:
-    compared = MaintenanceReport(ReconciliationStatus())
-    shown = MonitoredRelay("shop", 1, lambda: (WorkerReport(),), maintenance=lambda: compared)
-    assert metrics(shown) == RELAY_METRICS
+    assert metrics(monitored_relay()) == RELAY_METRICS
 
 
 def test_json_of_plan() -> None:

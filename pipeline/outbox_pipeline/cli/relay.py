@@ -20,7 +20,7 @@ from outbox_pipeline.connect import identity
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.operations import relay_maintenance
 from outbox_pipeline.relay import dead_letters, relay_objects
-from outbox_pipeline.relay.health import MaintenanceReport, RelayCounters
+from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.servers import postgres
@@ -118,9 +118,9 @@ def _publish(
         waiter.wake()
 
     beside = (
-        nullcontext(MaintenanceReport)
+        nullcontext(tuple)
         if settings.until_empty
-        else relay_maintenance.running(definition, _log)
+        else relay_maintenance.running(definition, _log, measure_backlog=address is not None)
     )
     with Stopping(end) as stopping, beside as maintenance:
         done = relay.run(

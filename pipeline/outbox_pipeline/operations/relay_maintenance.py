@@ -3,6 +3,8 @@
 A running relay does this in a child process with a lower priority, because a thread would compete with the
 worker for the interpreter. An advisory lock chooses one such process among all relays of an outbox. A watch
 does not take that lock: concurrent comparisons and pruning runs are safe.
+
+A process releases the lock when its comparison fails, because another relay may still be able to reach Kafka.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection as Channel
 from multiprocessing.process import BaseProcess
@@ -23,15 +26,18 @@ from typing import Final
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import OutboxError
+from outbox_connectors.errors import OutboxError, Refused
+from outbox_connectors.shared.clients.table_locks import TableBusy
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_pipeline import sql as statements
-from outbox_pipeline.handle import open_pipeline
-from outbox_pipeline.operations import delivery, maintenance
+from outbox_pipeline.handle import Pipeline, open_pipeline
+from outbox_pipeline.operations import delivery, maintenance, prune, relay_metrics
+from outbox_pipeline.operations.relay_backlog import BacklogReader
+from outbox_pipeline.operations.relay_metrics import STALE_SECONDS, MaintenanceReport
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.relay import maintenance_rights
-from outbox_pipeline.relay.health import MaintenanceReport
+from outbox_pipeline.relay.health import MetricSource
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state import publisher
@@ -42,9 +48,11 @@ APPLICATION_NAME: Final = "outboxctl maintenance"
 START_SECONDS: Final = 5.0  # the workers start first
 COMPARE_SECONDS: Final = 10.0  # between two comparisons, and between two attempts to take the lock
 SETTLE_SECONDS: Final = 2.0  # how long a comparison waits for rows in flight
-STALE_SECONDS: Final = 300.0  # a comparison that is further behind is reported
+HAND_OVER_SECONDS: Final = 15.0  # after releasing the lock, so that each other relay tries to take it first
+CHECK_SECONDS: Final = 2.0  # between two checks of the session with the lock
 FIRST_PRUNE_SECONDS: Final = 60.0
 PRUNE_SECONDS: Final = 6 * 3600.0  # or `outbox.retention`, if that is shorter
+RETRY_PRUNE_SECONDS: Final = 600.0  # after a failure; the alert OutboxNotMaintained allows for three attempts
 IDLE_SESSION_MS: Final = 60_000  # a process that is frozen for this long loses the lock
 NICENESS: Final = 10
 
@@ -89,6 +97,10 @@ def describe_problem(status: ReconciliationStatus, comparing_since: float) -> st
     return ""
 
 
+def _compares(definition: Definition) -> bool:
+    return definition.keeps_history and definition.has_kafka
+
+
 class _Jobs:
     """The comparison and the pruning. A failure is logged and counted, and never raised."""
 
@@ -105,25 +117,27 @@ class _Jobs:
         for finding in maintenance_rights.check(conn, self._definition, only_current_role=True):
             self._log(LogLine(f"{finding.cause}; {target.address(finding.next_step)}", is_warning=True))
 
-    def compare(self) -> None:
-        """Compare the new rows with Kafka, and log the problem if it has changed."""
-        if not (self._definition.keeps_history and self._definition.has_kafka):
-            return
+    def compare(self) -> bool:
+        """Compare the new rows with Kafka, and log any new problem. Returns False on failure."""
+        if not _compares(self._definition):
+            return True
 
         try:
             status = delivery.catch_up(self._reconciler, settle_seconds(self.report.status), lambda _: None)
         except OutboxError as error:
-            self.report = replace(self.report, failures=self.report.failures + 1)
+            self.report = replace(self.report, compared_at=None, failures=self.report.failures + 1)
             # The text of an error varies from one attempt to the next, but its remedy does not.
             problem, subject = f"published events are not verified: {error}", f"error: {error.remedy}"
         else:
-            self.report = replace(self.report, status=status)
+            compared_at = None if status.unavailable else time.monotonic()
+            self.report = replace(self.report, status=status, compared_at=compared_at)
             self._comparing_since = self._comparing_since or status.at
             problem = subject = describe_problem(status, self._comparing_since)
 
         if subject != self._subject:
             self._log(LogLine(problem or "published events are verified again", is_warning=bool(problem)))
         self._subject = subject
+        return self.report.compared_at is not None
 
     def prune(self) -> None:
         """Do what `outboxctl prune` does, unless a connector has become the publisher."""
@@ -131,11 +145,28 @@ class _Jobs:
             with open_pipeline(self._definition, APPLICATION_NAME) as pipeline:
                 if publisher.read_current(pipeline.conn, self._definition) is not Publisher.RELAY:
                     return
-                if summary := str(maintenance.run(pipeline)):
-                    self._log(LogLine(f"maintenance: {summary}"))
+                now = prune.read_clock(pipeline.conn)
+                created = self._create_partitions(pipeline, now)
+                pruned = prune.prune(pipeline, now)
         except (OutboxError, psycopg.Error) as error:
-            self.report = replace(self.report, failures=self.report.failures + 1)
-            self._log(LogLine(f"maintenance failed: {' '.join(str(error).split())}", is_warning=True))
+            problem = " ".join(str(error).split())
+        else:
+            problem = pruned.stopped
+            if summary := str(maintenance.MaintenanceResult(created, pruned)):
+                self._log(LogLine(f"maintenance: {summary}"))
+
+        failed = bool(problem)
+        self.report = replace(self.report, pruning_failed=failed, failures=self.report.failures + failed)
+        if failed:
+            self._log(LogLine(f"maintenance failed: {problem}", is_warning=True))
+
+    def _create_partitions(self, pipeline: Pipeline, now: datetime) -> tuple[str, ...]:
+        try:
+            return maintenance.create_partitions(pipeline.conn, self._definition, now)
+        except (Refused, TableBusy) as error:
+            # This must not raise an alert: a relay that does not own the table leaves it to the owner.
+            self._log(LogLine(f"no partitions were created: {error}", is_warning=True))
+            return ()
 
 
 def _try_lock(conn: Connection, definition: Definition) -> bool:
@@ -161,11 +192,12 @@ def run_once(definition: Definition, log: Callable[[LogLine], None]) -> Maintena
 
 @contextmanager
 def running(
-    definition: Definition, log: Callable[[LogLine], None]
-) -> Iterator[Callable[[], MaintenanceReport]]:
-    """Run the child process until the block ends, and yield a function that returns its latest report.
+    definition: Definition, log: Callable[[LogLine], None], *, measure_backlog: bool
+) -> Iterator[MetricSource]:
+    """Run the child process until the block ends, and yield a function that returns the latest metrics.
 
     The process is restarted if it exits, and killed at the end: both jobs can be interrupted at any point.
+    With `measure_backlog`, a thread reads the backlog. It is not waited for at the end.
     """
     process, stop = _Process(definition, log), Event()
     supervisor = Supervisor(
@@ -185,8 +217,19 @@ def running(
 
     thread = Thread(target=supervise, name="maintenance", daemon=True)
     thread.start()
+
+    backlog = BacklogReader(definition, lambda text: log(LogLine(text, is_warning=True)))
+    if measure_backlog:
+        Thread(target=backlog.run, args=(stop,), name="backlog", daemon=True).start()
+
     try:
-        yield lambda: process.latest
+        yield lambda: relay_metrics.collect(
+            definition.pipeline,
+            process.latest,
+            backlog.latest,
+            time.monotonic(),
+            compares=_compares(definition),
+        )
     finally:
         stop.set()
         thread.join()
@@ -216,7 +259,9 @@ class _Process:
         if ended.code and not ended.stopping:
             self.report(ended.place, f"exited with code {ended.code}, and will be restarted")
         self._earlier_failures = self.latest.failures + bool(ended.code)
-        self.latest = MaintenanceReport(failures=self._earlier_failures)
+        # A pruning run that kills the process, for example by exhausting the memory, cannot report itself.
+        crashed = True if ended.code and not ended.stopping else None
+        self.latest = MaintenanceReport(pruning_failed=crashed, failures=self._earlier_failures)
         return not ended.stopping
 
     def report(self, place: str, text: str) -> None:
@@ -224,53 +269,86 @@ class _Process:
 
 
 def _work(definition: Definition, channel: Channel) -> None:
-    """Wait for the lock, and run the jobs in a thread. Exit when the lock is lost or the parent is gone.
+    os.nice(NICENESS)
+    os._exit(_Child(definition, channel).run())  # without waiting for a Kafka client that a thread is using
+
+
+class _Child:
+    """The child process.
 
     The parent never writes to `channel`, so it becomes readable only when the parent's end is closed.
     """
-    os.nice(NICENESS)
-    exit_code = 0
-    if conn := _wait_for_lock(definition, channel):
-        thread = Thread(target=_repeat_jobs, args=(definition, channel), daemon=True)
-        thread.start()
-        with suppress(psycopg.Error):
-            while thread.is_alive() and not channel.poll(COMPARE_SECONDS):
-                conn.execute("SELECT")  # so that the session is not idle
-        exit_code = 0 if thread.is_alive() else 1
-    os._exit(exit_code)  # without waiting for a Kafka client that the thread is using
 
+    def __init__(self, definition: Definition, channel: Channel) -> None:
+        self._definition, self._channel = definition, channel
+        self._jobs = _Jobs(definition, Reconciler(definition), self._send)
+        self._prune_at = self._prune_time(FIRST_PRUNE_SECONDS)
+        self._has_checked_rights = False
 
-def _wait_for_lock(definition: Definition, channel: Channel) -> Connection | None:
-    """Return a session that holds the lock, or None if the parent is gone."""
-    while True:
-        with suppress(OutboxError, psycopg.Error), ExitStack() as opened:  # the workers report an outage
-            conn = opened.enter_context(postgres.connect_as_admin(definition, APPLICATION_NAME))
-            conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
-            if _try_lock(conn, definition):
-                opened.pop_all()
-                return conn
-        if channel.poll(COMPARE_SECONDS):
-            return None
+    def run(self) -> int:
+        """Run the jobs in a thread whenever this process has the lock.
 
+        Returns the exit code when the lock's session is lost, the thread has crashed or the parent is gone.
+        """
+        while conn := self._wait_for_lock():
+            gave_up = Event()
+            thread = Thread(target=self._repeat_jobs, args=(gave_up,), daemon=True)
+            thread.start()
+            with suppress(psycopg.Error), conn:
+                while thread.is_alive() and not self._channel.poll(CHECK_SECONDS):
+                    conn.execute("SELECT")  # so that the session is not idle
 
-def _repeat_jobs(definition: Definition, channel: Channel) -> None:
-    def send(message: object) -> None:
+            if not gave_up.is_set():
+                return 0 if thread.is_alive() else 1
+            if self._channel.poll(HAND_OVER_SECONDS):
+                break
+        return 0
+
+    def _wait_for_lock(self) -> Connection | None:
+        """Return a session that holds the lock, or None if the parent is gone."""
+        while True:
+            with suppress(OutboxError, psycopg.Error), ExitStack() as opened:  # the workers report an outage
+                conn = opened.enter_context(postgres.connect_as_admin(self._definition, APPLICATION_NAME))
+                conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
+                if _try_lock(conn, self._definition):
+                    opened.pop_all()
+                    return conn
+
+            # Outdated results would keep an alert firing after another relay has seen the problem end.
+            self._jobs.report = MaintenanceReport(failures=self._jobs.report.failures)
+            self._send(self._jobs.report)
+            self._prune_at = min(self._prune_at, self._prune_time(RETRY_PRUNE_SECONDS))
+            if self._channel.poll(COMPARE_SECONDS):
+                return None
+
+    def _repeat_jobs(self, gave_up: Event) -> None:
+        """Compare and prune until a comparison fails, and then set `gave_up`."""
+        jobs = self._jobs
+        if not self._has_checked_rights:
+            with (
+                suppress(OutboxError, psycopg.Error),
+                postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,
+            ):
+                jobs.check_rights(conn)
+                self._has_checked_rights = True
+
+        while True:
+            compared = jobs.compare()
+            self._send(jobs.report)
+            if time.monotonic() >= self._prune_at:
+                jobs.prune()
+                self._send(jobs.report)
+                pause = RETRY_PRUNE_SECONDS if jobs.report.pruning_failed else PRUNE_SECONDS
+                self._prune_at = self._prune_time(pause)
+
+            if not compared:
+                gave_up.set()
+                return
+            time.sleep(COMPARE_SECONDS)
+
+    def _prune_time(self, pause: float) -> float:
+        return time.monotonic() + min(pause, self._definition.outbox.retention.total_seconds())
+
+    def _send(self, message: object) -> None:
         with suppress(OSError):  # the parent is gone
-            channel.send(message)
-
-    jobs = _Jobs(definition, Reconciler(definition), send)
-    with (
-        suppress(OutboxError, psycopg.Error),
-        postgres.connect_as_admin(definition, APPLICATION_NAME) as conn,
-    ):
-        jobs.check_rights(conn)
-
-    every = min(PRUNE_SECONDS, definition.outbox.retention.total_seconds())
-    prune_at = time.monotonic() + min(FIRST_PRUNE_SECONDS, every)
-    while True:
-        jobs.compare()
-        if time.monotonic() >= prune_at:
-            jobs.prune()
-            prune_at = time.monotonic() + every
-        send(jobs.report)
-        time.sleep(COMPARE_SECONDS)
+            self._channel.send(message)

@@ -17,7 +17,6 @@ unless `outbox.rows` is `deleted`. `run` does not prune that table: see `operati
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from threading import Event
 
@@ -26,7 +25,7 @@ import psycopg
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Unreachable
 from outbox_pipeline.relay import admission
-from outbox_pipeline.relay.health import MaintenanceReport, MonitoredRelay, RelayCounters, serve_health
+from outbox_pipeline.relay.health import MetricSource, MonitoredRelay, RelayCounters, serve_health
 from outbox_pipeline.relay.settings import OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker
@@ -46,7 +45,7 @@ def run(
     stop: Event,
     waiter: Waiter | None = None,
     listen: tuple[str, int] | None = None,
-    maintenance: Callable[[], MaintenanceReport] = MaintenanceReport,
+    maintenance: MetricSource = tuple,
 ) -> RelayCounters:
     """Publish rows until `stop` is set or, with `until_empty`, until the backlog is published.
 
@@ -56,7 +55,7 @@ def run(
     A single worker runs in the calling thread. Multiple workers run as separate processes. To stop promptly,
     set `stop` and then call `waiter.wake()`, which is safe in a signal handler. In-flight batches are
     finished before the function returns. `listen` is the (host, port) for /health and /metrics, which
-    include the report that `maintenance` returns.
+    include the metrics that `maintenance` returns.
 
     Raises Failed if the relay is not set up, and Refused if a connector or another pipeline reads the same
     outbox. Raises Unreachable if a server is unavailable at startup or the port is in use. If a server

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from typing import Final
@@ -12,8 +12,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from outbox_connectors.shared.service.health_port import open_health_port
 from outbox_connectors.shared.service.http_port import base_url
-from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.servers import OnProgress
+
+MetricSource = Callable[[], Iterable[Metric]]
 
 # An iteration of a worker's loop normally takes a few seconds at most, but longer for a batch of large rows.
 SILENT_SECONDS: Final = 30.0
@@ -60,30 +61,6 @@ class WorkerReport:
     stripes: int = 0  # the number of stripes that it owns
 
 
-@dataclass(frozen=True, slots=True)
-class MaintenanceReport:
-    """What the process that compares and prunes for a relay has reported last."""
-
-    status: ReconciliationStatus | None = None  # None unless this relay is the one that compares
-    failures: int = 0
-
-    def metrics(self, pipeline: str) -> Iterator[Metric]:
-        text = "Comparisons with Kafka and pruning runs that failed."
-        failures = CounterMetricFamily("outbox_relay_maintenance_failures", text, labels=["pipeline"])
-        failures.add_metric([pipeline], self.failures)
-        yield failures
-
-        if (status := self.status) is None:
-            return
-        compared_until = 0.0 if status.unavailable else status.compared_until or 0.0
-        for name, number, text in (
-            ("events_missing", status.missing, "Published events that are missing from Kafka"),
-            ("events_unknown", status.unknown, "Published events that may be missing from Kafka"),
-            ("compared_until_timestamp_seconds", compared_until, "Earlier events were compared with Kafka"),
-        ):
-            yield _gauge(pipeline, name, number, f"{text}. Served only by the relay that compares")
-
-
 def _gauge(pipeline: str, name: str, number: float, text: str) -> Metric:
     gauge = GaugeMetricFamily(f"outbox_relay_{name}", text, labels=["pipeline"])
     gauge.add_metric([pipeline], number)
@@ -117,7 +94,7 @@ class MonitoredRelay:
         wanted: int,
         reports: Callable[[], Sequence[WorkerReport]],
         ended: Callable[[], RelayCounters] = RelayCounters,  # the sum of the workers that have exited
-        maintenance: Callable[[], MaintenanceReport] = MaintenanceReport,
+        maintenance: MetricSource = tuple,
     ) -> None:
         self._pipeline, self._wanted = pipeline, wanted
         self._reports, self._ended, self._maintenance = reports, ended, maintenance
@@ -169,7 +146,7 @@ class MonitoredRelay:
         ):
             yield _gauge(self._pipeline, name, number, text)
 
-        yield from self._maintenance().metrics(self._pipeline)
+        yield from self._maintenance()
 
 
 @contextmanager

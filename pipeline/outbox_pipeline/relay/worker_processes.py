@@ -24,7 +24,7 @@ from outbox_connectors.shared.service.signals import trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_pipeline.relay.health import (
     REPORT_SECONDS,
-    MaintenanceReport,
+    MetricSource,
     MonitoredRelay,
     RelayCounters,
     WorkerReport,
@@ -53,7 +53,7 @@ def supervise(
     stop: Event,
     waiter: Waiter,
     listen: tuple[str, int] | None,
-    maintenance: Callable[[], MaintenanceReport],
+    maintenance: MetricSource,
 ) -> RelayCounters:
     """Run `settings.workers` processes until all of them are done or `stop` is set.
 

@@ -42,6 +42,33 @@ LISTEN {channel}
 -- Mark this session's worker as cut off from the broker, with a shared advisory lock.
 SELECT pg_try_advisory_lock_shared(hashtext(%(lock)s || ' cut off'), 0) AS marked
 
+-- name: relay_read_backlog
+-- Read the range of positions that wait to be published, and count the dead letters up to `limit`. The range starts at the first row that no dead letter blocks. Uses the relay's index.
+SELECT min(head.position), max(tail.position), (SELECT count(*) FROM (SELECT FROM {dead_letter} LIMIT %(limit)s) AS d)
+FROM generate_series(0, %(stripes)s - 1) AS s (stripe)
+CROSS JOIN LATERAL (
+    SELECT o.position
+    FROM {rows} AS o
+    WHERE {stripe_of} = s.stripe
+        AND (
+            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
+            OR NOT EXISTS (
+                SELECT FROM {dead_letter} AS d
+                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+                    AND d.position <= o.position
+            )
+        )
+    ORDER BY o.position
+    LIMIT 1
+) AS head
+CROSS JOIN LATERAL (
+    SELECT o.position
+    FROM {rows} AS o
+    WHERE {stripe_of} = s.stripe AND o.position >= head.position
+    ORDER BY o.position DESC
+    LIMIT 1
+) AS tail
+
 -- name: relay_read_batch
 -- Read the number and the row ids of a stripe's last batch.
 SELECT n, ids::text[] FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1
@@ -171,6 +198,14 @@ WHERE locktype = 'relation' AND mode = 'RowExclusiveLock'
 -- name: relay_release_stripe_lock
 -- Release the session-level advisory lock of a stripe.
 SELECT pg_advisory_unlock(hashtext(%(lock)s), %(stripe)s + 1) AS given
+
+-- name: relay_set_backlog_session
+-- Set up the session that measures the backlog: plans that use the relay's index, and a time limit.
+SELECT
+    set_config('enable_seqscan', 'off', false),
+    set_config('enable_bitmapscan', 'off', false),
+    set_config('jit', 'off', false),
+    set_config('statement_timeout', %(milliseconds)s, false)
 
 -- name: relay_set_session
 -- Set up the relay's session: permission to delete rows, output formats, plans that use the relay's index, synchronous commit, time-outs that end a hung owner's session.

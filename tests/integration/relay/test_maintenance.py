@@ -16,32 +16,16 @@ from fixtures.provision import PASSWORD, Pipeline
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
 from support import pages
+from support.relay_incidents import history, lose_one
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
 
-LOSE_ONE = """
-SET LOCAL outbox.allow_delete = on;
-WITH gone AS (DELETE FROM outbox RETURNING *) INSERT INTO outbox_history SELECT *, now() FROM gone
-"""
 TO_PUBLISH = """
 GRANT SELECT, DELETE ON outbox TO {role};
 GRANT SELECT, INSERT ON outbox_relay, outbox_history TO {role};
 GRANT ALL ON outbox_relay_batch, outbox_publisher, outbox_dead_letter TO {role}
 """
-
-
-def lose_one(relayed: Relayed) -> str:
-    """Archive a row that is not in Kafka, as after a confirmation that the broker did not honour."""
-    relayed.write(1)
-    with relayed.connect() as conn:
-        conn.execute(LOSE_ONE)
-    return list(relayed.written)[-1]
-
-
-def history(relayed: Relayed) -> list[str]:
-    with relayed.connect() as conn:
-        return [event_id for (event_id,) in conn.execute("SELECT id::text FROM outbox_history")]
 
 
 @pytest.mark.core

@@ -3,28 +3,12 @@
 from __future__ import annotations
 
 import json
-import random
 
 import pytest
 
 from fixtures.relay import NewRelayed, Relayed
-from outbox_connectors.record import OutboxEvent
-from outbox_pipeline import outbox
 from outbox_pipeline.servers.kafka import topics
-
-SMALL = {"defaults": {"config": {"max.message.bytes": "2000"}}}
-
-
-def large(key: str, size: int = 5000) -> OutboxEvent:
-    noise = random.Random(key).randbytes(size // 2).hex()
-    return outbox.event(
-        aggregate_type="order", aggregate_id=key, event_type="Large", payload={"noise": noise}
-    )
-
-
-def insert(relayed: Relayed, *events: OutboxEvent) -> None:
-    with relayed.connect() as conn, conn.transaction():
-        outbox.add_many(conn, events)
+from support.relay_incidents import SMALL, insert, large
 
 
 def until_empty(relayed: Relayed, *arguments: str, code: int = 0) -> dict[str, int]:

@@ -18,8 +18,6 @@ from outbox_consumers.durable.jobs import WorkCounters
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.processes.health import MonitoredConsumer, ProcessState
 from outbox_consumers.webhooks.delivery_worker import DeliveryCounts, MonitoredDeliveries
-from outbox_pipeline.reconciliation import ReconciliationStatus
-from outbox_pipeline.relay.health import MaintenanceReport, MonitoredRelay
 from outbox_pipeline.watch.assessment import Assessment, WatchCounts, verdict_of
 from outbox_pipeline.watch.estimates.facts import facts_of
 from outbox_pipeline.watch.output import alerting, stages
@@ -28,6 +26,7 @@ from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource
+from support.relay_samples import monitored_relay
 from support.watch_samples import (
     HEALTHY,
     MIB,
@@ -74,7 +73,7 @@ def names_of_processes() -> set[str]:
     shown = (
         MonitoredConsumer("billing", ConsumerCounters(), ProcessState(), 1.0),
         MonitoredWorker("billing", WorkCounters(), lambda: None),
-        MonitoredRelay("shop", 1, lambda: (), maintenance=lambda: MaintenanceReport(ReconciliationStatus())),
+        monitored_relay(),
         MonitoredDeliveries("webhooks", DeliveryCounts(WorkCounters()), lambda: None, lambda: [endpoint]),
     )
     metrics = [metric for one in shown for metric in one.collect()]
@@ -106,6 +105,7 @@ def test_what_alerts_use_is_there_even_when_the_slot_is_gone_or_lost() -> None:
         name for expr in rules(alerting.OWN).values() for name in re.findall(r"outbox_\w+(?=\{)", expr)
     } - {"outbox_commit_to_kafka_seconds"}  # not measured is not slow
     used -= names_of_processes()
+    used -= {"outbox_relay_workers"}  # can only suppress an alert
     lost = with_slot(HEALTHY, sender=None, wal_status="lost", invalidation_reason="wal_removed")
     gone = with_postgres(HEALTHY, slots=())
     blind = replace(
@@ -113,6 +113,10 @@ def test_what_alerts_use_is_there_even_when_the_slot_is_gone_or_lost() -> None:
     )
     for sample in (lost, gone, blind):
         assert used <= names(answer_of(sample))
+
+
+def test_the_watch_and_the_other_processes_share_no_metric_name() -> None:
+    assert not names(answer_of(relayed(HEALTHY))) & names_of_processes()
 
 
 def test_bytes_that_mean_nothing_are_not_exported() -> None:

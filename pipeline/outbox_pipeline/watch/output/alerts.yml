@@ -1,17 +1,33 @@
-# Alert rules for the metrics of `outboxctl watch --serve`, pipeline $pipeline. Each alert has a unit test
-# and a runbook (outboxctl runbook ALERT). The verdict names the cause, so there is one alert per cause.
+# Alert rules for pipeline $pipeline, on the metrics of `outboxctl watch --serve` and `outboxctl relay --listen`.
+# A relay needs no watch. Each alert has a unit test and a runbook (outboxctl runbook ALERT). The verdict names the
+# cause, so there is one alert per cause.
 groups:
   - name: outbox-$pipeline
     rules:
+      # The definition does not say who publishes. This series is 1 from the first scrape of a relay until a watch
+      # reports that the connector publishes. It repeats its own last value, so a dead relay is never forgotten.
+      - record: pipeline:outbox_relay:expected
+        expr: group by (pipeline) (outbox_relay_healthy{pipeline="$pipeline"}) or max by (pipeline) (outbox_relay_publishes{pipeline="$pipeline"}) == 0 or last_over_time(pipeline:outbox_relay:expected{pipeline="$pipeline"}[15d])
+
+      # These series keep their values while no relay serves the metric, so a restart does not clear an alert.
+      - record: pipeline:outbox_relay_events_missing:last
+        expr: max by (pipeline) (outbox_relay_events_missing{pipeline="$pipeline"}) or (last_over_time(pipeline:outbox_relay_events_missing:last{pipeline="$pipeline"}[1h]) and pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1)
+      - record: pipeline:outbox_relay_events_unknown:last
+        expr: max by (pipeline) (outbox_relay_events_unknown{pipeline="$pipeline"}) or (last_over_time(pipeline:outbox_relay_events_unknown:last{pipeline="$pipeline"}[1h]) and pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1)
+      - record: pipeline:outbox_relay_waiting_dead_letters:last
+        expr: max by (pipeline) (outbox_relay_waiting_dead_letters{pipeline="$pipeline"}) or (last_over_time(pipeline:outbox_relay_waiting_dead_letters:last{pipeline="$pipeline"}[1h]) and pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1)
+      - record: pipeline:outbox_relay_pruning_failed:last
+        expr: max by (pipeline) (outbox_relay_pruning_failed{pipeline="$pipeline"}) or (last_over_time(pipeline:outbox_relay_pruning_failed:last{pipeline="$pipeline"}[1h]) and pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1)
+
       - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", $OutboxEventsAtRisk}) == 2 or label_replace(max by (pipeline) (outbox_relay_events_missing{pipeline="$pipeline"}) > 0, "key", "events_missing", "", "")
+        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="$pipeline", $OutboxEventsAtRisk}) == 2 or label_replace(pipeline:outbox_relay_events_missing:last{pipeline="$pipeline"} > 0, "key", "events_missing", "", "")
         labels: {severity: critical}
         annotations:
           summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} are being lost or were lost"
           runbook: outboxctl runbook OutboxEventsAtRisk
 
       - alert: OutboxReconciliationStale
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxReconciliationStale}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxReconciliationStale}) >= 1 or max by (pipeline) (max_over_time(outbox_relay_comparison_current{pipeline="$pipeline"}[2m])) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -19,7 +35,7 @@ groups:
           runbook: outboxctl runbook OutboxReconciliationStale
 
       - alert: OutboxEventsUnknown
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxEventsUnknown}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxEventsUnknown}) >= 1 or pipeline:outbox_relay_events_unknown:last{pipeline="$pipeline"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -112,8 +128,9 @@ groups:
           summary: "{{ $$labels.key }}: a consumer group of pipeline {{ $$labels.pipeline }} does not keep up"
           runbook: outboxctl runbook OutboxGroupBehind
 
+      # A restarted relay measures the wait from zero. The range of two minutes bridges that gap.
       - alert: OutboxRelayStopped
-        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxRelayStopped}) >= 1
+        expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxRelayStopped}) >= 1 or label_replace(max by (pipeline) (max_over_time(outbox_relay_oldest_waiting_seconds{pipeline="$pipeline"}[2m])) > 60, "key", "relay_behind", "", "") or label_replace(pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1 unless on (pipeline) (outbox_relay_healthy{pipeline="$pipeline"} or outbox_relay_workers{pipeline="$pipeline"} > 0), "key", "relay_not_running", "", "")
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -121,19 +138,20 @@ groups:
           runbook: outboxctl runbook OutboxRelayStopped
 
       - alert: OutboxRelayDeadLetters
-        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxRelayDeadLetters}) >= 1
+        expr: max by (pipeline) (outbox_finding{pipeline="$pipeline", $OutboxRelayDeadLetters}) >= 1 or pipeline:outbox_relay_waiting_dead_letters:last{pipeline="$pipeline"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "events of pipeline {{ $$labels.pipeline }} could not be published; retry or discard these dead letters"
           runbook: outboxctl runbook OutboxRelayDeadLetters
 
+      # This also fires if no relay can measure the backlog, or if the relays keep exiting before they have done so.
       - alert: OutboxRelayUnhealthy
-        expr: min by (pipeline) (outbox_relay_healthy{pipeline="$pipeline"}) == 0
+        expr: min by (pipeline) (outbox_relay_healthy{pipeline="$pipeline"}) == 0 or (group by (pipeline) (last_over_time(outbox_relay_healthy{pipeline="$pipeline"}[4m])) unless on (pipeline) outbox_relay_oldest_waiting_seconds{pipeline="$pipeline"})
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "a relay of pipeline {{ $$labels.pipeline }} is missing a worker, cannot reach its database, or hangs"
+          summary: "a relay of pipeline {{ $$labels.pipeline }} is missing a worker, cannot read the outbox, or hangs"
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping
@@ -145,10 +163,11 @@ groups:
           runbook: outboxctl runbook OutboxHousekeeping
 
       - alert: OutboxNotMaintained
-        expr: max by (pipeline) (outbox_watch_maintenance_failures_in_a_row{pipeline="$pipeline"}) >= 2
+        expr: max by (pipeline) (outbox_watch_maintenance_failures_in_a_row{pipeline="$pipeline"}) >= 2 or pipeline:outbox_relay_pruning_failed:last{pipeline="$pipeline"} == 1
+        for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "the watch of pipeline {{ $$labels.pipeline }} fails to run outbox maintenance, so the outbox keeps growing; the watch's log says why"
+          summary: "pruning keeps failing for pipeline {{ $$labels.pipeline }}, so its tables keep growing; see the log of the watch or the relay"
           runbook: outboxctl runbook OutboxNotMaintained
 
       - alert: OutboxSlow
@@ -241,10 +260,11 @@ groups:
           summary: "the watch of pipeline {{ $$labels.pipeline }} has been unable to query {{ $$labels.source }} for 15 minutes"
           runbook: outboxctl runbook OutboxWatchBlind
 
+      # With a relay the watch is optional, so it is missed only for a day after its last scrape.
       - alert: OutboxWatchGone
-        expr: absent(outbox_severity{pipeline="$pipeline"}) or (time() - outbox_last_sample_timestamp_seconds{pipeline="$pipeline"} > 120)
+        expr: (absent(outbox_severity{pipeline="$pipeline"}) unless (pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1 unless on (pipeline) last_over_time(outbox_severity{pipeline="$pipeline"}[1d]))) or (time() - outbox_last_sample_timestamp_seconds{pipeline="$pipeline"} > 120)
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "nobody watches pipeline $pipeline: outboxctl watch is down or stuck, and the slot gets no heartbeats from it"
+          summary: "nobody watches pipeline $pipeline: outboxctl watch is down or stuck, or the relay has never been scraped"
           runbook: outboxctl runbook OutboxWatchGone

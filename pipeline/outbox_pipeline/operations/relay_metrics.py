@@ -1,0 +1,83 @@
+"""The relay's metrics about its backlog, its comparison and its pruning. Pure.
+
+A value that is not known is omitted, never served as 0. The names differ from those of the watch, because
+one Prometheus may scrape both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from outbox_pipeline.operations.relay_backlog import BacklogReading
+from outbox_pipeline.reconciliation.status import PUBLISHER, ReconciliationStatus
+
+STALE_SECONDS: Final = 300.0  # a comparison that is further behind is reported
+SILENT_SECONDS: Final = 60.0  # a comparison that has given no result for this long is not current
+STALLED_SECONDS: Final = 60.0  # the threshold of the alert OutboxRelayStopped
+_IN_CHARGE: Final = "Served only by the relay that compares and prunes."
+HELP: Final = {
+    "oldest_waiting_seconds": "How long this relay has seen the oldest row of the outbox waiting; 0 if there "
+    "is none. Rows behind a dead letter are ignored.",
+    "waiting_dead_letters": "Dead letters that wait to be retried or discarded. Counting stops at 10000.",
+    "comparison_current": "1 if this relay compares the published events with Kafka and is less than five "
+    "minutes behind. Not served for RabbitMQ or without a history table.",
+    "pruning_failed": f"1 if the last pruning run failed or stopped early. {_IN_CHARGE}",
+    "events_missing": f"Published events that are missing from Kafka. {_IN_CHARGE}",
+    "events_unknown": f"Published events that may be missing from Kafka. {_IN_CHARGE}",
+    "compared_until_timestamp_seconds": f"Earlier events were compared with Kafka. {_IN_CHARGE}",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class MaintenanceReport:
+    """What the process that compares and prunes for a relay has reported last."""
+
+    status: ReconciliationStatus | None = None  # None unless this relay is the one that compares
+    compared_at: float | None = None  # by the monotonic clock; None if the last comparison failed
+    pruning_failed: bool | None = None  # None until this relay has tried to prune
+    failures: int = 0
+
+
+def is_comparison_current(report: MaintenanceReport, backlog: BacklogReading | None, now: float) -> bool:
+    """Return whether this relay would soon notice the loss of a published event."""
+    status = report.status
+    if status is None or report.compared_at is None or now - report.compared_at > SILENT_SECONDS:
+        return False
+
+    # An unpublished row holds back `compared_until`, but later rows are still compared.
+    has_other_alert = backlog and (backlog.dead_letters or backlog.oldest_seconds > STALLED_SECONDS)
+    if status.waiting_for == PUBLISHER and has_other_alert:
+        return True
+    return status.at - (status.compared_until or 0.0) <= STALE_SECONDS
+
+
+def collect(
+    pipeline: str, report: MaintenanceReport, backlog: BacklogReading | None, now: float, *, compares: bool
+) -> Iterator[Metric]:
+    """Yield the metrics. `compares` is false for a pipeline that has no comparison at all."""
+    text = "Comparisons with Kafka and pruning runs that failed."
+    failures = CounterMetricFamily("outbox_relay_maintenance_failures", text, labels=["pipeline"])
+    failures.add_metric([pipeline], report.failures)
+    yield failures
+
+    values: dict[str, float] = {}
+    if backlog:
+        values["oldest_waiting_seconds"] = round(backlog.oldest_seconds, 3)
+        values["waiting_dead_letters"] = backlog.dead_letters
+    if compares:
+        values["comparison_current"] = is_comparison_current(report, backlog, now)
+    if report.pruning_failed is not None:
+        values["pruning_failed"] = report.pruning_failed
+    if status := report.status:
+        values["events_missing"] = status.missing
+        values["events_unknown"] = status.unknown
+        values["compared_until_timestamp_seconds"] = 0 if status.unavailable else status.compared_until or 0
+
+    for name, value in values.items():
+        gauge = GaugeMetricFamily(f"outbox_relay_{name}", HELP[name], labels=["pipeline"])
+        gauge.add_metric([pipeline], value)
+        yield gauge

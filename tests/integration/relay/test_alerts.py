@@ -1,0 +1,147 @@
+"""The rules of `outboxctl alerts` fire for a relay without a watch, and only if something is wrong."""
+
+from __future__ import annotations
+
+import pytest
+import requests
+from confluent_kafka.admin import AclOperation, ResourceType
+from psycopg import sql
+from psycopg.conninfo import make_conninfo
+
+from fixtures.provision import PASSWORD
+from fixtures.rabbitmq import ToRabbitMQ
+from fixtures.relay import NewRelayed, Relayed
+from support import pages
+from support.denied_acls import denied
+from support.network_proxy import network_proxy
+from support.relay_incidents import SMALL, history, insert, large, lose_one
+from support.scraped_relays import ScrapedRelays
+from support.waiting import PATIENCE_SECONDS
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("promtool")]
+
+
+def test_an_idle_outbox_and_a_rolling_restart_are_quiet_but_no_relay_is_not(relayed: Relayed) -> None:
+    relays = ScrapedRelays(relayed)
+    old = relays.start()
+    relays.await_values(old, comparison_current=1, oldest_waiting_seconds=0)
+    relays.assert_firing()
+
+    relayed.write(50)
+    new = relays.start()
+    relays.await_values(new, healthy=1)
+    relays.stop(old)
+    relayed.write(50)
+    relayed.await_left(0)
+    relays.await_values(new, comparison_current=1, oldest_waiting_seconds=0)
+    relays.assert_never_firing()
+
+    relays.stop(new)
+    relays.assert_firing("OutboxRelayStopped:relay_not_running")
+
+
+def test_a_relay_that_is_cut_off_reports_the_stall_and_hands_over_the_comparison(relayed: Relayed) -> None:
+    relays = ScrapedRelays(relayed)
+    relayed.write(10)
+    broker = relayed.definition.kafka.client["bootstrap.servers"]
+    with network_proxy(int(broker.rpartition(":")[2])) as proxy:
+        first = relays.start(kafka={"client": {"bootstrap.servers": proxy.address}})
+        relays.await_values(first, published_total=10, comparison_current=1)
+
+        proxy.is_cut = True
+        relayed.write(10)
+        relays.await_that(first, lambda got: got.get("oldest_waiting_seconds", 0) > 60, "a long wait")
+        assert relayed.left() == 10
+        assert requests.get(f"http://127.0.0.1:{first}/livez", timeout=PATIENCE_SECONDS).ok
+        relays.assert_firing("OutboxRelayStopped:relay_behind", "OutboxReconciliationStale")
+
+        second = relays.start()
+        relays.await_values(second, comparison_current=1, events_missing=0)
+        relays.await_values(first, comparison_current=0, events_missing=None)
+
+
+def test_backdated_rows_of_a_forbidden_topic_without_a_history(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(outbox={"rows": "deleted"})
+    relayed.write(10)
+    with relayed.connect() as conn:
+        conn.execute("UPDATE outbox SET occurred_at = now() - interval '1 year'")
+    relays = ScrapedRelays(relayed)
+
+    with denied(relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("order"), AclOperation.WRITE):
+        port = relays.start()
+        relays.await_that(port, lambda got: 0 < got.get("oldest_waiting_seconds", 0) < 3600, "a short wait")
+        assert relayed.left() == 10
+
+    relays.assert_firing()  # the wait is still short, and no comparison is expected
+
+
+def test_no_comparison_is_expected_with_rabbitmq(to_rabbitmq: ToRabbitMQ) -> None:
+    to_rabbitmq.write(10)
+    relays = ScrapedRelays(to_rabbitmq)
+    relays.await_values(relays.start(), published_total=10, oldest_waiting_seconds=0, comparison_current=None)
+    relays.assert_firing()
+
+
+def test_a_missing_event_and_a_dead_letter(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(kafka=SMALL)
+    lose_one(relayed)
+    insert(relayed, large("k1"))
+    relayed.write(20, keys=2)
+    relays = ScrapedRelays(relayed)
+    port = relays.start()
+
+    relays.await_values(port, events_missing=1, waiting_dead_letters=1, comparison_current=1)
+    assert relayed.rows_left() == [("k1", 10)]
+    alerts = ("OutboxEventsAtRisk:events_missing", "OutboxRelayDeadLetters")
+    relays.assert_firing(*alerts)
+
+    # The rows behind the dead letter are still there at a later reading, but delivery is not stalled.
+    insert(relayed, large("k2"))
+    relays.await_values(port, waiting_dead_letters=2, oldest_waiting_seconds=0)
+    relays.stop(port)
+    relays.assert_firing(*alerts, "OutboxRelayStopped:relay_not_running")
+
+
+def test_a_relay_that_may_not_read_its_topic(new_relayed: NewRelayed) -> None:
+    relayed = new_relayed(outbox={"retention": "1s"})
+    relayed.write(10)
+    relayed.carry()
+    relays = ScrapedRelays(relayed)
+
+    with denied(relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("order"), AclOperation.READ):
+        port = relays.start()
+        relays.await_values(port, pruning_failed=1, oldest_waiting_seconds=0)
+        assert len(history(relayed)) == 10
+    relays.assert_firing("OutboxReconciliationStale", "OutboxNotMaintained")
+
+    relays.await_values(port, pruning_failed=0, comparison_current=1)
+    assert not history(relayed)
+    relays.assert_firing()
+
+
+def test_the_role_of_the_guide_is_quiet_until_the_backlog_cannot_be_read(new_relayed: NewRelayed) -> None:
+    """This role cannot create the partition that becomes due at midnight."""
+    relayed = new_relayed(outbox={"partition": "daily", "retention": "1s"})
+    site, relays = relayed.site, ScrapedRelays(relayed)
+    [grants] = [code for code in pages.code("how-to/secure", "sql") if "ON outbox_relay TO" in code]
+    with relayed.connect() as conn:
+        conn.execute(grants.replace("shop_relay", site.writer).encode())
+        [(last,)] = conn.execute(
+            "SELECT max(relid::text) FROM pg_partition_tree('outbox') WHERE relid::text ~ '[0-9]$'"
+        )
+        conn.execute(sql.SQL("DROP TABLE {}").format(sql.Identifier(last)))
+
+    login = make_conninfo(site.database.conninfo, user=site.writer, password=PASSWORD)
+    port = relays.start(postgres={"admin": login})
+    relays.await_values(port, pruning_failed=0, comparison_current=1, oldest_waiting_seconds=0)
+    relays.assert_firing()
+
+    with relayed.connect() as conn:
+        conn.execute(sql.SQL("ALTER ROLE {} NOLOGIN").format(sql.Identifier(site.writer)))
+        conn.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+            "WHERE datname = current_database() AND application_name = 'outboxctl backlog'"
+        )
+    relays.await_values(port, healthy=1, oldest_waiting_seconds=None, waiting_dead_letters=None)
+    relays.await_values(port, pruning_failed=1)
+    relays.assert_firing("OutboxRelayUnhealthy", "OutboxNotMaintained")

@@ -1,0 +1,61 @@
+"""How the relay decides how long rows have waited, and whether its comparison works."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox_pipeline.operations.relay_backlog import BacklogReading, WaitTimer
+from outbox_pipeline.operations.relay_metrics import MaintenanceReport, collect, is_comparison_current
+from outbox_pipeline.reconciliation.status import (
+    CATCHING_UP,
+    OPEN_TRANSACTION,
+    PUBLISHER,
+    ReconciliationStatus,
+)
+
+EMPTY, STALLED, BLOCKED = BacklogReading(0, 0), BacklogReading(90, 0), BacklogReading(0, 1)
+
+
+@pytest.mark.parametrize(
+    ("readings", "waits"),
+    [
+        pytest.param([(1, 5), (6, 9), (20, 20)], [0, 0, 0], id="busy"),
+        pytest.param([(1, 5), (1, 5), (1, 9), (None, None)], [0, 1, 2, 0], id="stalled"),
+        pytest.param([(1, 10), (3, 20), (10, 30), (11, 40)], [0, 1, 2, 2], id="too slow"),
+        pytest.param([(1, 1), (None, None), (1, 1)], [0, 0, 0], id="a retried dead letter"),
+        pytest.param([(5, 9), (5, 9), (1, 9)], [0, 1, 2], id="a retry during a stall"),
+    ],
+)
+def test_the_wait(readings: list[tuple[int | None, int | None]], waits: list[float]) -> None:
+    timer = WaitTimer()
+    assert [timer.measure(lowest, highest, now) for now, (lowest, highest) in enumerate(readings)] == waits
+
+
+@pytest.mark.parametrize(
+    ("compared_until", "waiting_for", "backlog", "is_current"),
+    [
+        (990, OPEN_TRANSACTION, EMPTY, True),
+        (600, OPEN_TRANSACTION, BLOCKED, False),
+        (None, CATCHING_UP, EMPTY, False),
+        (600, PUBLISHER, BLOCKED, True),
+        (600, PUBLISHER, STALLED, True),
+        (600, PUBLISHER, EMPTY, False),
+        (600, PUBLISHER, None, False),
+    ],
+)
+def test_a_comparison_that_waits(
+    compared_until: float | None, waiting_for: str, backlog: BacklogReading | None, is_current: bool
+) -> None:
+    status = ReconciliationStatus(at=1000, compared_until=compared_until, waiting_for=waiting_for)
+    assert is_comparison_current(MaintenanceReport(status, compared_at=0), backlog, 10) is is_current
+
+
+@pytest.mark.parametrize("compared_at", [None, 0])
+def test_a_comparison_that_has_failed_or_hangs(compared_at: float | None) -> None:
+    status = ReconciliationStatus(at=1000, compared_until=1000)
+    assert not is_comparison_current(MaintenanceReport(status, compared_at), EMPTY, 100)
+
+
+def test_unknown_values_are_not_served() -> None:
+    metrics = collect("shop", MaintenanceReport(), None, 0, compares=False)
+    assert [metric.name for metric in metrics] == ["outbox_relay_maintenance_failures"]
