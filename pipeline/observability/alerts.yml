@@ -151,7 +151,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "a relay of pipeline {{ $labels.pipeline }} is missing a worker, cannot read the outbox, or hangs"
+          summary: "a relay of pipeline {{ $labels.pipeline }} is missing a worker, cannot read the outbox or reach the broker, or hangs"
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
       - alert: OutboxHousekeeping

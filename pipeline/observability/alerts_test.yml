@@ -581,7 +581,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "a relay of pipeline shop is missing a worker, cannot read the outbox, or hangs"
+              summary: "a relay of pipeline shop is missing a worker, cannot read the outbox or reach the broker, or hangs"
               runbook: outboxctl runbook OutboxRelayUnhealthy
   - name: OutboxRelayUnhealthy keeps quiet
     interval: 1m

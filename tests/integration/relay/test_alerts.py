@@ -53,7 +53,10 @@ def test_a_relay_that_is_cut_off_reports_the_stall_and_hands_over_the_comparison
         relays.await_that(first, lambda got: got.get("oldest_waiting_seconds", 0) > 60, "a long wait")
         assert relayed.left() == 10
         assert requests.get(f"http://127.0.0.1:{first}/livez", timeout=PATIENCE_SECONDS).ok
-        relays.assert_firing("OutboxRelayStopped:relay_behind", "OutboxReconciliationStale")
+        relays.await_values(first, healthy=0)
+        relays.assert_firing(
+            "OutboxRelayStopped:relay_behind", "OutboxRelayUnhealthy", "OutboxReconciliationStale"
+        )
 
         second = relays.start()
         relays.await_values(second, comparison_current=1, events_missing=0)
