@@ -287,6 +287,7 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool = Fa
             # A running producer would use the old number at first, and then move keys while events flow.
             # A worker that has lost its session continues with new producers.
             refuse_blocked(planned)
+            pipeline.on_progress("pausing any running relay, which will log a lost session and reconnect")
             paused.enter_context(pipeline.hold_lock())
             paused.enter_context(switch.keep_workers_out(conn, relay_names(definition)))
         return relay_objects.init(conn, definition, options, on_progress=output.print_progress)

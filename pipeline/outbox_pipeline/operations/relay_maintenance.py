@@ -36,6 +36,7 @@ from outbox_pipeline.operations import delivery, maintenance, prune, relay_metri
 from outbox_pipeline.operations.relay_backlog import BacklogReader
 from outbox_pipeline.operations.relay_metrics import STALE_SECONDS, MaintenanceReport
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
+from outbox_pipeline.reconciliation.status import PUBLISHER
 from outbox_pipeline.relay import maintenance_rights
 from outbox_pipeline.relay.health import MetricSource
 from outbox_pipeline.servers import Connection, postgres
@@ -90,6 +91,8 @@ def describe_problem(status: ReconciliationStatus, comparing_since: float) -> st
     if status.unavailable:
         return f"published events are not verified: {status.unavailable}; {status.remedy}"
     if status.at - max(status.compared_until or 0.0, comparing_since) > STALE_SECONDS:
+        if status.waiting_for == PUBLISHER:  # the published rows are still compared
+            return f"a row has been unpublished for more than {duration(STALE_SECONDS)}; run outboxctl status"
         return (
             f"events have not been verified for more than {duration(STALE_SECONDS)}, because the check is "
             f"waiting for {status.waiting_for or 'a server'}; run outboxctl status"

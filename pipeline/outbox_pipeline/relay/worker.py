@@ -153,7 +153,7 @@ class RelayWorker:
     def _back_off(self, failures: int, why: str) -> int:
         # Only the first failure of an outage is reported.
         if failures == 0:
-            self._on_progress(" ".join(why.split()))
+            self._warn(" ".join(why.split()))
 
         failures += 1
         deadline = time.monotonic() + backoff.delay(
@@ -169,6 +169,9 @@ class RelayWorker:
             self.report.came_round_at = time.monotonic()
             self._waiter.wait(left)
         return failures
+
+    def _warn(self, problem: str) -> None:
+        self._on_progress(f"warning: {problem}")
 
     def _abandon(self) -> None:
         """Give up all stripes and cancel their broker calls.
@@ -331,7 +334,7 @@ class RelayWorker:
                 owned.pause(time.monotonic())
             case Unreachable():
                 if not owned.attempts and not self.report.cut_off:
-                    self._on_progress(f"stripe {owned.stripe}: {error}; trying again")
+                    self._warn(f"stripe {owned.stripe}: {error}; trying again")
                 owned.pause(time.monotonic())
             case _:
                 raise error
@@ -343,7 +346,7 @@ class RelayWorker:
         with session.conn.transaction():
             for row, cause in refusals.choose_dead_letters(found, self._settings.on_poison):
                 self.counters.dead_letters += 1
-                self._on_progress(f"dead letter {row.id}: {cause}")
+                self._warn(f"dead letter {row.id}: {cause}")
                 session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=blocks)
                 owned.retries.pop(row.aggregate_type, None)
 
@@ -355,7 +358,7 @@ class RelayWorker:
             is_news = self._logged.get(name) != error.problem and not self.report.cut_off
             if is_news and error.fault is not Fault.ROW:
                 self._logged[name] = error.problem
-                self._on_progress(f"{name}: {error.problem}; its rows wait, the others are published")
+                self._warn(f"{name}: {error.problem}; its rows wait, the others are published")
 
     def _finish_retry(self, owned: OwnedStripe, name: str, confirmed: int) -> None:
         if retry := owned.retries.pop(name).confirmed(confirmed, time.monotonic()):
@@ -413,7 +416,7 @@ class RelayWorker:
             if self._settings.until_empty:
                 raise failure from error
             if not owned.move_has_failed:
-                self._on_progress(str(failure))
+                self._warn(str(failure))
             owned.move_has_failed = True
             owned.pause(time.monotonic())
         else:

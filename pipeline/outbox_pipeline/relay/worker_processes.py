@@ -146,7 +146,8 @@ class _WorkerProcesses:
         return True
 
     def report(self, place: str, text: str) -> None:
-        self.on_progress(f"worker {place}: {text}")
+        label = "warning: " if text.startswith("warning: ") else ""  # it sets the level in a JSON log
+        self.on_progress(f"{label}worker {place}: {text.removeprefix(label)}")
 
     def _fail(self, error: OutboxError) -> None:
         self.failure = self.failure or error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, LiteralString
@@ -69,14 +70,15 @@ def test_a_batch_that_does_not_fit_is_published_once(adopted: Relayed, tmp_path:
     for _ in range(2):
         done = adopted.run("relay", "--until-empty")
         assert (done.code, "value too long" in done.err) == (ExitCode.FAILED, True), done.err
-    adopted.start(log=(log := tmp_path / "relay.log"))
+    adopted.start("--workers", "2", "--log-format", "json", log=(log := tmp_path / "relay.log"))
     until(lambda: "value too long" in log.read_text(), "the real error")
     assert len(adopted.read()) == 3
 
     assert adopted.run("relay", "--init").code == ExitCode.OK
     adopted.await_left(0)
     assert "outbox_history" not in adopted.run("--json", "doctor").out
-    assert log.read_text().count("value too long") == 1
+    lines = [json.loads(line) for line in log.read_text().splitlines() if "value too long" in line]
+    assert [line["level"] for line in lines] == ["warning"]
 
 
 def test_types_and_nullability_are_updated_and_old_rows_kept(adopted: Relayed) -> None:

@@ -133,7 +133,7 @@ class OutageMonitor:
     def _set_outage(self, error: OutboxError | None) -> None:
         with self._lock:
             if error is not None and error.remedy != self._outage:
-                self._on_progress(f"{error}; the rows wait in the outbox")
+                self._on_progress(f"warning: {error}; the rows wait in the outbox")
             elif error is None and self.is_cut_off():
                 self._on_progress(f"{place(self._kafka)}: answers again")
             self._outage = error.remedy if error else None

@@ -345,7 +345,7 @@ class KafkaProducer(protocol.Producer):
                 remedy = "start a broker that has an in-sync replica of it"
                 return f"topic {name}: partition {leaderless[0]} has no leader; {remedy}"
         return (
-            f"topic {names[0]}: Kafka has not confirmed a batch in time; check that all brokers are "
+            "Kafka has not confirmed a batch in time; check that all brokers are "
             "reachable, and that each partition has min.insync.replicas replicas in sync"
         )
 

@@ -152,7 +152,7 @@ def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
         ),
         unsafe=tuple(unsafe),
         different=(f"records get the headers {headers}",),
-        limits=(*_find_limits(conn, definition), *limits_of_deleted_rows(definition)),
+        limits=(*_find_limits(conn, definition), *limits_of_deleted_rows(definition, "the verdict healthy")),
     )
 
 

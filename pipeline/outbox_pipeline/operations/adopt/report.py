@@ -102,14 +102,14 @@ def build(
         same=tuple(_same(survey, definition, positions, equal)),
         unsafe=(*corrected, *lossy),
         different=tuple(different),
-        limits=(*limits, *limits_of_deleted_rows(definition)),
+        limits=(*limits, *limits_of_deleted_rows(definition, "the verdict healthy, switch --to relay")),
     )
 
 
-def limits_of_deleted_rows(definition: Definition) -> Iterator[str]:
+def limits_of_deleted_rows(definition: Definition, lacking: str) -> Iterator[str]:
     """Yield what an outbox lacks while its rows may be deleted, and how to opt in."""
     if definition.outbox.rows is RowPolicy.DELETED:
-        yield f"the verdict healthy, switch --to relay: rows may be deleted; {delete_trigger.OPT_IN}"
+        yield f"{lacking}: rows may be deleted; {delete_trigger.OPT_IN}"
 
 
 def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Finding]:

@@ -291,13 +291,17 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
         return (
             f"{incoming}Kafka receives {number(records_per_second)} records/s "
             f"{figures.measured(facts.rate_seconds)}",
-            NextStep("start another relay process. The processes share the stripes automatically", (START,)),
+            NextStep(
+                "check the relay's log, because one topic or stripe may be failing. If none is, start "
+                "another relay process. The processes share the stripes automatically",
+                (START,),
+            ),
         )
     return (
         "no records are reaching Kafka",
         NextStep(
-            "check the relay's log for a missing topic or permission. The relay resumes automatically once "
-            "the problem is fixed"
+            "check the relay's log for a missing topic, a missing permission or a changed column. The relay "
+            "resumes automatically once the problem is fixed"
         ),
     )
 
