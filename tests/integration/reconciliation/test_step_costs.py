@@ -15,7 +15,7 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from support.erasing import on_purpose
 from support.hand_published import HandPublished, adopted
-from support.read_counts import ReadCounts, count_reads
+from support.read_counts import ReadCounts, await_earlier_reads, count_reads
 from support.run_length import sized
 from support.waiting import PATIENCE_SECONDS
 
@@ -61,6 +61,7 @@ def deliver(by_hand: HandPublished, count: int) -> None:
 
 def reads_of_step(by_hand: HandPublished, steps: Reconciler) -> ReadCounts:
     """Count the reads of one step. The session is closed before and after, so that it reports them."""
+    await_earlier_reads(by_hand.relayed.site.database.conninfo)
     with count_reads(by_hand.relayed.site.database.conninfo) as reads, steps:
         assert steps.step(PATIENCE_SECONDS).in_flight == 0
     return reads
@@ -121,6 +122,7 @@ def test_a_step_during_an_outage_does_not_read_the_earlier_missing_rows_again(
     assert status.missing == KEPT_ROWS + 10
 
     by_hand.write(NEW_EVENTS)
+    await_earlier_reads(by_hand.relayed.site.database.conninfo)
     with count_reads(by_hand.relayed.site.database.conninfo) as reads, steps:
         status = steps.step(PATIENCE_SECONDS, wait=True)
     print(reads)
