@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka.admin import AclOperation, ResourceType
 
 from fixtures.relay import NewRelayed, Relayed
+from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.destinations.kafka.outages import FIRST_LIMIT_SECONDS
@@ -36,8 +37,8 @@ def relayed(new_relayed: NewRelayed) -> Relayed:
 
 
 @pytest.fixture
-def proxy(relayed: Relayed) -> Iterator[NetworkProxy]:
-    with network_proxy(int(relayed.site.database.server.kafka.rpartition(":")[2])) as proxy:
+def proxy(relay_servers: Stack) -> Iterator[NetworkProxy]:
+    with network_proxy(int(relay_servers.kafka.rpartition(":")[2])) as proxy:
         yield proxy
 
 

@@ -65,7 +65,7 @@ class Watched:
 
 def watched_by(new_relayed: NewRelayed, group: str, **config: str) -> Watched:
     kafka = {"defaults": {"partitions": 1, "config": config}, "aggregates": {"order": {}}}
-    return Watched(new_relayed(1, kafka=kafka, watch={"groups": [group]}))
+    return Watched(new_relayed(1, kafka=kafka, connect={"exactly_once": True}, watch={"groups": [group]}))
 
 
 @pytest.fixture
@@ -128,6 +128,21 @@ def test_expired_records_are_critical_until_they_are_replayed(watched: Watched) 
     assert watched.run(*write_off).code == 0
     assert "records_expired" not in watched.status(lag=23)
     assert {arrival(one).header("id") for one in watched.relayed.read()} == set(watched.relayed.written)
+
+
+@pytest.mark.slow
+def test_without_transactions_one_expired_offset_is_a_loss(
+    new_relayed: NewRelayed, pipeline_name: str
+) -> None:
+    relayed = new_relayed(1, kafka={"defaults": {"partitions": 1}}, watch={"groups": [pipeline_name]})
+    kafka, topic = relayed.definition.kafka, relayed.definition.kafka.topic_of("order")
+    relayed.write(4)
+    relayed.carry()
+    commit(kafka, pipeline_name, topic, {0: 3})
+    expire(kafka, topic)
+
+    status = ("--json", "status", "--no-history", "--interval=0.2")
+    until(lambda: "records_expired" in relayed.run(*status).out, "the verdict")
 
 
 def words_of(command: str) -> list[str]:
