@@ -19,6 +19,7 @@ class NetworkProxy:
     target: int  # the server's port, for new connections
     advertised: int  # replaces the server's port in Kafka's metadata
     delay_seconds: float = 0.0
+    silent_before: float = 0.0  # connections from before this monotonic time lose their requests
     is_cut: bool = False  # a connection that has lost data stays silent, and is closed after the cut
 
     @property
@@ -48,11 +49,13 @@ def network_proxy(target: int) -> Iterator[NetworkProxy]:
 def _serve(proxy: NetworkProxy, client: socket.socket) -> None:
     real, shown = (HOST.encode() + port.to_bytes(4, "big") for port in (proxy.target, proxy.advertised))
     responses: SimpleQueue[tuple[float, bytes]] = SimpleQueue()
+    opened_at = time.monotonic()
 
     def forward_requests() -> None:
         with suppress(OSError):
             while (data := client.recv(65536)) and not proxy.is_cut:
-                server.sendall(data)
+                if opened_at > proxy.silent_before:
+                    server.sendall(data)
         responses.put((0.0, b""))
 
     def receive_responses() -> None:

@@ -15,6 +15,9 @@ All other rows stay in the outbox and are read again, by this worker or by the s
 A stripe normally has one batch in flight. A slow batch, or the retry of an aggregate type that has failed,
 continues in the background while the stripe publishes other types. An aggregate type is never in two batches
 of a stripe at once, which keeps the order of each aggregate's events.
+
+An adopted outbox may have only one topic, in which the events of a key can have different aggregate types.
+All of its rows are therefore treated as one type, which is named after that topic.
 """
 
 from __future__ import annotations
@@ -84,6 +87,7 @@ class OwnedStripe:
     stripe: int
     number: int = 0  # of the latest batch
     inherited: Sequence[str] = ()  # the ids in the previous owner's last batch, until the first read
+    only_topic: str | None = None
     batches: list[Batch] = field(default_factory=list)
     idle_producers: list[Producer] = field(default_factory=list)
     retries: dict[str, TypeRetry] = field(default_factory=dict)  # by aggregate type
@@ -93,6 +97,9 @@ class OwnedStripe:
     attempts: int = 0  # consecutive failures that paused the whole stripe
     resume_at: float = 0.0
     move_has_failed: bool = False
+
+    def type_of(self, row: Row) -> str:
+        return self.only_topic or row.aggregate_type
 
     def pause(self, now: float) -> None:
         self.attempts += 1
@@ -114,7 +121,7 @@ class OwnedStripe:
 
     def held_types(self) -> frozenset[str]:
         """Return the aggregate types that are in flight or wait for a retry."""
-        in_flight = (row.aggregate_type for batch in self.batches for row in batch.rows)
+        in_flight = (self.type_of(row) for batch in self.batches for row in batch.rows)
         return frozenset((*in_flight, *self.retries))
 
     def due_type(self, now: float) -> str | None:

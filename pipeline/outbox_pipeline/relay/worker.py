@@ -34,7 +34,7 @@ from outbox_pipeline.relay.refusals import TypeRetry
 from outbox_pipeline.relay.settings import OnPoison, RelaySettings
 from outbox_pipeline.relay.stripes import Batch, OwnedStripe, moves
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
-from outbox_pipeline.relay.worker_session import RelaySession
+from outbox_pipeline.relay.worker_session import RelaySession, only_topic
 from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.state import publisher
 
@@ -257,7 +257,9 @@ class RelayWorker:
         for stripe in todo.take:
             if session.try_lock_stripe(stripe):
                 self.counters.taken += 1
-                self._mine[stripe] = OwnedStripe(stripe, *session.take_over(stripe))
+                self._mine[stripe] = OwnedStripe(
+                    stripe, *session.take_over(stripe), only_topic(self._definition)
+                )
                 self._send(session, self._mine[stripe], ())  # connects before the first event
 
         for owned in self._mine.values():
@@ -348,10 +350,10 @@ class RelayWorker:
                 self.counters.dead_letters += 1
                 self._warn(f"dead letter {row.id}: {cause}")
                 session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=blocks)
-                owned.retries.pop(row.aggregate_type, None)
+                owned.retries.pop(owned.type_of(row), None)
 
     def _plan_retries(self, owned: OwnedStripe, error: RefusedBatch) -> None:
-        for name, count in Counter(row.aggregate_type for row in error.rows).items():
+        for name, count in Counter(owned.type_of(row) for row in error.rows).items():
             retry = owned.retries.get(name, TypeRetry())
             owned.retries[name] = retry.refused(error.fault, count, time.monotonic())
 
@@ -446,7 +448,7 @@ class RelayWorker:
         )
         owned.published, owned.may_have_rows = [], bool(rows)
 
-        due_rows = [row for row in rows if row.aggregate_type == due_type] if due_type else []
+        due_rows = [row for row in rows if owned.type_of(row) == due_type] if due_type else []
         if due_type and not due_rows:
             del owned.retries[due_type]
         if not rows:

@@ -237,6 +237,13 @@ def read_highest_position(conn: Connection, shape: OutboxShape) -> int:
     return read_highest(None)
 
 
+def only_topic(definition: Definition) -> str | None:
+    """Return the topic that all aggregate types share, or None if they do not share one."""
+    if definition.has_kafka and "{aggregate_type}" not in definition.kafka.topic:
+        return definition.kafka.topic
+    return None
+
+
 def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str, sql.Composable]:
     """Return the SQL to substitute for each placeholder in the relay's SQL templates."""
     binary = rows.definition.outbox.payload is Payload.BYTEA
@@ -264,6 +271,7 @@ def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str
         "stripes": sql.Literal(stripes),
         "payload_type": sql.SQL("bytea" if binary else "jsonb"),
         "payload_bytes": size if rows.definition.ownership.our_table else sql.SQL("payload_bytes"),
+        "only_topic": sql.Literal(only_topic(rows.definition)),
         "stripe_of": stripe_of(stripes),
     }
 

@@ -109,7 +109,7 @@ found AS (
         AND o.id NOT IN (SELECT unnest(ids) FROM published)
         AND o.position >= %(start)s
         AND o.position <= %(until)s
-        AND coalesce(o.aggregate_type, '') <> ALL (%(held_types)s::text[])
+        AND coalesce({only_topic}, o.aggregate_type, '') <> ALL (%(held_types)s::text[])
         AND (
             NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
             OR NOT EXISTS (
@@ -161,7 +161,7 @@ WHERE EXISTS (
     WHERE {stripe_of} = s.stripe
         AND o.position >= s.start
         AND o.position <= %(until)s
-        AND coalesce(o.aggregate_type, '') <> ALL (%(held_types)s::text[])
+        AND coalesce({only_topic}, o.aggregate_type, '') <> ALL (%(held_types)s::text[])
         AND (
             NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
             OR NOT EXISTS (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -10,11 +11,13 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AclOperation, ResourceType
 
+from fixtures.provision import overlaid
 from fixtures.relay import NewRelayed, Relayed
 from fixtures.stack import Stack
 from outbox_connectors.errors import ExitCode
 from outbox_pipeline import outbox
 from outbox_pipeline.destinations.kafka.outages import FIRST_LIMIT_SECONDS
+from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support.denied_acls import denied
 from support.kafka_admin import administrator
 from support.kept_sessions import query
@@ -121,6 +124,30 @@ def test_a_hand_over_in_a_long_batch_repeats_only_the_last_request(
     relayed.await_left(0)
     ledger = relayed.ledger()
     assert (ledger.at_least_once, ledger.duplicated <= 1) == (True, True)
+
+
+def test_types_that_share_a_topic_do_not_overtake_each_other(
+    new_relayed: NewRelayed, proxy: NetworkProxy
+) -> None:
+    """An adopted table may have one topic, and use the event's type as its aggregate type."""
+    relayed = new_relayed(1)
+    one_topic = {"topic": relayed.definition.kafka.topic_of("order")}
+    adopted = {"outbox": {"columns": {"position": "position"}}, "kafka": one_topic}
+    relayed.path.write_text(json.dumps(overlaid(relayed.site.document, adopted)))
+    behind(proxy, relayed).until_empty()
+    behind(proxy, relayed).start()
+    relayed.write(1)
+    relayed.await_left(0)
+
+    proxy.silent_before = time.monotonic()
+    relayed.write(1, aggregate_type="placed")
+    time.sleep(2)
+    relayed.write(1, aggregate_type="paid")
+    relayed.write(1, aggregate_type="placed")
+    relayed.await_left(0)
+
+    arrived = dict.fromkeys(arrival(record).header("id") for record in relayed.read())
+    assert list(arrived) == list(relayed.written)
 
 
 def write_both_types(relayed: Relayed) -> None:
