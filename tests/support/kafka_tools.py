@@ -13,6 +13,7 @@ from local_stack.programs import ensure_kafka
 TOOLS = {
     "kafka-acls.sh": "AclCommand",
     "kafka-console-consumer.sh": "consumer.ConsoleConsumer",
+    "kafka-consumer-groups.sh": "consumer.group.ConsumerGroupCommand",
     "kafka-transactions.sh": "TransactionsCommand",
 }
 

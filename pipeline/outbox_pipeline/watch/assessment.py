@@ -237,9 +237,6 @@ def _warnings(facts: Facts) -> Iterator[str]:
         yield sample.disk.problem
     if sample.reconciliation and sample.reconciliation.started_over:
         yield f"all rows are compared again: {sample.reconciliation.started_over}"
-    for group in (one.group for one in facts.groups if one.group.dropped):
-        topics = ", ".join(sorted(group.dropped))
-        yield f"consumer group {group.name} no longer reads {topics}, so its old offsets there are ignored"
 
 
 def _blind_spots(facts: Facts) -> Iterator[str]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -16,8 +18,9 @@ from fixtures.consumer import Bench, create_topic, running, write_effect
 from outbox_consumers import Consumer
 from outbox_consumers.errors import RenamedConsumer
 from support import pages
+from support.kafka_tools import kafka_tools
 from support.named_application import ApplicationCommands
-from support.waiting import until
+from support.waiting import PATIENCE_SECONDS, until
 
 PAGE = pages.read("how-to/change-events-and-consumers")
 
@@ -127,7 +130,7 @@ def test_rename_an_event_type(service: Service) -> None:
     service.run([service.consumer("billing", "OrderCreated")], "OrderCreated")
 
 
-def test_add_and_drop_a_topic(service: Service, on_app: ApplicationCommands) -> None:
+def test_add_and_drop_a_topic(service: Service, on_app: ApplicationCommands, tmp_path: Path) -> None:
     bench = service.bench
     orders_only = service.consumer("billing", "OrderPlaced")
     service.run([orders_only], "OrderPlaced")
@@ -138,3 +141,11 @@ def test_add_and_drop_a_topic(service: Service, on_app: ApplicationCommands) -> 
 
     on_app(orders_only, "check billing:app")
     service.run([orders_only], "OrderPlaced")
+
+    kafka_tools(tmp_path, bench.server.name)
+    (command,) = blocks("Add or drop a topic", "sh")[0].commands()
+    servers, group = bench.server.kafka, f"{bench.topic}.billing"
+    actual = {"localhost:9092": servers, "billing": group, "shop.event.refund": refunds}
+    program, *arguments = (actual.get(word, word) for word in command.split())
+    output = subprocess.check_output([tmp_path / program, *arguments], text=True, timeout=PATIENCE_SECONDS)
+    assert output.count("Successful") == bench.partitions

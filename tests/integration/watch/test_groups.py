@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import shlex
+import subprocess
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +28,7 @@ from outbox_pipeline.watch.past.gap_files import GapFiles
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from support.erasing import DISABLE_TRIGGER
 from support.group_offsets import commit, ends, expire
+from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
 
 
@@ -94,23 +97,38 @@ def test_markers_and_aborted_records_are_not_lag(watched: Watched) -> None:
     source.close()
 
 
-def test_a_dropped_topic_is_no_lag_but_a_group_that_is_down_is_reported(watched: Watched) -> None:
-    payments = create_topic(watched.relayed.site.database.server, watched.kafka.topic_of("payment"))
-    watched.publish(2)  # to the topic that the group no longer reads
-    source = KafkaSource(watched.kafka, [watched.group])
-
+@contextmanager
+def member_of(watched: Watched, topic: str) -> Iterator[None]:
+    """Keep a member in the watched group that is assigned `topic`, and commits nothing."""
     settings = {**watched.kafka.client, "group.id": watched.group, "enable.auto.commit": False}
     with closing(Consumer(settings)) as member:
-        member.subscribe([payments])
+        member.subscribe([topic])
         until(lambda: member.poll(0.1) is None and member.assignment(), "an assignment")
-        (status, *_) = watched.status(lag=0).values()
-        assert any(f"no longer reads {watched.topic}" in note for note in status["notes"])
-        assert source.look().groups[0].dropped == {watched.topic}
+        yield
 
-    sample = source.look()  # a watch remembers it while the consumer restarts
-    assert (sample.groups[0].members, sample.ranges(sample.groups[0]).get((watched.topic, 0))) == (0, None)
-    source.close()
-    assert "group_stopped" in watched.status(lag=2)
+
+def test_a_topic_without_a_member_is_a_warning_that_either_step_clears(
+    watched: Watched, tmp_path: Path
+) -> None:
+    server = watched.relayed.site.database.server
+    payments = create_topic(server, watched.kafka.topic_of("payment"))
+    kafka_tools(tmp_path, server.name)
+    with_tools = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    watched.publish(2)
+
+    with member_of(watched, payments):
+        found = watched.status(lag=2)["group_stopped"]
+    assert (found["severity"], found["evidence"]["topics"]) == ("warning", [watched.topic])
+    (delete_offsets,) = found["next_step"]["commands"]
+
+    # The worker is back. If the command is pasted now, it must not take the worker's offsets away.
+    with member_of(watched, watched.topic):
+        subprocess.run(["bash", "-c", delete_offsets], env=with_tools, check=False, timeout=PATIENCE_SECONDS)
+        assert "group_stopped" not in watched.status(lag=2)
+
+    with member_of(watched, payments):
+        subprocess.run(["bash", "-c", delete_offsets], env=with_tools, check=True, timeout=PATIENCE_SECONDS)
+        assert "group_stopped" not in watched.status(lag=0)
 
 
 @pytest.mark.slow

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise, takewhile
 
 from outbox_connectors.connector.table_topics import table_topics
@@ -57,6 +58,12 @@ class GroupFacts:
     still_seconds: float  # observed time with unread records and no commit
     growing: bool  # the lag has increased over the history and never decreased
     stuck: StuckPartition | None = None  # the partition that has been stuck for longest
+    # The unread records of each topic that no member reads. Of the fields above, only `lag` includes them.
+    unassigned: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def assigned_lag(self) -> int:
+        return self.lag - sum(self.unassigned.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,8 +495,11 @@ def _group(
     past_lags = [p.groups[group.name].lag for p in with_group]
 
     stalls = []
+    unassigned: Counter[str] = Counter()
     for partition, backlog in unread.items():
-        if backlog.records and (stall := _stall(group.name, partition, backlog, with_group)):
+        if backlog.records and group.is_unassigned(partition[0]):
+            unassigned[partition[0]] += backlog.records
+        elif backlog.records and (stall := _stall(group.name, partition, backlog, with_group)):
             stalls.append(stall)
     stuck = max(stalls, key=lambda stall: stall.seconds, default=None)
 
@@ -498,13 +508,16 @@ def _group(
         return earlier.committed == present.committed and earlier.lag > 0
 
     age = _lag_seconds(group.name, points, present)  # from sums, in which a busy partition hides a quiet one
+    if unassigned and not present.lag:
+        age = None
     return GroupFacts(
         group=group,
-        lag=present.lag,
+        lag=present.lag + unassigned.total(),
         lag_seconds=age if age is None or stuck is None else max(age, stuck.seconds),
         still_seconds=lasted(with_group, stands_still),
         growing=len(past_lags) > 2 and past_lags == sorted(past_lags) and past_lags[-1] > past_lags[0],
         stuck=stuck,
+        unassigned=unassigned,
     )
 
 

@@ -69,10 +69,17 @@ class Point:
 
 
 def lags(kafka: KafkaSample) -> dict[str, GroupPoint]:
-    """Return each consumer group's committed offsets and lag, summed over its partitions."""
+    """Return each consumer group's committed offsets and lag, summed over its partitions.
+
+    Unassigned topics are left out, because they say nothing about the progress of the running members.
+    """
     by_group = {}
     for group in kafka.groups:
-        unread = kafka.unread(group)
+        unread = {
+            partition: backlog
+            for partition, backlog in kafka.unread(group).items()
+            if not group.is_unassigned(partition[0])
+        }
         behind = [
             (f"{topic}/{number}", backlog) for (topic, number), backlog in unread.items() if backlog.records
         ]

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords
 from outbox_pipeline.servers.state.scope import write_off_command
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
@@ -83,7 +84,7 @@ def group_stopped(facts: Facts) -> Diagnosis | None:
     """Report a group that has no consumer or commits nothing: the most severe, then the furthest behind."""
     stopped = [group for group in facts.groups if _why_stopped(facts, group)]
     if not stopped:
-        return None
+        return _topic_without_member(facts)
 
     group = max(stopped, key=lambda group: (_is_critical(facts, group), group.lag))
     problem = _why_stopped(facts, group)
@@ -105,6 +106,42 @@ def group_stopped(facts: Facts) -> Diagnosis | None:
         },
         severity=Severity.CRITICAL if _is_critical(facts, group) else Severity.WARNING,
     )
+
+
+def _topic_without_member(facts: Facts) -> Diagnosis | None:
+    """Warn of a running group that has unread records in a topic that none of its members reads.
+
+    Kafka shows the same whether the topic's worker has died or the topic was dropped on purpose, so this
+    never becomes critical.
+    """
+    affected = [group for group in facts.groups if group.unassigned]
+    if not affected:
+        return None
+
+    worst = max(affected, key=lambda group: sum(group.unassigned.values()))
+    group, topics = worst.group, sorted(worst.unassigned)
+    cause = (
+        f"no member of consumer group {group.name} reads {some_of(topics)}, where it has "
+        f"{count(sum(worst.unassigned.values()), 'unread record')}. Either the worker for that topic has "
+        "stopped, or the group has dropped the topic on purpose"
+    )
+    restart = "if the group should read the topic, restart its worker"
+    evidence = {"lag": worst.lag, "members": group.members, "topics": topics}
+    if not group.committed:
+        advice = f"{restart} and check its subscription. Otherwise, remove the group from watch.groups"
+        return Diagnosis(cause, NextStep(advice), evidence)
+
+    delete_offsets = shell.command(
+        "kafka-consumer-groups.sh --bootstrap-server {} --delete-offsets --group {} {}",
+        facts.names.kafka_servers or "localhost:9092",
+        group.name,
+        [word for topic in topics for word in ("--topic", topic)],
+    )
+    advice = (
+        f"{restart}. Only if the topic was dropped on purpose, run this command to delete the group's "
+        "offsets for it"
+    )
+    return Diagnosis(cause, NextStep(advice, (delete_offsets,)), evidence)
 
 
 def _is_critical(facts: Facts, stopped: GroupFacts) -> bool:
@@ -219,7 +256,7 @@ def group_lagging(facts: Facts) -> Diagnosis | None:
     limits = facts.thresholds
     behind = []
     for group in facts.groups:
-        if group.lag < limits.group_lag or _why_stopped(facts, group):
+        if group.assigned_lag < limits.group_lag or _why_stopped(facts, group):
             continue
         has_old_record = group.lag_seconds is not None and group.lag_seconds >= limits.group_lag_seconds
         if group.growing or has_old_record:
@@ -238,7 +275,7 @@ def group_lagging(facts: Facts) -> Diagnosis | None:
     )
     trend = ", and the lag is growing" if worst.growing else ""
     return Diagnosis(
-        f"consumer group {worst.group.name} is {count(worst.lag, 'record')} behind{trend}{age}",
+        f"consumer group {worst.group.name} is {count(worst.assigned_lag, 'record')} behind{trend}{age}",
         NextStep("start more consumers (at most one per partition), or find out why the handler is slow"),
         evidence={"lag": worst.lag, "lag_seconds": worst.lag_seconds, "growing": worst.growing},
     )

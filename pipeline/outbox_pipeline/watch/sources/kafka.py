@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
 
-from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, KafkaError, KafkaException
+from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException
 
 from outbox_connectors.definition import Kafka
 from outbox_pipeline.reconciliation.hanging_transactions import TransactionFinder
@@ -73,7 +73,6 @@ class KafkaSource:
         self._listed_at = -inf
         self._further_topics: frozenset[str] = frozenset()
         self._has_looked = False
-        self._dropped_offsets: dict[str, Offsets] = {}  # by group; see `find_dropped_offsets`
 
     def include(self, topics: Iterable[str]) -> bool:
         """Read these topics too from now on, and return whether the last sample has left out one of them."""
@@ -235,45 +234,13 @@ class KafkaSource:
                 raise
             return GroupSample(name=name, state="DEAD", members=0, committed={})
 
-        assigned = {
+        assigned = frozenset(
             partition.topic
             for member in description.members
             if member.assignment
             for partition in member.assignment.topic_partitions
-        }
-        is_stable = description.state is ConsumerGroupState.STABLE
-        dropped = self._dropped_offsets[name] = find_dropped_offsets(
-            committed, assigned, self._dropped_offsets.get(name, {}), is_stable=is_stable
         )
-        return GroupSample(
-            name=name,
-            state=description.state.name,
-            members=len(description.members),
-            committed={
-                partition: committed[partition] for partition in committed if partition not in dropped
-            },
-            assigned=frozenset(topic for topic, _ in self._partitions if topic in assigned),
-            dropped=frozenset(topic for topic, _ in dropped),
-        )
-
-
-def find_dropped_offsets(
-    committed: Offsets, assigned: Collection[str], dropped_before: Offsets, *, is_stable: bool
-) -> Offsets:
-    """Return a group's committed offsets in the topics that it no longer reads.
-
-    Kafka keeps such offsets for offsets.retention.minutes, a week by default. Only the assignment of a stable
-    group shows which topics it reads. While the group is down or rebalancing, the previous result
-    `dropped_before` is therefore kept, except for topics in which the group has committed since.
-    """
-    if is_stable and assigned:
-        read = set(assigned)
-    else:
-        read = {
-            partition[0] for partition, offset in committed.items() if dropped_before.get(partition) != offset
-        }
-        read.update(assigned)
-    return {partition: offset for partition, offset in committed.items() if partition[0] not in read}
+        return GroupSample(name, description.state.name, len(description.members), committed, assigned)
 
 
 def _forget_reasons(clients: _Clients) -> None:

@@ -347,17 +347,15 @@ class GroupSample:
     state: str  # as the broker reports it, such as STABLE; DEAD also without such a group or a coordinator
     members: int
     committed: Mapping[tuple[str, int], int]
-    assigned: frozenset[str] = frozenset()  # topics that its members read
+    assigned: frozenset[str] = frozenset()  # topics that its members read, including those of other pipelines
     unread: Mapping[tuple[str, int], Unread] = field(default_factory=dict)  # see `KafkaSample.unread`
-    dropped: frozenset[str] = frozenset()  # topics that it no longer reads; `committed` leaves them out
 
-    def reads(self, topic: str) -> bool:
-        """Return whether the group consumes `topic`.
+    def is_unassigned(self, topic: str) -> bool:
+        """Return whether the group is running, but none of its members reads `topic`.
 
-        A group with no assignments and no committed offsets is assumed to consume every topic.
+        The assignment is complete only while the group is stable, so this is False during a rebalance.
         """
-        known = self.assigned | {name for name, _ in self.committed}
-        return topic in known or not (known or self.dropped)
+        return self.state.upper() == "STABLE" and bool(self.assigned) and topic not in self.assigned
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,11 +386,16 @@ class KafkaSample:
         return {topic: end for topic, end in self.totals().items() if topic not in self.foreign_topics}
 
     def ranges(self, group: GroupSample) -> dict[tuple[str, int], range]:
-        """Return the retained offsets that the group has not committed, for each partition that it reads."""
+        """Return the retained offsets that the group has not committed, for each partition that it reads.
+
+        A group that has neither an assignment nor an offset in these topics is assumed to read all of them.
+        """
+        topics = {topic for topic, _ in self.ends}
+        known = topics & (group.assigned | {topic for topic, _ in group.committed})
         return {
             partition: range(max(group.committed.get(partition, 0), self.starts.get(partition, 0)), end)
             for partition, end in self.ends.items()
-            if group.reads(partition[0])
+            if partition[0] in known or not known
         }
 
     def unread(self, group: GroupSample) -> dict[tuple[str, int], Unread]:
