@@ -90,7 +90,7 @@ _USABLE_IDENTITY: Final = (
     "must include every column that a row filter uses. REPLICA IDENTITY FULL does not work with a column "
     "list, or with a generated column that is not published (see publish_generated_columns)"
 )
-_ABOUT_CHECKS: Final = ". The EXPLAIN statements check that writes still work. They do not modify any rows"
+_ABOUT_CHECKS: Final = ". The DO block checks that writes still work. It changes no rows or privileges"
 
 
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
@@ -674,7 +674,7 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
     elif live.defined_as and name in live.defined_as.excluded:
         statements.append(live.defined_as.ending_exclusion(live.publication or "", [name]))
     if existing:  # a table that the step creates has a key
-        statements.append(write_checks(name, existing.first_column))
+        statements.append(write_checks({name: existing.first_column}))
 
     settings = ['heartbeat.interval.ms="10000"', f'heartbeat.action.query="{query}"']
     listed = view.get("table.include.list")
@@ -706,7 +706,8 @@ def _set_identity(table: SourceTable, identity: str) -> str:
 
 def _checked(statements: str, tables: Sequence[SourceTable]) -> str:
     """Append the checks that roll the statements back if they make writes to these tables fail."""
-    return "; ".join([statements, *(write_checks(table.quoted, table.first_column) for table in tables)])
+    columns = {table.quoted: table.first_column for table in tables}
+    return f"{statements}; {write_checks(columns)}" if columns else statements
 
 
 def _coverage(tables: Sized) -> str:

@@ -259,4 +259,4 @@ def _table(definition: Definition) -> str:
 
 
 def _write_checks(definition: Definition) -> str:
-    return write_checks(_table(definition), quoted(shard_layout.key_of(definition)))
+    return write_checks({_table(definition): quoted(shard_layout.key_of(definition))})

@@ -23,6 +23,7 @@ from outbox_connectors.findings import Finding
 from outbox_pipeline.database_checks import database_checks
 from outbox_pipeline.database_checks.database_checks import ConnectorState, SourceDatabase
 from outbox_pipeline.servers.postgres import captured_tables
+from outbox_pipeline.servers.postgres.shell_commands import write_checks
 from support.run_length import SEED, sized
 from support.waiting import PATIENCE_SECONDS
 
@@ -246,6 +247,25 @@ def test_a_step_that_would_do_harm_by_now_rolls_back(database: Database, code: s
         assert pasted.returncode != 0
         assert "cannot update table" in pasted.stderr
         assert not failing_writes(conn)
+
+
+@pytest.mark.parametrize("table", ["orders", '"a$$; $x$"'])
+def test_the_owner_of_an_append_only_table_can_run_the_step(database: Database, table: str) -> None:
+    with database.connect() as conn, conn.transaction(force_rollback=True):
+        conn.execute(f"CREATE TABLE {table} (plan text); CREATE PUBLICATION own FOR ALL TABLES".encode())
+        conn.execute(f"CREATE ROLE {database.name}; ALTER TABLE {table} OWNER TO {database.name}".encode())
+        conn.execute(f"REVOKE UPDATE, DELETE ON {table} FROM {database.name}".encode())
+        findings = findings_of(conn, database_checks.read(conn, CONFIG, None))
+        (finding,) = (finding for finding in findings if finding.code == "no_replica_identity")
+
+        conn.execute(f"SET LOCAL ROLE {database.name}".encode())
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState), conn.transaction():
+            conn.execute(write_checks({table: "plan"}).encode())
+        for statement in statements_of(finding):
+            conn.execute(statement.encode())
+
+        state = "SELECT relreplident, has_table_privilege(oid, 'UPDATE, DELETE') FROM pg_class WHERE oid = %s::regclass"
+        assert conn.execute(state, [table]).fetchone() == ("f", False)
 
 
 def test_full_identity_is_kept_if_possible_and_never_given_up_silently(database: Database) -> None:

@@ -10,6 +10,7 @@ import pytest
 from outbox_connectors.definition import Capture
 from outbox_pipeline.connect.answers import ConnectorStatus, TaskStatus, exceptions, with_masked_traces
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER
+from outbox_pipeline.servers.postgres.shell_commands import write_checks
 from outbox_pipeline.watch.rules.task_failures import RESTART, FailureCause, FailureContext, cause_of, explain
 from outbox_pipeline.watch.sources.sample import WatchedNames
 
@@ -83,8 +84,7 @@ def test_the_publication_is_named() -> None:
     assert found.next_step.command_line == (
         "psql -c 'ALTER PUBLICATION shop_outbox DROP TABLE public.outbox; "
         "ALTER PUBLICATION shop_outbox ADD TABLE public.outbox; "
-        "EXPLAIN UPDATE public.outbox SET aggregate_id = DEFAULT; EXPLAIN DELETE FROM public.outbox' && "
-        "outboxctl recover"
+        f"{write_checks({'public.outbox': 'aggregate_id'})}' && outboxctl recover"
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Final, Self
@@ -55,8 +56,12 @@ _ADDRESS: Final = (
     *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "ssl_min_protocol_version"),
     *("channel_binding", "require_auth", "gssencmode"),
 )
-_CHECK_UPDATE: Final = "EXPLAIN UPDATE {} SET {} = DEFAULT"
-_CHECK_DELETE: Final = "EXPLAIN DELETE FROM {}"
+# EXPLAIN needs the privileges of its statement, which the owner of an append-only table may have revoked.
+# So the block grants them, and then raises and catches an error to undo the grant.
+_WRITE_CHECKS: Final = (
+    "DECLARE plan text; BEGIN GRANT UPDATE, DELETE ON {tables} TO CURRENT_USER; {explain}"
+    "RAISE no_data_found; EXCEPTION WHEN no_data_found THEN END"
+)
 _SERVER: Final = shell.ShellVariable(
     "PG_SERVER", "set it to host=HOST port=PORT of the server that the connector reads"
 )
@@ -73,15 +78,25 @@ def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) ->
     )
 
 
-def write_checks(table: str, column: str | None) -> str:
-    """Return statements that raise PostgreSQL's own error if a publication makes writes to a table fail.
+def write_checks(columns: Mapping[str, str | None]) -> str:
+    """Return a statement that raises PostgreSQL's own error if a publication makes writes to a table fail.
 
-    They follow a change of a replica identity or a publication in the same transaction, so that a harmful
-    change rolls back. They touch no row, and cover partitions and child tables too, which they would not with
-    `WHERE false`. Both names must be quoted. `column` is any column, or None if the table has none.
+    It follows a change of a replica identity or a publication in the same transaction, so that a harmful
+    change rolls back. It touches no row, and covers partitions and child tables too, which a write with
+    `WHERE false` would not. `columns` maps each table to any of its columns, or to None if it has none. All
+    names must be quoted.
     """
-    delete = _CHECK_DELETE.format(table)
-    return f"{_CHECK_UPDATE.format(table, column)}; {delete}" if column else delete
+    explain = ""
+    for table, column in columns.items():
+        if column:
+            explain += f"EXPLAIN UPDATE {table} SET {column} = DEFAULT INTO plan; "
+        explain += f"EXPLAIN DELETE FROM {table} INTO plan; "
+    block = _WRITE_CHECKS.format(tables=", ".join(columns), explain=explain)
+
+    quote = "$$"
+    while quote in block:  # a quoted name can contain any text
+        quote = f"{quote[:-1]}x$"
+    return f"DO {quote}{block}{quote}"
 
 
 @dataclass(frozen=True, slots=True)

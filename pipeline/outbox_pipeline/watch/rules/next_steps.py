@@ -131,4 +131,4 @@ def add_table(names: WatchedNames) -> str:
 
 def change_publication(names: WatchedNames, statements: str) -> str:
     """Return the command that runs `statements`, and rolls them back if writes to the outbox would fail."""
-    return psql(f"{statements}; {write_checks(table(names.table), identifier(names.key_column))}")
+    return psql(f"{statements}; {write_checks({table(names.table): identifier(names.key_column)})}")
