@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import signal
@@ -19,6 +20,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 from psycopg.sql import Literal
 
+from fixtures.existing_outbox import ExistingOutbox, tables_connector
 from fixtures.provision import Answer, run_outboxctl
 from fixtures.stack import Stack, _instance, run
 from fixtures.verdicts import MAJORS, QUICK, Acted
@@ -261,6 +263,60 @@ def test_a_slot_on_a_standby_has_wal_kept_and_time_left(
         assert until(lambda: status_after_wal("slot_unreserved"))["slot"]["retained_bytes"] > limit
         assert "slot_unreserved" in run_outboxctl(["--slot", "own", "doctor"], ()).out
         until(lambda: status_after_wal("slot_lost"))
+
+
+@pytest.mark.slow
+def test_the_steps_for_a_connector_that_reads_a_standby_write_on_the_primary(
+    standby: Standby, existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    environ = standby.primary.environ
+    monkeypatch.setenv("OUTBOX_PG_ADMIN", standby.conninfo)
+    monkeypatch.setenv("PGPASSWORD", environ["PGPASSWORD"])
+    monkeypatch.setenv("PG_PRIMARY", f"host={environ['PGHOST']} port={environ['PGPORT']}")
+    properties = {
+        "database.port": str(standby.port),
+        "database.password": environ["PGPASSWORD"],
+        "database.dbname": "shop",
+        "publication.name": "kept",
+        "table.include.list": "public.outbox",
+        "snapshot.mode": "no_data",
+    }
+    config = existing.config(tables_connector(**properties))
+    heartbeat_table = f"debezium_heartbeat_{existing.name}"
+
+    def steps() -> dict[str, Any]:
+        report = existing.run("--json", "--connector", existing.name, "doctor", exits=None).document()
+        return {finding["code"]: finding["next_step"] for finding in report["findings"]}
+
+    with (
+        psycopg.connect(standby.primary.conninfo("shop"), autocommit=True) as primary,
+        standby.connect() as conn,
+    ):
+        primary.execute("CREATE TABLE tags (n int); ALTER PUBLICATION kept ADD TABLE tags")
+        create_slot = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput')"
+        _with_snapshots(primary, lambda: conn.execute(create_slot, [existing.name]))
+        existing.client.put_config(existing.name, config)
+
+        printed = steps()
+        for name in ("no_replica_identity", "no_heartbeat"):
+            subprocess.run(["bash", "-c", *printed[name]["commands"]], check=True, timeout=PATIENCE_SECONDS)
+        advice = printed["no_heartbeat"]["advice"]
+        assert "heartbeat.action.query" not in advice
+        existing.client.put_config(existing.name, config | dict(re.findall(r'([\w.]+)="(.*?)"', advice)))
+
+        def has_advanced() -> object:
+            primary.execute(advice.partition("once a minute: ")[2].partition(". ")[0].encode())
+            return conn.execute(advanced, [existing.name, position]).fetchall()
+
+        [(position,)] = primary.execute("SELECT pg_current_wal_lsn()::text").fetchall()
+        advanced = (
+            "SELECT FROM pg_replication_slots WHERE slot_name = %s AND confirmed_flush_lsn > %s::pg_lsn"
+        )
+        until(has_advanced, "the slot advances", pause_seconds=0.5)
+        assert not {"no_replica_identity", "no_heartbeat"} & steps().keys()
+
+        existing.client.delete(existing.name)
+        primary.execute(f"DROP TABLE tags, {heartbeat_table}".encode())
 
 
 def test_go_or_no_go_for_a_failover(standby: Standby, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,8 +11,7 @@ Each remedy is followed by tests/integration/adopt/test_table_connectors.py.
 from __future__ import annotations
 
 import difflib
-import re
-from collections.abc import Iterator, Mapping, Sequence, Sized
+from collections.abc import Collection, Iterator, Mapping, Sequence, Sized
 from dataclasses import replace
 from itertools import islice
 from typing import Final
@@ -21,7 +20,6 @@ from psycopg import sql
 
 from outbox_connectors.checks.table_rules import router_columns
 from outbox_connectors.connector.config_view import (
-    ADVISED_HEARTBEAT,
     CapturedTable,
     TableColumn,
     View,
@@ -30,7 +28,7 @@ from outbox_connectors.connector.config_view import (
     understands_filters,
 )
 from outbox_connectors.connector.heartbeat_query import writes_of
-from outbox_connectors.connector.table_topics import heartbeat_bypass, router_of
+from outbox_connectors.connector.table_topics import router_of
 from outbox_connectors.definition import HEARTBEAT_SUFFIX, TableName
 from outbox_connectors.errors import nearest
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
@@ -57,10 +55,7 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 )
 from outbox_pipeline.servers.postgres.shell_commands import psql, write_checks
 
-_HEARTBEAT_QUERY: Final = "INSERT INTO {} VALUES (1, now()) ON CONFLICT (id) DO UPDATE SET at = now()"
-_INSERTING_HEARTBEAT_QUERY: Final = "DELETE FROM {0} WHERE id = 1; INSERT INTO {0} VALUES (1, now())"
-_SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
-_LONGEST_NAME: Final = 63  # PostgreSQL truncates a longer identifier
+SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
 _MOST_TABLES: Final = 20  # that are compared with an Event Router
 _MOST_CHECKED: Final = 10  # tables in one command; with the checks of more, nobody would read it
 _SOURCE: Final = "measured on Debezium 3.7.1.Final"
@@ -90,6 +85,11 @@ _USABLE_IDENTITY: Final = (
     "must include every column that a row filter uses. REPLICA IDENTITY FULL does not work with a column "
     "list, or with a generated column that is not published (see publish_generated_columns)"
 )
+_MAY_BE_HARMLESS: Final = (
+    "Either the application only inserts rows there, which is harmless, or these statements are failing. "
+    "PostgreSQL does not count rejected statements, but logs them"
+)
+_IF_HARMLESS: Final = "If rows are only inserted, the command is safe too, and clears this warning"
 _ABOUT_CHECKS: Final = ". The DO block checks that writes still work. It changes no rows or privileges"
 
 
@@ -172,23 +172,18 @@ def _list_tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
     return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in rows]
 
 
-def findings(live: CapturedTables) -> Iterator[Finding]:
-    """Yield the findings about a connector's tables, and about what its publication sends of them."""
+def findings(live: CapturedTables, broken_by_task: Collection[str] = ()) -> Iterator[Finding]:
+    """Yield the findings about a connector's tables, and about what its publication sends of them.
+
+    See `replica_identity` for `broken_by_task`.
+    """
     view = View(live.config)
-    yield from replica_identity(live)
+    yield from replica_identity(live, broken_by_task)
     if not view.routers and "ReselectColumnsPostProcessor" not in "".join(live.config.values()):
         yield from _toast(live)
     yield from (
         result.finding if isinstance(result, SkippedTables) else result for result in _of_filters(live, view)
     )
-
-
-def missing_heartbeat(live: CapturedTables) -> Finding | None:
-    """Return the finding `no_heartbeat`, unless the connector has a heartbeat or that cannot be told."""
-    view = View(live.config)
-    if any(key.startswith("heartbeat.") for key in view.references):
-        return None
-    return next(_heartbeat(live, view), None)
 
 
 def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
@@ -264,40 +259,73 @@ def without_identity(live: CapturedTables) -> list[SourceTable]:
     return [table for table in live.tables if table.published and not is_accepted(table, demands[table.oid])]
 
 
-def replica_identity(live: CapturedTables) -> Iterator[Finding]:
-    """Report the tables `without_identity`, with one finding for each problem and publication."""
+def replica_identity(live: CapturedTables, broken_by_task: Collection[str] = ()) -> Iterator[Finding]:
+    """Report the tables `without_identity`, with one finding for each problem, publication and severity.
+
+    A table is critical if its rows have been updated or deleted, or if it is in `broken_by_task`: writes to
+    it work now, and would fail once the task has started. Any other table may only be inserted into, so it
+    gets a warning.
+    """
     lacking = without_identity(live)
     demands = replica_identities.demands(live) if lacking else {}
+    # A new partition has no statistics yet, but gets the same statements as the other partitions.
+    changed_roots = {
+        "update": {table.root for table in live.tables if table.was_updated},
+        "delete": {table.root for table in live.tables if table.was_deleted_from},
+    }
 
-    by_cause: dict[tuple[IdentityProblem, str], list[SourceTable]] = {}
+    # A cause lists only the first few tables, and a new one is the most likely to be failing.
+    lacking.sort(key=lambda table: (table.root != table.name, -table.oid))
+    by_cause: dict[tuple[IdentityProblem, str, Severity], list[SourceTable]] = {}
     for table in lacking:
         rejecting = [demand for demand in demands[table.oid] if demand.problem(table)]
         problem = rejecting[0].problem(table) if rejecting else None
-        by_cause.setdefault((problem or IdentityProblem.MISSING, _effect(rejecting)), []).append(table)
+        operations = {operation for demand in rejecting for operation in demand.operations}
 
-    for (problem, effect), tables in by_cause.items():
-        cause, remedy = _IDENTITY_PROBLEMS[problem]
-        identities = [(table, accepted_identity(table, demands[table.oid])) for table in tables]
-        changes = [(table, identity) for table, identity in identities if identity]
-        if problem is IdentityProblem.GENERATED_COLUMN and _may_publish_stored(live, tables, demands):
-            step = _stored_columns_step(live, tables)
-        elif len(changes) == len(tables):
-            step = _identity_step(f"{remedy}, or run this command to set a usable replica identity", changes)
-        elif changes:
-            names = _names([table for table, _ in changes])
-            step = _identity_step(f"run this command to set a usable replica identity on {names}", changes)
+        effect, severity = _effect(rejecting), Severity.CRITICAL
+        if table.name in broken_by_task:
+            effect += " once the task has started"
+        elif any(table.root in changed_roots[operation] for operation in operations or changed_roots):
+            effect += ". PostgreSQL's statistics show that rows have been updated or deleted there"
         else:
-            step = NextStep(f"{remedy}. {_USABLE_IDENTITY}")
+            effect, severity = f"{effect}. {_MAY_BE_HARMLESS}", Severity.WARNING
+        by_cause.setdefault((problem or IdentityProblem.MISSING, effect, severity), []).append(table)
 
+    for (problem, effect, severity), tables in by_cause.items():
+        step = _repair_identities(live, problem, tables, demands)
+        if severity is Severity.WARNING and step.commands:
+            step = replace(step, advice=f"{step.advice}. {_IF_HARMLESS}")
         yield Finding(
             "no_replica_identity",
-            Severity.CRITICAL,
-            cause.format(tables=_names(tables), effect=effect),
+            severity,
+            _IDENTITY_PROBLEMS[problem][0].format(tables=_names(tables), effect=effect),
             step,
             "PostgreSQL docs, Publication",
             {"tables": [table.name for table in tables]},
             kind=FindingKind.STOPS if live.publication else FindingKind.LOSES_EVENTS,
+            is_precaution=severity is Severity.WARNING,
         )
+
+
+def _repair_identities(
+    live: CapturedTables,
+    problem: IdentityProblem,
+    tables: Sequence[SourceTable],
+    demands: Mapping[int, Sequence[IdentityDemand]],
+) -> NextStep:
+    """Return the step after which PostgreSQL accepts UPDATE and DELETE on these tables."""
+    if problem is IdentityProblem.GENERATED_COLUMN and _may_publish_stored(live, tables, demands):
+        return _stored_columns_step(live, tables)
+
+    _, remedy = _IDENTITY_PROBLEMS[problem]
+    identities = [(table, accepted_identity(table, demands[table.oid])) for table in tables]
+    changes = [(table, identity) for table, identity in identities if identity]
+    if len(changes) == len(tables):
+        return _identity_step(f"{remedy}, or run this command to set a usable replica identity", changes)
+    if changes:
+        names = _names([table for table, _ in changes])
+        return _identity_step(f"run this command to set a usable replica identity on {names}", changes)
+    return NextStep(f"{remedy}. {_USABLE_IDENTITY}")
 
 
 def _may_publish_stored(
@@ -322,7 +350,7 @@ def _stored_columns_step(live: CapturedTables, tables: Sequence[SourceTable]) ->
         "all tables in the publication, so first check that other subscribers can handle generated columns"
     )
     statement = f"{_alter(live)} SET (publish_generated_columns = stored)"
-    return NextStep(advice + _ABOUT_CHECKS, (psql(_SHORT_WAIT, _checked(statement, tables[:_MOST_CHECKED])),))
+    return NextStep(advice + _ABOUT_CHECKS, (psql(SHORT_WAIT, _checked(statement, tables[:_MOST_CHECKED])),))
 
 
 def _loss_of_old_rows(changes: Sequence[tuple[SourceTable, str | None]]) -> str:
@@ -360,7 +388,7 @@ def _identity_step(advice: str, changes: Sequence[tuple[SourceTable, str]]) -> N
     transactions = [
         _checked(_set_identity(table, identity), [table]) for table, identity in changes[:_MOST_CHECKED]
     ]
-    command = psql(_SHORT_WAIT, *transactions, stop_on_error=len(transactions) > 1)
+    command = psql(SHORT_WAIT, *transactions, stop_on_error=len(transactions) > 1)
     return NextStep(advice + _coverage(changes) + _loss_of_old_rows(changes) + _ABOUT_CHECKS, (command,))
 
 
@@ -531,7 +559,7 @@ def publishing_step(
     if len(tables) <= _MOST_CHECKED:
         transaction = _checked(transaction, tables)
         advice += _ABOUT_CHECKS
-    return NextStep(advice, (psql(_SHORT_WAIT, transaction),))
+    return NextStep(advice, (psql(SHORT_WAIT, transaction),))
 
 
 def _unpublished(live: CapturedTables) -> list[SourceTable]:
@@ -611,84 +639,6 @@ def heartbeat_tables(live: CapturedTables) -> list[SourceTable]:
     """Return the tables that the connector's heartbeat query is known to write to."""
     writes = writes_of(View(live.config).get(HEARTBEAT_QUERY))
     return [table for table in live.tables if any(write.is_to(table.name) for write in writes)]
-
-
-def _heartbeat(live: CapturedTables, view: View) -> Iterator[Finding]:
-    """Warn unless a heartbeat query emits a message or seems to have written to a published table."""
-    query = view.get(HEARTBEAT_QUERY)
-    targets = [table for table in heartbeat_tables(live) if live.is_sent(table)]
-    # Debezium only logs most errors of the query, so its table has to show that the query has worked.
-    works = any(table.may_have_rows or not table.holds_rows for table in targets)
-    if view.heartbeats and ("pg_logical_emit_message" in query.lower() or works):
-        return
-
-    if not (view.heartbeats and query):
-        why = "no heartbeat query is enabled"
-    elif targets:
-        why = f"the heartbeat query has not written a row to {_names(targets)} yet"
-    else:
-        why = "the heartbeat query does not write to a published table"
-    yield Finding(
-        "no_heartbeat",
-        Severity.WARNING,
-        f"the connector's slot does not advance while the captured tables are idle, because {why}",
-        _add_heartbeat(live, view),
-        _SOURCE,
-        kind=FindingKind.STOPS,
-    )
-
-
-def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
-    """Return the step that gives the connector a heartbeat table.
-
-    The table is named after the slot, because one with the usual name often exists, with other columns or
-    for another connector. The statements are one transaction, and write no row.
-    """
-    slot = re.sub(r"[^a-z0-9_]", "_", view.get("slot.name") or "debezium")
-    name = f"{ADVISED_HEARTBEAT}_{slot}"[: len("public.") + _LONGEST_NAME]
-    # The settings that keep heartbeats from transformations: empty if none is needed, None if none is known.
-    bypass = heartbeat_bypass(live.config, name)
-    if bypass is None:
-        return NextStep(
-            "to advance the slot, update a row in a captured table every few minutes. Enabling heartbeats "
-            "could make the task fail, because outboxctl could not verify that the connector's "
-            "transformations and converters accept heartbeat records. Before you enable heartbeats, make "
-            "sure that the converters can write a Struct. Also add predicates so that the transformations "
-            f"skip topic __debezium-heartbeat.<topic.prefix> and the topic of table {name}"
-        )
-
-    user = sql.Identifier(view.get("database.user") or "debezium").as_string(None)
-    query, privileges = _HEARTBEAT_QUERY.format(name), "SELECT, INSERT, UPDATE"
-    if "update" not in live.operations:  # the publication would send only the first heartbeat
-        query, privileges = _INSERTING_HEARTBEAT_QUERY.format(name), "SELECT, INSERT, DELETE"
-
-    existing = next((table for table in live.tables if table.name == name), None)
-    statements = [] if existing else [f"CREATE TABLE {name} (id int PRIMARY KEY, at timestamptz NOT NULL)"]
-    if view.get("publication.autocreate.mode") == "filtered":
-        # At its start, Debezium 2.7 sets the publication's tables, and fails unless it owns each of them.
-        statements.append(f"ALTER TABLE {name} OWNER TO {user}")
-    else:
-        statements.append(f"GRANT {privileges} ON {name} TO {user}")
-    if live.publication_exists and not live.all_tables and not (existing and existing.published):
-        statements.append(f"{_alter(live)} ADD TABLE {name}")
-    elif live.defined_as and name in live.defined_as.excluded:
-        statements.append(live.defined_as.ending_exclusion(live.publication or "", [name]))
-    if existing:  # a table that the step creates has a key
-        statements.append(write_checks({name: existing.first_column}))
-
-    settings = ['heartbeat.interval.ms="10000"', f'heartbeat.action.query="{query}"']
-    listed = view.get("table.include.list")
-    if listed and not passes_filters({"table.include.list": listed}, name):
-        settings.append(f'table.include.list="{listed},{name}"')
-    settings += [f'{key}="{value}"' for key, value in bypass.items()]
-
-    why = "The predicate makes heartbeats bypass transformations that could fail on them. " if bypass else ""
-    advice = (
-        f"once the command has succeeded, set {' and '.join(settings)}. {why}The heartbeat table's topic "
-        "and topic __debezium-heartbeat.<topic.prefix> must exist or be created automatically. The command "
-        f"gives the connector's configured role, {user}, privileges on the heartbeat table only"
-    )
-    return NextStep(advice, (psql("; ".join(statements)),))
 
 
 def _leaves(live: CapturedTables, *tables: SourceTable) -> list[SourceTable]:

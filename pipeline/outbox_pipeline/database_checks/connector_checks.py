@@ -16,16 +16,26 @@ from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, NextStep, Severity
-from outbox_pipeline.database_checks import captured_table, database_checks
+from outbox_pipeline.database_checks import (
+    captured_table,
+    database_checks,
+    missing_heartbeat,
+    wide_publication,
+)
 from outbox_pipeline.database_checks.database_checks import ConnectorState, SourceDatabase
 from outbox_pipeline.servers.postgres import positions
 from outbox_pipeline.servers.postgres.captured_tables import HEARTBEAT_QUERY
+from outbox_pipeline.servers.postgres.shell_commands import for_standby
 
 # The codes of findings about a column that makes the Event Router fail on the next row.
 ROUTER_COLUMN_CODES: Final = frozenset({"missing_column", "column_type"})
 # The codes of findings about a table that the connector asks for, but whose changes do not arrive.
 SKIPPED_TABLE_CODES: Final = frozenset(
     {"not_published", "not_included", "nothing_captured", "no_such_table", "partition_root", "unlogged_table"}
+)
+# The codes of findings whose usual step is a heartbeat query.
+_HEARTBEAT_CODES: Final = frozenset(
+    {"no_heartbeat", "bare_heartbeat", "heartbeat_query", "heartbeat_query_unused"}
 )
 
 
@@ -35,7 +45,8 @@ class ConnectorFindings:
 
     `of_config` is about the configuration, and about the columns of its outbox. `of_database` is about the
     database as it will be once the task has started. `present_problems` has the critical findings about the
-    database and the Event Router's columns, without the harm that only the task's next start would do.
+    database and the Event Router's columns, without the harm that only the task's next start would do. After
+    them it has the warnings about replica identities, because those writes may be failing unseen.
     """
 
     of_config: tuple[Finding, ...]
@@ -87,6 +98,10 @@ def run(
     if pipeline is not None:
         of_database = [replace(finding, next_step=_step_of_pipeline(finding)) for finding in of_database]
 
+    if database.server.in_recovery:
+        of_config = [_without_writes(finding) for finding in of_config]
+        of_database = [_without_writes(finding) for finding in of_database]
+
     present_problems = _present_problems(database, of_config, of_database)
     return ConnectorFindings(tuple(of_config), tuple(of_database), present_problems)
 
@@ -94,12 +109,25 @@ def run(
 def _present_problems(
     database: SourceDatabase, of_config: list[Finding], of_database: list[Finding]
 ) -> tuple[Finding, ...]:
-    """Return the critical findings that apply now. Failing writes of the application come first."""
+    """Return the problems that apply now. Among the critical ones, the application's writes come first."""
     # `of_database` also has the tables that a starting task would publish, so this check is repeated.
-    present = list(captured_table.replica_identity(database.tables)) if database.view.streams else []
-    present += [finding for finding in of_database if finding.code != "no_replica_identity"]
+    of_writes = list(captured_table.replica_identity(database.tables)) if database.view.streams else []
+    if any(finding.code == wide_publication.CODE for finding in of_database):
+        of_writes = [wide_publication.mentioned_in(finding) for finding in of_writes]
+
+    present = of_writes + [finding for finding in of_database if finding.code != "no_replica_identity"]
     present += [finding for finding in of_config if finding.code in ROUTER_COLUMN_CODES]
-    return tuple(finding for finding in present if finding.severity is Severity.CRITICAL)
+    critical = [finding for finding in present if finding.severity is Severity.CRITICAL]
+    return (*critical, *(finding for finding in of_writes if finding.severity is Severity.WARNING))
+
+
+def _without_writes(finding: Finding) -> Finding:
+    """Return a finding with a step that does not write to the standby that the connector reads."""
+    is_about_heartbeats = (
+        finding.code in _HEARTBEAT_CODES or finding.evidence.get("property") == HEARTBEAT_QUERY
+    )
+    step = missing_heartbeat.ON_STANDBY if is_about_heartbeats else for_standby(finding.next_step)
+    return replace(finding, next_step=step)
 
 
 def _step_of_pipeline(finding: Finding) -> NextStep:

@@ -138,6 +138,7 @@ def unusable_features(privileges: ConnectorPrivileges, view: View) -> Iterator[F
                 f"role {privileges.role} lacks {some_of(lacking)}, which {feature} needs. As a result, "
                 f"{effect}",
                 NextStep(advice, (psql(*grants, stop_on_error=True),)),
+                evidence={"property": feature},
                 kind=FindingKind.STOPS,
             )
 

@@ -20,7 +20,13 @@ from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.connect.client import ConnectClient
-from outbox_pipeline.database_checks import autocreate, captured_table, connector_privileges, server
+from outbox_pipeline.database_checks import (
+    autocreate,
+    captured_table,
+    connector_privileges,
+    server,
+    wide_publication,
+)
 from outbox_pipeline.database_checks.server import LiveServer
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import quoted
@@ -302,19 +308,24 @@ def _tables(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding
     is_created = started.publication_exists and not live.publication_exists
     failing_now = {table.name for table in captured_table.without_identity(live)}
     failing = captured_table.without_identity(started)
+    broken_by_task = {table.name for table in failing} - failing_now
 
-    for finding in captured_table.findings(started):
-        cause = finding.cause
+    for finding in captured_table.findings(started, broken_by_task):
         # The usual steps alter the publication, and so need one that exists.
         needs_publication = finding.code in ("not_published", "partition_root")
         if finding.code == "no_replica_identity":
             # A table that the connector does not ask for is better left out than changed.
             needs_publication = not all(map(started.is_wanted, failing))
-            if not failing_now.issuperset(table.name for table in failing):
-                cause += " once the task has started"
 
         step = _create_publication(database) if is_created and needs_publication else finding.next_step
-        yield replace(finding, cause=cause, next_step=step)
+        yield replace(finding, next_step=step)
+
+
+def _wide_publication(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
+    if _has_known_publication(database) and database.slot is not None:
+        readers = [slot for slot in database.server.slots if slot.database == database.name]
+        others = [slot.name for slot in readers if slot.plugin == PLUGIN and slot != database.slot]
+        yield from wide_publication.findings(database.tables, others)
 
 
 def _not_checked(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
@@ -347,6 +358,7 @@ CHECKS: Final = (
     _publication_case,
     _unknown_publication,
     _tables,
+    _wide_publication,
     _not_checked,
 )
 
@@ -389,7 +401,7 @@ def _tables_after_start(database: SourceDatabase, state: ConnectorState) -> Capt
     tables, view = database.tables, database.view
     if _changes_publication(database, state) and not autocreate.obstacle(tables, view, database.rights):
         tables = autocreate.with_changed_publication(tables, view)
-    if _will_start(database, state):
+    if _will_start(database, state) and not database.server.in_recovery:
         tables = autocreate.with_autoset_identities(tables, database.rights)
 
     # A publication may choose among the tables that the filters accept, but to choose none is a mistake.
@@ -403,7 +415,7 @@ def _create_publication(database: SourceDatabase) -> NextStep:
     live, view = database.tables, database.view
     then = f", then {_DISABLE}" if view.autocreate_mode == "filtered" else ""
     listed = [table for table in autocreate.listed_tables(live) if table.logged]
-    if unevaluated_filter(view.config) or database.server.in_recovery:
+    if unevaluated_filter(view.config):
         return NextStep(
             f"on the primary, run CREATE PUBLICATION ... FOR TABLE for the connector's tables{then}. "
             f"{_NEED_A_KEY}"

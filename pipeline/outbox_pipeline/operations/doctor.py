@@ -22,10 +22,10 @@ from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeats, offsets
 from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED, ConnectClient
 from outbox_pipeline.database_checks import (
-    captured_table,
     connector_checks,
     database_checks,
     delete_exemptions,
+    missing_heartbeat,
     patroni,
     role_reach,
     server,
@@ -48,7 +48,7 @@ from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
 from outbox_pipeline.servers.postgres import catalog, server_major, shard_layout, slots
 from outbox_pipeline.servers.postgres.positions import APPLY, RECOVERY, PositionCode
-from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
+from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, for_standby
 from outbox_pipeline.servers.state import publisher
 
 # Kinds of objects for which any difference can lose rows or stop the pipeline.
@@ -424,7 +424,9 @@ def _with_heartbeat_advice(
     findings: list[Finding], database: SourceDatabase, definition: Definition
 ) -> list[Finding]:
     """Advise a heartbeat query for a connector that cannot use our heartbeat table."""
-    missing = captured_table.missing_heartbeat(database.tables)
+    missing = missing_heartbeat.check(database.tables)
+    if missing and database.server.in_recovery:
+        missing = replace(missing, next_step=for_standby(missing.next_step))
     if not definition.ownership.has_outbox:
         # `missing` also covers a query that never runs.
         others = [finding for finding in findings if finding.code != "heartbeat_query_unused"]

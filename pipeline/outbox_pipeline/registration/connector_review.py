@@ -116,7 +116,7 @@ def _review_update(
 
     live_database = _read_database(live_login, live, debezium)
     of_live = _check(live, live_database, state, debezium, target.pipeline)
-    present = () if is_other_database else of_live.present_problems
+    present = () if is_other_database else _critical(of_live.present_problems)
     before = CheckedConfig(live, (*of_live.of_config, *present))
     wanted = CheckedConfig(config, (*checked.of_config, *_critical(checked.of_database)))
 
@@ -268,7 +268,7 @@ def _added_tables(
         yield _note(
             "table_added",
             f"the update adds {some_of(names)}, {state}",
-            _snapshot_advice(view, names),
+            _snapshot_advice(view, names, on_standby=database is not None and database.on_standby),
         )
 
 
@@ -295,13 +295,15 @@ def _publication_states(view: View, database: CapturedTables | None) -> dict[str
     return states
 
 
-def _snapshot_advice(view: View, tables: Sequence[str]) -> str:
+def _snapshot_advice(view: View, tables: Sequence[str], *, on_standby: bool) -> str:
     if view.get("snapshot.mode") == "always":
         return "the existing rows will be sent, because snapshot.mode=always takes a snapshot at every start"
 
     how = "set signal.data.collection to a signal table and insert an execute-snapshot signal"
     if signal_table := view.get("signal.data.collection"):
         how = f"insert an execute-snapshot signal for {some_of(list(tables))} into {signal_table}"
+    if on_standby:
+        how += " on the primary. Because the connector reads a standby, it also needs read.only=true"
     return (
         "take a snapshot to deliver the existing rows. Make sure that the connector's role has SELECT on "
         f"the table, then {how}. Alternatively, to resend all tables, run connectors stop, connectors "

@@ -15,6 +15,7 @@ from outbox_pipeline.connect.client import OFFSET_NOT_OFFERED
 from outbox_pipeline.connect.identity import NOT_CHECKED
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
 from outbox_pipeline.servers.postgres.positions import RECOVER
+from outbox_pipeline.servers.postgres.shell_commands import for_standby
 from outbox_pipeline.watch.estimates.facts import Facts, facts_of
 from outbox_pipeline.watch.past.history import Bucket, History, remember
 from outbox_pipeline.watch.past.trend import TrendPoint, extended
@@ -179,7 +180,10 @@ def verdict_of(facts: Facts) -> Verdict:
 
 
 def _with_prerequisite(step: NextStep, facts: Facts) -> NextStep:
-    """Begin a step that runs a recovery with what has to be done before the table can be recovered."""
+    """Add what has to be done before a step: naming a standby's primary, or preparing a recovery."""
+    if facts.on_standby:
+        step = for_standby(step)
+
     status = facts.sample.reconciliation
     if status is None or not status.before_recovery or RECOVER not in step.commands:
         return step

@@ -36,6 +36,8 @@ PARTITIONED = (
     "CREATE TABLE part PARTITION OF orders DEFAULT; "
 )
 TAGS = "CREATE TABLE tags (n int); "
+UPDATED_TAGS = "INSERT INTO tags VALUES (0); UPDATE tags SET n = 1"
+CHILD = "CREATE TABLE child () INHERITS (orders); INSERT INTO child VALUES (-1, 0)"
 PUBLISHED = "CREATE PUBLICATION dbz_publication FOR TABLE orders; "
 EMPTY_PUBLICATION = "CREATE PUBLICATION dbz_publication; "
 REPLICATES = "ALTER ROLE {role} REPLICATION; "
@@ -95,13 +97,14 @@ FAULTS = {
     ("publication_refused", "quote"): Setup(ORDERS, {"publication.name": "shop-orders"}),
     ("publication_refused", "capital letters"): Setup(ORDERS, {"publication.name": "Orders"}),
     ("no_replica_identity", "public.tags"): Setup(
-        ORDERS + TAGS, relapse="ALTER PUBLICATION dbz_publication ADD TABLE tags"
+        ORDERS + TAGS + UPDATED_TAGS,
+        relapse="ALTER PUBLICATION dbz_publication ADD TABLE tags",
     ),
     ("no_replica_identity", "public.orders"): Setup(
         KEYLESS_ORDERS, FILTERED, relapse="ALTER TABLE orders REPLICA IDENTITY DEFAULT"
     ),
     ("no_replica_identity", "public.child"): Setup(
-        ORDERS + "CREATE TABLE child () INHERITS (orders)",
+        ORDERS + CHILD,
         FILTERED,
         relapse="ALTER TABLE child REPLICA IDENTITY DEFAULT",
     ),
@@ -293,7 +296,7 @@ def test_every_command_names_the_fault(
     if setup.relapse:
         assert not checked.critical_status()
         checked.servers.sql(setup.relapse.format(role=checked.servers.name))
-        assert words in str(checked.critical_status())
+        until(lambda: words in str(checked.critical_status()), "the fault, once the statistics are current")
 
 
 @pytest.mark.slow
@@ -303,17 +306,18 @@ def test_a_migration_that_breaks_the_applications_writes(new_connector: NewConne
     connector.register()
     connector.await_row()
 
-    servers.sql(TAGS)
+    servers.sql("UPDATE orders SET n = 1; ALTER TABLE orders DROP CONSTRAINT orders_pkey")
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
         connector.update_every_table()
+    until(connector.critical_status, "current statistics")
 
     status = servers.run("--connector", servers.name, "status", exits=ExitCode.CRITICAL).out
     assert status.startswith("critical: database_problem: ")
-    assert "public.tags" in status.splitlines()[0]
+    assert "public.orders" in status.splitlines()[0]
     assert [one["code"] for one in critical(connector.look("doctor"))] == ["no_replica_identity"]
 
     overview = servers.run("--url", servers.client.url, "status", exits=None).out
-    assert re.search(rf"{servers.name} +critical +database_problem .*public\.tags", overview)
+    assert re.search(rf"{servers.name} +critical +database_problem .*public\.orders", overview)
 
     with served_watch(Path.cwd(), of=("--connector", servers.name)) as watch:
         firing = re.compile(r'outbox_finding\{.*key="database_problem".*\} 2')
@@ -321,6 +325,32 @@ def test_a_migration_that_breaks_the_applications_writes(new_connector: NewConne
         connector.follow({"findings": connector.critical_status()})
         connector.update_every_table()
         until(lambda: not firing.search(watch.get("/metrics")), "the end of the alert")
+
+
+@pytest.mark.slow
+def test_a_new_keyless_table_is_a_warning_with_a_lasting_cure(new_connector: NewConnector) -> None:
+    connector = new_connector(Setup(ORDERS))
+    servers = connector.servers
+    connector.register()
+    connector.await_row()
+
+    servers.sql(TAGS)
+    servers.sql("INSERT INTO tags VALUES (1); CREATE TABLE backup AS SELECT * FROM orders")
+    status = servers.run("--connector", servers.name, "status", exits=ExitCode.WARNING).out
+    assert "database_problem: there is no replica identity on public.backup, public.tags" in status
+
+    report = connector.look("doctor")
+    assert not critical(report)
+    (cure,) = (
+        finding["next_step"] for finding in report["findings"] if finding["code"] == "wide_publication"
+    )
+    subprocess.run(["bash", "-c", *cure["commands"]], check=True, timeout=PATIENCE_SECONDS)
+
+    servers.sql("CREATE TABLE later (n int)")
+    connector.update_every_table()
+    connector.await_row()
+    assert "publication" not in str(connector.look("status")["findings"])
+    assert connector.look("status")["verdict"] != "database_problem"
 
 
 @pytest.mark.slow

@@ -264,8 +264,9 @@ def test_the_owner_of_an_append_only_table_can_run_the_step(database: Database, 
         for statement in statements_of(finding):
             conn.execute(statement.encode())
 
-        state = "SELECT relreplident, has_table_privilege(oid, 'UPDATE, DELETE') FROM pg_class WHERE oid = %s::regclass"
-        assert conn.execute(state, [table]).fetchone() == ("f", False)
+        may_write = conn.execute("SELECT has_table_privilege(%s, 'UPDATE, DELETE')", [table])
+        assert may_write.fetchone() == (False,)
+        conn.execute(write_checks({table: "plan"}).encode())
 
 
 def test_full_identity_is_kept_if_possible_and_never_given_up_silently(database: Database) -> None:

@@ -41,6 +41,7 @@ from support.watch_samples import (
     later,
     outranked,
     verdict,
+    with_group,
     with_postgres,
 )
 from support.watched_states import answer_after
@@ -119,6 +120,7 @@ def critical_codes(findings: tuple[Finding, ...]) -> list[str]:
 CANNOT_REPLICATE = replace(PRIVILEGED, may_replicate=False)
 CANNOT_READ = replace(PRIVILEGED, unreadable_tables=["public.orders"])
 UNPUBLISHED = replace(ORDERS, published=False)
+DELETED_FROM = replace(KEYLESS, was_deleted_from=True)
 
 
 @pytest.mark.parametrize(
@@ -139,9 +141,12 @@ UNPUBLISHED = replace(ORDERS, published=False)
             "publication_refused",
             database(publication_exists=False, rights=replace(OWNER, may_publish_all=False)),
         ),
-        ("no_replica_identity", database(ORDERS, KEYLESS)),
+        ("no_replica_identity", database(ORDERS, DELETED_FROM)),
         ("no_replica_identity", database(ORDERS, KEYLESS, publication_exists=False)),
-        ("no_replica_identity", database(replace(ORDERS, full_identity=True, stored_columns=["total"]))),
+        (
+            "no_replica_identity",
+            database(replace(ORDERS, full_identity=True, stored_columns=["total"], was_updated=True)),
+        ),
         ("not_published", database(UNPUBLISHED)),
     ],
 )
@@ -205,13 +210,50 @@ def watched(source: SourceDatabase, sample: Sample = TABLES) -> Sample:
 
 @pytest.mark.parametrize("sample", [TABLES, HEALTHY], ids=["tables", "outbox"])
 def test_failing_writes_are_in_status_in_the_overview_and_in_an_alert(sample: Sample) -> None:
-    source = database(ORDERS, KEYLESS, slot=SLOT, privileges=CANNOT_REPLICATE)
+    source = database(ORDERS, DELETED_FROM, slot=SLOT, privileges=CANNOT_REPLICATE)
     answer = answer_after([watched(source, sample)])
 
     assert (answer.verdict.key, answer.verdict.severity) == ("database_problem", Severity.CRITICAL)
     assert "public.tags" in overview.row(answer)[-1]
     assert "lacks the REPLICATION" in answer.verdict.cause
     assert alerting.verdicts_of("OutboxDatabaseProblem") == [answer.verdict.key]
+
+
+def test_a_keyless_table_without_updates_or_deletes_is_a_warning_below_present_problems() -> None:
+    source = database(ORDERS, KEYLESS, slot=SLOT)
+    answer = verdict(watched(source))
+    assert (answer.key, answer.severity, answer.is_precaution) == ("database_problem", Severity.WARNING, True)
+    assert "only inserts rows there, which is harmless, or these statements are failing" in answer.cause
+
+    answer = verdict(watched(source, with_group(HEALTHY, end=5100, state="EMPTY", members=0)))
+    assert (answer.key, outranked(answer)) == ("group_stopped", {"database_problem"})
+
+    answer = verdict(watched(replace(source, privileges=CANNOT_REPLICATE)))
+    assert (answer.severity, "REPLICATION" in answer.finding.summary) == (Severity.CRITICAL, True)
+
+
+def partition(number: int, **changes: Any) -> SourceTable:
+    name = f"public.log_{number}"
+    return replace(KEYLESS, oid=100 + number, name=name, quoted=name, root="public.log", **changes)
+
+
+def test_a_new_keyless_table_is_named_among_many_older_ones() -> None:
+    older = [replace(KEYLESS, oid=oid, name=f"public.a{oid}", root=f"public.a{oid}") for oid in range(3, 9)]
+    source = database(*older, replace(KEYLESS, oid=50), *map(partition, range(30)), ORDERS, slot=SLOT)
+    assert "public.tags" in verdict(watched(source)).finding.summary
+
+
+@pytest.mark.parametrize(("was_updated", "severity"), [(True, Severity.CRITICAL), (False, Severity.WARNING)])
+def test_a_new_partition_is_judged_by_the_older_ones(was_updated: bool, severity: Severity) -> None:
+    older = partition(1, has_identity=True, full_identity=True, was_updated=was_updated)
+    (problem,) = check(database(ORDERS, older, partition(2), slot=SLOT), LIVE).present_problems
+    assert (problem.severity, problem.evidence["tables"]) == (severity, ["public.log_2"])
+
+
+@pytest.mark.parametrize(("published", "severity"), [("delete", "critical"), ("update", "warning")])
+def test_only_the_statements_that_fail_are_evidence(published: str, severity: str) -> None:
+    tables = replace(database(ORDERS, DELETED_FROM).tables, operations=("insert", published))
+    assert [finding.severity for finding in captured_table.replica_identity(tables)] == [severity]
 
 
 def test_a_problem_with_a_verdict_of_its_own_is_reported_once() -> None:
@@ -221,7 +263,7 @@ def test_a_problem_with_a_verdict_of_its_own_is_reported_once() -> None:
 
 
 def test_a_lasting_problem_does_not_hide_that_delivery_has_stopped() -> None:
-    problems = check(database(ORDERS, KEYLESS, slot=SLOT), LIVE).present_problems
+    problems = check(database(ORDERS, DELETED_FROM, slot=SLOT), LIVE).present_problems
     stopped = with_postgres(down(), problems=problems)
     assert verdict(stopped, later(stopped, 600)).key == "connector_down"
 
@@ -258,7 +300,7 @@ def test_the_watch_repeats_the_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     checks.follow(CONFIG, has_offset=True)
     assert results() == ([], "")
 
-    catalogs = database(ORDERS, KEYLESS, slot=SLOT)
+    catalogs = database(ORDERS, DELETED_FROM, slot=SLOT)
     assert results() == ([], ""), "they are not due yet"
     now += INTERVAL_SECONDS
     assert results() == (["no_replica_identity"], "")

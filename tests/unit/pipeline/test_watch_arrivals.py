@@ -15,7 +15,7 @@ from outbox_connectors.connector.table_topics import heartbeat_bypass, table_top
 from outbox_connectors.definition import Capture
 from outbox_connectors.definition_file import loading
 from outbox_connectors.findings import NextStep, Severity
-from outbox_pipeline.database_checks.captured_table import missing_heartbeat
+from outbox_pipeline.database_checks import missing_heartbeat
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables, SourceTable
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.past import history
@@ -342,7 +342,7 @@ def test_the_topic_of_a_name_that_is_not_ascii_is_not_certain() -> None:
 
 def test_heartbeats_are_kept_from_transformations_that_may_fail_on_them() -> None:
     def step(config: dict[str, str]) -> NextStep:
-        finding = missing_heartbeat(live(config=config))
+        finding = missing_heartbeat.check(live(config=config))
         assert finding is not None
         return finding.next_step
 
@@ -369,7 +369,7 @@ def test_heartbeats_are_kept_from_transformations_that_may_fail_on_them() -> Non
 
 
 def test_the_heartbeat_inserts_each_time_if_updates_are_not_published() -> None:
-    finding = missing_heartbeat(live(operations=("insert",)))
+    finding = missing_heartbeat.check(live(operations=("insert",)))
     assert finding is not None
     assert "; INSERT INTO" in finding.next_step.advice
     assert "GRANT SELECT, INSERT, DELETE" in finding.next_step.command_line

@@ -9,7 +9,7 @@ import pytest
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
 from outbox_pipeline.connect.source_server import on_same_slot
-from outbox_pipeline.database_checks import captured_table, connector_privileges
+from outbox_pipeline.database_checks import captured_table, connector_privileges, missing_heartbeat
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables, ConnectorPrivileges, SourceTable
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.watch.assessment import Assessor
@@ -107,14 +107,14 @@ def test_the_history_that_is_named_is_the_one_that_was_used() -> None:
 def test_the_connector_owns_a_heartbeat_table_that_it_publishes_itself() -> None:
     config = {"publication.autocreate.mode": "filtered", "database.user": "cdc", "slot.name": "shop"}
     live = CapturedTables(config, (), "dbz_publication", publication_exists=True)
-    finding = captured_table.missing_heartbeat(live)
+    finding = missing_heartbeat.check(live)
     assert finding is not None
     assert 'public.debezium_heartbeat_shop OWNER TO "cdc"' in finding.next_step.command_line
 
 
 @pytest.mark.parametrize(("age", "key"), [(600, "heartbeat_missing"), (30, "catching_up")])
 def test_the_first_run_gives_the_heartbeat_step(age: int, key: str) -> None:
-    finding = captured_table.missing_heartbeat(CapturedTables({"slot.name": "shop"}, (), "dbz_publication"))
+    finding = missing_heartbeat.check(CapturedTables({"slot.name": "shop"}, (), "dbz_publication"))
     quiet = with_postgres(later(TABLES, 0, wal=100 * MIB), no_heartbeat=finding, changed_rows=7)
     quiet = samples.with_sender(quiet, sent_lsn=samples.WAL + 100 * MIB)
     quiet = with_connect(quiet, offset_at=samples.NOW - age)

@@ -43,6 +43,9 @@ class SourceTable:
     stored_columns: Sequence[str] = ()  # generated columns, from PostgreSQL 18 on
     virtual_columns: Sequence[str] = ()
     first_column: str | None = None  # quoted
+    # By the statistics, which count no statement that PostgreSQL has rejected, and nothing on a standby.
+    was_updated: bool = False
+    was_deleted_from: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +87,7 @@ class CapturedTables:
     defined_as: catalog.Publication | None = None
     required: frozenset[str] = frozenset()  # tables that are not left out on purpose, see `is_left_out`
     rules: tuple[PublicationRules, ...] = ()  # of every publication that publishes updates or deletes
+    on_standby: bool = False
 
     def is_sent(self, table: SourceTable) -> bool:
         """Return whether the slot sends the table's changes."""
@@ -234,8 +238,9 @@ def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTa
     tables = tuple(table for table in all_tables if table.logged)
     unlogged = tuple(table for table in all_tables if not table.logged)
     rules = tuple(catalog.read_publication_rows(conn, PublicationRules, "read_publication_rules"))
+    on_standby = conn.info.parameter_status("in_hot_standby") == "on"
     if publication is None:
-        return CapturedTables(config, tables, name, unlogged=unlogged, rules=rules)
+        return CapturedTables(config, tables, name, unlogged=unlogged, rules=rules, on_standby=on_standby)
 
     old_rows = "update" in publication.operations or "delete" in publication.operations
     inserts = "insert" in publication.operations
@@ -251,6 +256,7 @@ def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTa
         unlogged=unlogged,
         defined_as=publication,
         rules=rules,
+        on_standby=on_standby,
         operations=tuple(publication.operations),
         row_filters=frozenset(
             f"{entry['schema']}.{entry['name']}" for entry in publication.tables if entry["filter"]

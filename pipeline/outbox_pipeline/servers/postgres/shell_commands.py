@@ -51,11 +51,14 @@ NEW_SNAPSHOT: Final = NextStep(
     "see docs/how-to/watch-debezium.md"
 )
 # The libpq parameters that lead to the same server as the same user. None of them is a secret.
+_OF_ONE_SERVER: Final = ("host", "hostaddr", "port", "target_session_attrs")
 _ADDRESS: Final = (
-    *("service", "host", "hostaddr", "port", "user", "target_session_attrs"),
+    *("service", "user", *_OF_ONE_SERVER),
     *("sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "ssl_min_protocol_version"),
     *("channel_binding", "require_auth", "gssencmode"),
 )
+_CHECK_UPDATE: Final = "EXPLAIN UPDATE {} SET {} = DEFAULT INTO plan; "
+_CHECK_DELETE: Final = "EXPLAIN DELETE FROM {} INTO plan; "
 # EXPLAIN needs the privileges of its statement, which the owner of an append-only table may have revoked.
 # So the block grants them, and then raises and catches an error to undo the grant.
 _WRITE_CHECKS: Final = (
@@ -65,6 +68,10 @@ _WRITE_CHECKS: Final = (
 _SERVER: Final = shell.ShellVariable(
     "PG_SERVER", "set it to host=HOST port=PORT of the server that the connector reads"
 )
+_PRIMARY: Final = shell.ShellVariable("PG_PRIMARY", "set it to host=HOST port=PORT of the primary")
+_PSQL_ON_PRIMARY: Final = shell.command("psql -d {}", _PRIMARY)
+# A command of `psql` that a standby rejects. ALTER SYSTEM works there, and is meant for that server.
+_WRITES: Final = re.compile(r"psql(?= -[cv] .*\b(?:CREATE |GRANT |ALTER (?!SYSTEM)|password ))")
 
 
 def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) -> str:
@@ -78,6 +85,18 @@ def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) ->
     )
 
 
+def for_standby(step: NextStep) -> NextStep:
+    """Adapt a step to a server that is a standby: its psql commands that write are run on the primary."""
+    commands = tuple(
+        _PSQL_ON_PRIMARY + command.removeprefix("psql") if _WRITES.match(command) else command
+        for command in step.commands
+    )
+    if commands == step.commands:
+        return step
+    advice = "This server is a standby, so first set PG_PRIMARY='host=HOST port=PORT' to its primary"
+    return NextStep(f"{step.advice}. {advice}", commands)
+
+
 def write_checks(columns: Mapping[str, str | None]) -> str:
     """Return a statement that raises PostgreSQL's own error if a publication makes writes to a table fail.
 
@@ -89,8 +108,8 @@ def write_checks(columns: Mapping[str, str | None]) -> str:
     explain = ""
     for table, column in columns.items():
         if column:
-            explain += f"EXPLAIN UPDATE {table} SET {column} = DEFAULT INTO plan; "
-        explain += f"EXPLAIN DELETE FROM {table} INTO plan; "
+            explain += _CHECK_UPDATE.format(table, column)
+        explain += _CHECK_DELETE.format(table)
     block = _WRITE_CHECKS.format(tables=", ".join(columns), explain=explain)
 
     quote = "$$"
@@ -192,6 +211,13 @@ class CommandTarget:
 
     def _addressed(self, command: str) -> str:
         """Return the command with outboxctl's options for this pipeline, or psql's for its database."""
+        if command.startswith(_PSQL_ON_PRIMARY):
+            parameters = conninfo_to_dict(self.conninfo)
+            shared = {key: value for key, value in parameters.items() if key not in _OF_ONE_SERVER}
+            conninfo = make_conninfo("", **shared, target_session_attrs="primary")
+            on_primary = shell.command("psql -d {}", replace(_PRIMARY, suffix=f" {conninfo}"))
+            return on_primary + command.removeprefix(_PSQL_ON_PRIMARY)
+
         program, _, rest = command.partition(" ")
         if program == "outboxctl":
             program = shell.as_invoked(shell.command("outboxctl {}", self.options))

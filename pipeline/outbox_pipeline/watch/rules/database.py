@@ -1,4 +1,4 @@
-"""Report the critical findings about a connector's database that no other verdict covers."""
+"""Report the problems of a connector's database that no other verdict covers."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 @VerdictKind(
     "database_problem",
     "table",
-    "The connector's database has a critical problem",
+    "The connector's database has a problem",
     Severity.CRITICAL,
     precedence=890,  # after the verdicts about delivery, because this one can last while events flow
     setups=Setup.CONNECTOR,
     alerts=("OutboxDatabaseProblem",),
 )
 def database_problem(facts: Facts) -> Diagnosis | None:
-    """Report the first problem with its step, and list the others after it."""
+    """Report the first problem with its step and its severity, and list the others after it."""
     if facts.postgres is None or facts.read_elsewhere:
         return None
 
@@ -36,7 +36,7 @@ def database_problem(facts: Facts) -> Diagnosis | None:
     for other in others:
         cause += f". Another problem: {other.summary}"
     evidence = {**first.evidence, "findings": [problem.code for problem in problems]}
-    return Diagnosis(cause, first.next_step, evidence)
+    return Diagnosis(cause, first.next_step, evidence, first.severity, is_precaution=first.is_precaution)
 
 
 def _codes_of_other_verdicts(facts: Facts, postgres: PostgresSample) -> set[str]:

@@ -11,6 +11,7 @@ from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration, size
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_pipeline.database_checks import missing_heartbeat
 from outbox_pipeline.servers.postgres.positions import SET_UP
 from outbox_pipeline.servers.postgres.shell_commands import ADOPT
 from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
@@ -420,6 +421,8 @@ def _heartbeat_step(facts: Facts) -> NextStep:
     """Return the next step of `heartbeat_missing`, which depends on who should send the heartbeats."""
     if facts.postgres is not None and facts.postgres.no_heartbeat is not None:
         return facts.postgres.no_heartbeat.next_step
+    if facts.on_standby:
+        return missing_heartbeat.ON_STANDBY
     if facts.names.heartbeat_sender and not facts.sample.why_no_heartbeat:
         return NextStep(
             "keep the watch running as a service, because it sends the heartbeats", ("outboxctl watch",)

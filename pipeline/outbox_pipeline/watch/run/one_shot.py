@@ -80,7 +80,7 @@ def look(
         sleep(REPLY_POLL_SECONDS)
         assessment = assessor.step(sampler.take(silence_seconds=SILENCE_SECONDS))
     awaited = arrivals.awaited(assessment.facts) if wait_seconds else set()
-    while awaited and assessment.verdict.severity is Severity.OK and clock() < deadline:
+    while awaited and _is_untroubled(assessment) and clock() < deadline:
         sleep(REPLY_POLL_SECONDS)
         assessment = assessor.step(sampler.take(silence_seconds=SILENCE_SECONDS))
         awaited &= arrivals.awaited(assessment.facts)
@@ -100,6 +100,11 @@ def look(
         with suppress(OSError):
             history.save(history_file, assessor.history)
     return assessment
+
+
+def _is_untroubled(assessment: Assessment) -> bool:
+    verdict = assessment.verdict
+    return (verdict.present_state or verdict.finding).severity is Severity.OK
 
 
 def _is_undecided(assessment: Assessment) -> bool:

@@ -61,11 +61,8 @@ class PeriodicChecks:
         if inputs != self._checked_inputs or started_at >= self._due_at:
             self._run(conn, config, state)
             pause = INTERVAL_SECONDS
-            if (
-                self._results.present_problems
-                or self._results.missing_heartbeat_table
-                or self._why_not_checked
-            ):
+            has_problem = any(not problem.is_precaution for problem in self._results.present_problems)
+            if has_problem or self._results.missing_heartbeat_table or self._why_not_checked:
                 pause = min(pause, (self._clock() - started_at) / REPAIR_SHARE)
             self._checked_inputs, self._due_at = inputs, started_at + pause
 

@@ -18,7 +18,7 @@ from outbox_connectors.errors import AccessDenied, Refused, Unreachable
 from outbox_connectors.findings import Finding
 from outbox_pipeline import sql
 from outbox_pipeline.connect import source_server
-from outbox_pipeline.database_checks import captured_table
+from outbox_pipeline.database_checks import captured_table, missing_heartbeat
 from outbox_pipeline.handle import LockHolder, lock_key
 from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, shard_layout, trust
 from outbox_pipeline.servers.postgres.captured_tables import OF_POSTGIS, SkippedTables
@@ -486,7 +486,7 @@ class TablesSource(_ConnectedSource):
         self._skipped = captured_table.skipped(live)
         self._listing = listing_of(live)
         self._other_counts = self._read_row_counts(conn, self._listing.others)
-        self._no_heartbeat = captured_table.missing_heartbeat(live) if self._config else None
+        self._no_heartbeat = missing_heartbeat.check(live) if self._config else None
 
         # No change is expected of an empty table that nobody asks for, such as the signal table.
         asked_oids = {oid for table in self._listing.asked for oid in table.oids}

@@ -1,0 +1,138 @@
+"""Report a connector whose slot stands still while its tables are idle, and how to give it a heartbeat.
+
+Each step is followed by tests/integration/adopt/test_table_connectors.py, or by a scenario with a standby.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from outbox_connectors.connector.config_view import ADVISED_HEARTBEAT, View, passes_filters
+from outbox_connectors.connector.table_topics import heartbeat_bypass
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.shared.text.quantities import some_of
+from outbox_pipeline.database_checks.captured_table import heartbeat_tables
+from outbox_pipeline.servers.plan import quoted
+from outbox_pipeline.servers.postgres.captured_tables import HEARTBEAT_QUERY, CapturedTables
+from outbox_pipeline.servers.postgres.shell_commands import psql, write_checks
+
+_HEARTBEAT_QUERY: Final = "INSERT INTO {} VALUES (1, now()) ON CONFLICT (id) DO UPDATE SET at = now()"
+_INSERTING_HEARTBEAT_QUERY: Final = "DELETE FROM {0} WHERE id = 1; INSERT INTO {0} VALUES (1, now())"
+_LONGEST_NAME: Final = 63  # PostgreSQL truncates a longer identifier
+ON_STANDBY: Final = NextStep(
+    "schedule a job on the primary that writes to a captured table every minute, such as a heartbeat table. "
+    f"Do not set {HEARTBEAT_QUERY}, because the connector cannot write to a standby"
+)
+
+
+def check(live: CapturedTables) -> Finding | None:
+    """Return the finding `no_heartbeat`, unless the connector has a heartbeat or that cannot be told."""
+    view = View(live.config)
+    if any(key.startswith("heartbeat.") for key in view.references):
+        return None
+
+    why = _why_none_on_standby(live) if live.on_standby else _why_none(live, view)
+    if not why:
+        return None
+    return Finding(
+        "no_heartbeat",
+        Severity.WARNING,
+        f"the connector's slot does not advance while the captured tables are idle, because {why}",
+        _add_heartbeat(live, view),
+        "measured on Debezium 3.7.1.Final",
+        kind=FindingKind.STOPS,
+    )
+
+
+def _why_none(live: CapturedTables, view: View) -> str:
+    """Return "" if a heartbeat query emits a message or seems to have written to a published table."""
+    query = view.get(HEARTBEAT_QUERY)
+    if not (view.heartbeats and query):
+        return "no heartbeat query is enabled"
+
+    targets = [table for table in heartbeat_tables(live) if live.is_sent(table)]
+    # Debezium only logs most errors of the query, so its table has to show that the query has worked.
+    works = any(table.may_have_rows or not table.holds_rows for table in targets)
+    if works or "pg_logical_emit_message" in query.lower():
+        return ""
+    if targets:
+        return f"the heartbeat query has not written a row to {some_of([one.name for one in targets])} yet"
+    return "the heartbeat query does not write to a published table"
+
+
+def _why_none_on_standby(live: CapturedTables) -> str:
+    """Return "" if a heartbeat table is captured. Only the primary can write to it."""
+    if any("heartbeat" in table.name.lower() for table in live.captured):
+        return ""
+    return "it reads a standby, where a heartbeat query cannot write, and captures no heartbeat table"
+
+
+def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
+    """Return the step that gives the connector a heartbeat table.
+
+    The table is named after the slot, because one with the usual name often exists, with other columns or
+    for another connector. The statements are one transaction, and write no row.
+    """
+    slot = re.sub(r"[^a-z0-9_]", "_", view.get("slot.name") or "debezium")
+    name = f"{ADVISED_HEARTBEAT}_{slot}"[: len("public.") + _LONGEST_NAME]
+    # The settings that keep heartbeats from transformations: empty if none is needed, None if none is known.
+    bypass = heartbeat_bypass(live.config, name)
+    if bypass is None and live.on_standby:
+        return ON_STANDBY
+    if bypass is None:
+        return NextStep(
+            "to advance the slot, update a row in a captured table every few minutes. Enabling heartbeats "
+            "could make the task fail, because outboxctl could not verify that the connector's "
+            "transformations and converters accept heartbeat records. Before you enable heartbeats, make "
+            "sure that the converters can write a Struct. Also add predicates so that the transformations "
+            f"skip topic __debezium-heartbeat.<topic.prefix> and the topic of table {name}"
+        )
+
+    user = quoted(view.get("database.user") or "debezium")
+    query, privileges = _HEARTBEAT_QUERY.format(name), "SELECT, INSERT, UPDATE"
+    if "update" not in live.operations:  # the publication would send only the first heartbeat
+        query, privileges = _INSERTING_HEARTBEAT_QUERY.format(name), "SELECT, INSERT, DELETE"
+
+    existing = next((table for table in live.tables if table.name == name), None)
+    alter = f"ALTER PUBLICATION {quoted(live.publication or '')}"
+    statements = [] if existing else [f"CREATE TABLE {name} (id int PRIMARY KEY, at timestamptz NOT NULL)"]
+    if view.get("publication.autocreate.mode") == "filtered":
+        # At its start, Debezium 2.7 sets the publication's tables, and fails unless it owns each of them.
+        statements.append(f"ALTER TABLE {name} OWNER TO {user}")
+    else:
+        statements.append(f"GRANT {privileges} ON {name} TO {user}")
+    if live.publication_exists and not live.all_tables and not (existing and existing.published):
+        statements.append(f"{alter} ADD TABLE {name}")
+    elif live.defined_as and name in live.defined_as.excluded:
+        statements.append(live.defined_as.ending_exclusion(live.publication or "", [name]))
+    if existing:  # a table that the step creates has a key
+        statements.append(write_checks({name: existing.first_column}))
+
+    return NextStep(_advice(live, name, query, bypass), (psql("; ".join(statements)),))
+
+
+def _advice(live: CapturedTables, table: str, query: str, bypass: Mapping[str, str]) -> str:
+    """Return what to do once the heartbeat table exists. `bypass` is the result of `heartbeat_bypass`."""
+    view = View(live.config)
+    settings = ['heartbeat.interval.ms="10000"', f'{HEARTBEAT_QUERY}="{query}"']
+    if live.on_standby:
+        settings = ['heartbeat.interval.ms="0"'] if view.heartbeats and view.get(HEARTBEAT_QUERY) else []
+    listed = view.get("table.include.list")
+    if listed and not passes_filters({"table.include.list": listed}, table):
+        settings.append(f'table.include.list="{listed},{table}"')
+    settings += [f'{key}="{value}"' for key, value in bypass.items()]
+
+    actions = [f"set {' and '.join(settings)}"] if settings else []
+    topics = "The heartbeat table's topic and topic __debezium-heartbeat.<topic.prefix>"
+    if live.on_standby:
+        actions.append(f"schedule this statement on the primary, once a minute: {query}")
+        topics = "The heartbeat table's topic"
+
+    why = "The predicate makes heartbeats bypass transformations that could fail on them. " if bypass else ""
+    return (
+        f"once the command has succeeded, {'. Then '.join(actions)}. {why}{topics} must exist or be created "
+        "automatically. The command gives the connector's configured role, "
+        f"{quoted(view.get('database.user') or 'debezium')}, privileges on the heartbeat table only"
+    )

@@ -1,0 +1,100 @@
+"""Offer to replace a publication of all tables with one of only the captured tables. Performs no I/O.
+
+The replacement keeps the name and takes one transaction, so the slot finds a publication at every position.
+It also locks the captured tables. Otherwise, pgoutput can skip the changes that an open transaction has made
+before the replacement (measured on PostgreSQL 18, see tests/integration/servers/test_wide_publication.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from psycopg import sql
+
+from outbox_connectors.connector.config_view import View, is_plain_name, understands_filters
+from outbox_connectors.findings import Finding, FindingKind, NextStep, Severity
+from outbox_connectors.shared.text.quantities import some_of
+from outbox_pipeline.database_checks import autocreate, captured_table
+from outbox_pipeline.servers.plan import quoted
+from outbox_pipeline.servers.postgres.captured_tables import CapturedTables
+from outbox_pipeline.servers.postgres.shell_commands import psql
+
+CODE: Final = "wide_publication"
+_GUIDE: Final = "docs/how-to/watch-debezium.md (Publish only the captured tables)"
+# Debezium's default publication is often shared, and another reader would silently lose its tables.
+_CHECK_READERS: Final = (
+    "DO $$BEGIN IF (SELECT count(*) FROM pg_replication_slots WHERE database = current_database() "
+    "AND plugin = 'pgoutput') > 1 THEN RAISE 'another slot may use the publication'; END IF; END$$"
+)
+
+
+def findings(live: CapturedTables, other_slots: Sequence[str]) -> Iterator[Finding]:
+    """Report a publication that gets every new table, once it has an uncaptured one without an identity.
+
+    `other_slots` are the database's other slots that may use the publication.
+    """
+    is_wide = live.defined_as is not None and (live.all_tables or live.defined_as.schemas)
+    if not is_wide or not understands_filters(live.config):
+        return
+    unwanted = [table.name for table in captured_table.without_identity(live) if not live.is_wanted(table)]
+    if not unwanted:
+        return
+
+    cause = (
+        f"publication {live.publication} includes every new table, even if the connector does not capture "
+        f"it. Each such table needs a replica identity, which is missing on {some_of(unwanted)}"
+    )
+    step = _replacement(live, other_slots)
+    yield Finding(CODE, Severity.WARNING, cause, step, kind=FindingKind.STOPS, is_precaution=True)
+
+
+def mentioned_in(finding: Finding) -> Finding:
+    """Add a pointer to the replacement to a finding about replica identities. `status` shows only those."""
+    advice = (
+        f"{finding.next_step.advice}. To prevent this for future tables, publish only the captured tables: "
+        "doctor prints the steps"
+    )
+    return replace(finding, next_step=replace(finding.next_step, advice=advice))
+
+
+def _replacement(live: CapturedTables, other_slots: Sequence[str]) -> NextStep:
+    """Return the step that replaces the publication. It has a command only if all its tables are known."""
+    if other_slots:
+        return NextStep(
+            "replace it with a publication of only the captured tables. It must also include the tables of "
+            f"any other reader that uses it, so check slot {some_of(other_slots)} first. See {_GUIDE}"
+        )
+
+    entries = View(live.config).names("table.include.list")
+    tables = [table for table in autocreate.listed_tables(live) if table.logged and table.published]
+    if live.on_standby or not (tables and entries and all(map(is_plain_name, entries))):
+        return NextStep(
+            "replace it with a publication of only the captured tables. New tables must then be added to it "
+            f"manually, even if the connector's filters accept them. See {_GUIDE}"
+        )
+
+    # A heartbeat advances the slot even if the filters leave its table out.
+    heartbeats = [table for table in live.tables if table.published and "heartbeat" in table.name.lower()]
+    tables += [*captured_table.heartbeat_tables(live), *heartbeats]
+    names = ", ".join(dict.fromkeys(table.quoted for table in tables))
+
+    options = f"publish = {sql.quote(', '.join(live.operations))}"
+    if live.via_root:
+        options += ", publish_via_partition_root = true"
+    if any(rules.publishes_stored for rules in live.rules if rules.name == live.publication):
+        options += ", publish_generated_columns = stored"
+
+    publication = quoted(live.publication or "")
+    transaction = (
+        f"{_CHECK_READERS}; LOCK TABLE {names} IN SHARE MODE; DROP PUBLICATION {publication}; "
+        f"CREATE PUBLICATION {publication} FOR TABLE {names} WITH ({options})"
+    )
+    advice = (
+        "if no other reader uses the publication, run this command as its owner. It publishes only the "
+        "tables that the connector captures now. The connector can keep running, and misses no change. If "
+        "the command times out on a lock, run it again. From then on, add a table to the publication before "
+        "you capture it"
+    )
+    return NextStep(advice, (psql(captured_table.SHORT_WAIT, transaction),))

@@ -1,0 +1,99 @@
+"""Replacing a publication of all tables loses no change. The reference is what pgoutput sends."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+from collections.abc import Callable
+
+import psycopg
+import pytest
+
+from fixtures.stack import Database, Stack
+from fixtures.tiers import on_each
+from local_stack.programs import MAJORS
+from outbox_connectors.findings import NextStep
+from outbox_pipeline.database_checks import database_checks
+from outbox_pipeline.database_checks.database_checks import ConnectorState
+from support import pages
+from support.waiting import PATIENCE_SECONDS
+
+TABLES = (
+    "CREATE TABLE customers (id text PRIMARY KEY); CREATE TABLE orders (id text PRIMARY KEY); "
+    "CREATE TABLE log (id text); CREATE PUBLICATION dbz_publication FOR ALL TABLES"
+)
+CREATE_SLOT = "SELECT pg_create_logical_replication_slot(%s, 'pgoutput')"
+CHANGES = (
+    "SELECT data FROM pg_logical_slot_get_binary_changes"
+    "(%s, NULL, NULL, 'proto_version', '1', 'publication_names', 'dbz_publication')"
+)
+(OF_GUIDE,) = pages.code("how-to/watch-debezium", "sql")
+
+
+def set_up(database: Database) -> None:
+    with database.connect() as conn:
+        conn.execute(TABLES)
+        conn.execute(CREATE_SLOT, [database.name])
+
+
+def printed_step(database: Database, tables: str = "public.customers,public.orders") -> NextStep | None:
+    config = {"plugin.name": "pgoutput", "slot.name": database.name, "table.include.list": tables}
+    with database.connect() as conn:
+        findings = database_checks.findings(database_checks.read(conn, config, None), ConnectorState())
+    return next((finding.next_step for finding in findings if finding.code == "wide_publication"), None)
+
+
+def succeeds(database: Database, psql: str) -> bool:
+    command = ["bash", "-c", f"{psql} -d {shlex.quote(database.conninfo)}"]
+    return subprocess.run(command, check=False, timeout=PATIENCE_SECONDS).returncode == 0
+
+
+@pytest.mark.parametrize("source", ["doctor", "guide"])
+@pytest.mark.parametrize("major", on_each((min(MAJORS), max(MAJORS))))
+def test_no_change_of_an_open_transaction_is_lost(
+    postgres_server: Callable[[int], Stack],
+    new_database: Callable[[Stack], Database],
+    major: int,
+    source: str,
+) -> None:
+    database = new_database(postgres_server(major))
+    set_up(database)
+    step = printed_step(database)
+    assert step is not None
+    command = step.command_line if source == "doctor" else f"psql -c {shlex.quote(OF_GUIDE)}"
+
+    with database.connect() as conn, psycopg.connect(database.conninfo) as writer:
+        # pgoutput would skip this row if the publication were replaced before its commit.
+        writer.execute("INSERT INTO orders VALUES ('row-1')")
+        assert not succeeds(database, command)
+        conn.execute("INSERT INTO customers VALUES ('row-2')")
+        writer.commit()
+
+        writer.execute("INSERT INTO log VALUES ('not captured')")
+        assert succeeds(database, command)
+        conn.execute("INSERT INTO customers VALUES ('row-3')")
+        writer.execute("INSERT INTO orders VALUES ('row-4')")
+        writer.commit()
+
+        conn.execute("DELETE FROM log")
+        sent = b" ".join(data for (data,) in conn.execute(CHANGES, [database.name]))
+
+    assert sorted(re.findall(rb"row-(\d)", sent)) == [b"1", b"2", b"3", b"4"]
+    assert printed_step(database) is None
+
+
+def test_tables_that_somebody_may_need_stay_published(database: Database) -> None:
+    set_up(database)
+    assert printed_step(database, "public.orders,public.log") is None
+    by_pattern, earlier = printed_step(database, "public.order.*"), printed_step(database)
+    assert by_pattern is not None
+    assert earlier is not None
+    assert not by_pattern.commands
+
+    with database.connect() as conn:
+        conn.execute(CREATE_SLOT, [f"{database.name}_other"])
+    shared = printed_step(database)
+    assert shared is not None
+    assert not shared.commands
+    assert not succeeds(database, earlier.command_line)
