@@ -20,7 +20,7 @@ FOREIGN = {
     "invocation.py": "--pythonpath --settings",  # of manage.py
     "definition_file.py": "--volumes",
     "event_topics.py": "--add-config --alter --bootstrap-server --partitions",
-    "groups.py": "--bootstrap-server --max-messages --offset --property",
+    "groups.py": "--bootstrap-server --delete-offsets --group --max-messages --offset --property",
     "hanging_transactions.py": "--bootstrap-server --command-config --isolation-level --max-messages "
     "--max-transaction-timeout --offset --property --start-offset --timeout-ms",
     "inbox.py": "--clean",
