@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from typing import Any
@@ -110,6 +111,38 @@ def test_each_change_takes_effect_once(existing: ExistingOutbox, schemas: str) -
             events = claim(conn, "other", records, record="debezium-changes")
         assert len(events) == len(expected)
         assert all(re.fullmatch(r'\{"id":-?\d+\}|', event.key) for event in events)
+
+
+@pytest.mark.parametrize(
+    ("mode", "price", "weight"), [(None, "B88=", {"scale": 2, "value": "B88="}), ("string", "19.99", "19.99")]
+)
+def test_numbers_and_old_rows_arrive_as_the_guide_describes(
+    existing: ExistingOutbox, mode: str | None, price: str, weight: object
+) -> None:
+    properties = {"value.converter": JSON_CONVERTER, "value.converter.schemas.enable": "false"}
+    properties |= {"table.include.list": r"public\.item", "topic.creation.default.partitions": "1"}
+    properties |= {"decimal.handling.mode": mode} if mode else {}
+    existing.start_tables(
+        "CREATE TABLE item (id int PRIMARY KEY, price numeric(10,2), weight numeric, name text NOT NULL)",
+        tables_connector(**properties),
+    )
+    existing.sql("""
+        INSERT INTO item VALUES (1, 19.99, 19.99, 'a'), (2, 1, 1, 'a');
+        UPDATE item SET name = 'b' WHERE id = 1;
+        DELETE FROM item WHERE id = 2;
+        ALTER TABLE item REPLICA IDENTITY FULL;
+        UPDATE item SET name = 'c';
+        INSERT INTO item VALUES (3, 1, 1, 'last'), (4, 1, 1, 'last')
+    """)
+    topic = f"{existing.name}.public.item"
+    until(lambda: existing.reader.list_topics(re.compile(re.escape(topic))), "the topic")
+    values = filter(None, (record.value() for record in records_of(existing, [topic])))
+    inserted, _, updated, deleted, updated_in_full, *_ = map(json.loads, values)
+
+    assert inserted["after"] == {"id": 1, "price": price, "weight": weight, "name": "a"}
+    assert inserted["before"] is updated["before"] is None
+    assert deleted["before"] == {"id": 2, "price": None, "weight": None, "name": ""}
+    assert updated_in_full["before"] == updated["after"]
 
 
 def check_effects(
