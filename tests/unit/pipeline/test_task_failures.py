@@ -151,6 +151,30 @@ def test_the_error_of_postgresql_decides_and_not_its_severity(error: str, cause:
     assert cause_of([wrapper, f"org.postgresql.util.PSQLException: {error}"]) is cause
 
 
+@pytest.mark.parametrize("capture", Capture)
+@pytest.mark.parametrize(
+    ("trace", "advice"),
+    [
+        (["java.lang.OutOfMemoryError: Java heap space"], "HEAP_OPTS for Debezium's image"),
+        (["a.TimeoutException: Topic a not present in metadata after 60000 ms."], "advertised.listeners"),
+        (['a.PSQLException: FATAL: no pg_hba.conf entry for host "10.0.0.1"'], "pg_hba.conf"),
+        (["java.net.ConnectException: Connection refused"], "database.hostname"),
+        (
+            [
+                "a.ConnectException: Tolerance exceeded in error handler",
+                "java.net.ConnectException: Connection refused",
+            ],
+            "can reach that server",
+        ),
+    ],
+)
+def test_the_advice_covers_the_causes_that_fit_a_trace(
+    capture: Capture, trace: list[str], advice: str
+) -> None:
+    names = replace(NAMES, target=replace(NAMES.target, capture=capture))
+    assert advice in explain(trace, FailureContext(names)).next_step.advice
+
+
 def test_what_is_unknown_is_started_again() -> None:
     assert (
         explain(["java.lang.IllegalStateException: something new"], CONTEXT).next_step.command_line == RESTART

@@ -36,20 +36,27 @@ from support.watch_samples import (
 # --- too large ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "trace",
-    [
-        "RecordTooLargeException: The message is 1600123 bytes when serialized which is larger than 1048576",
-        "java.lang.OutOfMemoryError: Java heap space",
-    ],
-)
-def test_a_task_that_fails_over_something_too_large_is_named(trace: str) -> None:
+def test_a_task_that_fails_over_something_too_large_is_named() -> None:
+    trace = (
+        "RecordTooLargeException: The message is 1600123 bytes when serialized which is larger than 1048576"
+    )
     assert isinstance(HEALTHY.connect, ConnectSample)
     failed = replace(HEALTHY.connect, tasks=(TaskSample(0, "FAILED", trace),))
     answer = verdict(replace(HEALTHY, connect=failed))
     assert (answer.key, answer.severity) == ("task_failed", Severity.CRITICAL)
     assert str(answer.next_step).startswith("outboxctl recover")
     assert "fails at every start because a logical message or a row is too large" in answer.cause
+
+
+def test_a_lack_of_memory_has_two_possible_causes_and_a_step_for_each() -> None:
+    assert isinstance(HEALTHY.connect, ConnectSample)
+    task = TaskSample(0, "FAILED", "java.lang.OutOfMemoryError: Java heap space")
+    answer = verdict(replace(HEALTHY, connect=replace(HEALTHY.connect, tasks=(task,))))
+    assert (answer.key, answer.severity) == ("task_failed", Severity.CRITICAL)
+    assert "Either its heap is too small for the load, or one row" in answer.cause
+    assert "fails at every start" not in answer.cause
+    assert " HEAP_OPTS" in answer.next_step.advice
+    assert "outboxctl recover" in answer.next_step.advice
 
 
 # --- frozen, looping, not acking ---------------------------------------------------------------

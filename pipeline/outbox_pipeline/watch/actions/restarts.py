@@ -65,7 +65,7 @@ def failed_task(facts: Facts) -> str | None:
 
     - The relay publishes the outbox, so the connector is not needed.
     - `outboxctl apply` did not create the connector.
-    - The task failed on an oversized message or row, so it would only fail again.
+    - The task failed on an oversized record or ran out of memory, so it would probably fail again.
     """
     connect = facts.connect
     if connect is None or connect.state in (None, "STOPPED") or relayed(facts) or facts.sample.why_foreign:

@@ -188,7 +188,7 @@ def unknown_holder(facts: Facts) -> str | None:
     explains=UNREAD,
 )
 def task_failed(facts: Facts) -> Diagnosis | None:
-    """Report that the connector or a task is FAILED. A task that failed on too large a row goes first."""
+    """Report that the connector or a task is FAILED."""
     connect, names = facts.connect, facts.names
     if connect is None:
         return None
@@ -196,19 +196,17 @@ def task_failed(facts: Facts) -> Diagnosis | None:
     if not failed_tasks and connect.state != "FAILED":
         return None
 
-    too_large = next((task for task in failed_tasks if task_failures.is_too_large(task.trace_line)), None)
-    if too_large:
-        what = f"connector {names.connector} fails at every start"
-        what += " because a logical message or a row is too large"
-        trace, exceptions = too_large.trace_line, too_large.exceptions or (too_large.trace_line,)
-    elif failed_tasks:
+    if failed_tasks:
         what = f"task {failed_tasks[0].id} of connector {names.connector} has failed"
         trace, exceptions = failed_tasks[0].trace_line, failed_tasks[0].exceptions
     else:
         what = f"connector {names.connector} has failed"
         trace, exceptions = connect.trace_line, connect.exceptions
 
-    failure = _explained(facts, exceptions)
+    failure = _explained(facts, exceptions or (trace,))
+    if failure.cause in task_failures.TOO_LARGE:
+        what = f"connector {names.connector} fails at every start"
+        what += " because a logical message or a row is too large"
     meaning = f": {failure.meaning}" if failure.meaning else ""
     return Diagnosis(
         what + meaning,

@@ -27,6 +27,11 @@ DEFAULT_REQUEST_BYTES = 1_048_576  # a producer's max.request.size; the outbox's
 FREE_A_WAL_SENDER = (
     "close a replication connection that is not needed, or raise max_wal_senders and restart PostgreSQL"
 )
+# The entry point of Debezium's image overwrites KAFKA_HEAP_OPTS if HEAP_OPTS is set.
+_LARGER_HEAP = (
+    "first restart the worker with a larger heap: raise -Xmx in HEAP_OPTS for Debezium's image, or in "
+    "KAFKA_HEAP_OPTS for Apache Kafka's scripts"
+)
 _TOPICS_SHOWN = 10
 _OVERRIDES = re.compile(r"producer\.override\.(sasl|ssl|security)\.")
 _REQUEST_LIMIT = re.compile(r"which is larger than (\d+)")
@@ -72,6 +77,9 @@ class FailureCause(StrEnum):
     TOPIC_CREATION = "topic_creation"
     CONFIGURATION = "configuration"
     UNKNOWN = "unknown"
+
+
+TOO_LARGE = (FailureCause.REQUEST_TOO_LARGE, FailureCause.RECORD_TOO_LARGE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +221,7 @@ def cause_of(exceptions: Sequence[str]) -> FailureCause:
 
 
 def is_too_large(trace_line: str) -> bool:
-    """Return whether the innermost cause of a failure is a record that exceeds a size or memory limit.
+    """Return whether the innermost cause of a failure is an oversized record or a lack of memory.
 
     The watch does not restart a task after such a failure.
     """
@@ -227,11 +235,26 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
     _WITHOUT_OUTBOX. They are adjusted to what `context` and the trace show. The explanation may be empty.
     For a connector that `apply` did not create, a step that would run `apply` runs `plan` instead.
     """
-    cause = cause_of(exceptions)
-    meaning, step = _MEANINGS.get(cause, ("", NextStep("restart the task", (RESTART,))))
-    if context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:
-        return ExplainedFailure(cause, *_without_outbox(cause, exceptions, context))
+    cause, trace = cause_of(exceptions), "\n".join(exceptions)
+    if cause is FailureCause.DATABASE_OUT_OF_REACH and "Tolerance exceeded in error handler" in trace:
+        meaning = "a converter or transformation cannot reach a server, such as a schema registry"
+        step = NextStep("first make sure that the worker can reach that server", (RESTART,))
+    elif context.names.capture is not Capture.OUTBOX and cause not in _OF_ANY_CONNECTOR:
+        meaning, step = _without_outbox(cause, trace, context)
+    elif cause is FailureCause.LOGIN and "pg_hba.conf" in trace and "authentication failed" not in trace:
+        meaning = "pg_hba.conf does not allow the connector's connection"
+        advice = "first allow it in pg_hba.conf and reload PostgreSQL, or correct the connector's sslmode"
+        step = NextStep(advice, (RESTART,))
+    else:
+        meaning, step = _adjusted_meaning(cause, exceptions, context)
+    return ExplainedFailure(cause, meaning, step)
 
+
+def _adjusted_meaning(
+    cause: FailureCause, exceptions: Sequence[str], context: FailureContext
+) -> tuple[str, NextStep]:
+    """Return the explanation and the next step from _MEANINGS, adjusted to the pipeline."""
+    meaning, step = _MEANINGS.get(cause, ("", NextStep("restart the task", (RESTART,))))
     if cause is FailureCause.COLUMN_MISSING and context.column_list:
         meaning, step = _column_list(context.names)
     elif cause is FailureCause.LOGIN and not context.names.sets_password:
@@ -269,7 +292,7 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
             "replace its configuration",
             ("outboxctl plan",),
         )
-    return ExplainedFailure(cause, meaning, step)
+    return meaning, step
 
 
 # The causes whose step needs neither an outbox nor a definition.
@@ -288,6 +311,13 @@ _NOT_RECOGNIZED = (
     "outboxctl does not recognize this failure. The worker's log has the full stack trace. Restart the "
     "task to see whether the failure recurs"
 )
+# Kafka's Java client reports both as a time-out, and only logs the address that it cannot reach.
+_NO_TOPIC = "the destination topic does not exist, or the worker cannot reach Kafka"
+_CHECK_BROKERS = (
+    "If it exists, make sure that the brokers are running, and that the worker can reach the addresses in "
+    "their advertised.listeners"
+)
+_NO_KAFKA_LOGIN = "Kafka rejects the credentials of the connector's producer, or the TLS handshake fails"
 # The meaning of a cause for a connector of ordinary tables, and what to do before its task is restarted.
 _WITHOUT_OUTBOX: Mapping[FailureCause, tuple[str, str]] = {
     FailureCause.REQUEST_TOO_LARGE: (
@@ -300,15 +330,15 @@ _WITHOUT_OUTBOX: Mapping[FailureCause, tuple[str, str]] = {
         "first raise the topic's max.message.bytes, or exclude the large column with column.exclude.list",
     ),
     FailureCause.OUT_OF_MEMORY: (
-        "the worker has run out of memory",
-        "first restart the worker with a larger heap (-Xmx in KAFKA_HEAP_OPTS). The properties "
-        "max.queue.size.in.bytes and snapshot.fetch.size limit how much data the connector holds in memory",
+        "the worker has run out of memory. Its heap is too small for the load, or for one very large row",
+        f"{_LARGER_HEAP}. The properties max.queue.size.in.bytes and snapshot.fetch.size limit how much data "
+        "the connector holds in memory",
     ),
     FailureCause.TOPIC_CREATION: (
         "Connect could not create the topic",
         "first create the topic manually, or set topic.creation.* to values that the brokers accept",
     ),
-    FailureCause.TOPIC_MISSING: ("the destination topic does not exist", "first create the topic"),
+    FailureCause.TOPIC_MISSING: (_NO_TOPIC, f"first create the topic. {_CHECK_BROKERS}"),
     FailureCause.PRIVILEGE: (
         "the connector's role lacks a privilege",
         "first grant the role in database.user the required privilege on the object mentioned in the error",
@@ -318,7 +348,7 @@ _WITHOUT_OUTBOX: Mapping[FailureCause, tuple[str, str]] = {
         "first correct database.user, database.password or database.dbname, or the server's pg_hba.conf",
     ),
     FailureCause.KAFKA_LOGIN: (
-        "Kafka rejects the credentials of the connector's producer",
+        _NO_KAFKA_LOGIN,
         "first correct the connector's producer.override.* settings or the worker's producer.* settings",
     ),
     FailureCause.PUBLICATION_MISSING: (
@@ -462,16 +492,27 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
         "the topic's max.message.bytes is smaller than the largest record that the outbox allows",
         _REAPPLY,
     ),
-    FailureCause.OUT_OF_MEMORY: ("", RECOVERY),
+    FailureCause.OUT_OF_MEMORY: (
+        "the worker has run out of memory. Either its heap is too small for the load, or one row, logical "
+        "message or transaction is very large",
+        NextStep(
+            f"{_LARGER_HEAP}. If the task fails again, run {RECOVER} to publish the waiting events from the "
+            "table and move the connector past the large change",
+            (RESTART,),
+        ),
+    ),
     FailureCause.KAFKA_LOGIN: (
-        "Kafka rejects the credentials of the connector's producer",
+        _NO_KAFKA_LOGIN,
         NextStep(
             "first correct producer.override.* in connect.config, if the definition file sets those "
             "properties",
             (APPLY,),
         ),
     ),
-    FailureCause.TOPIC_MISSING: ("the destination topic does not exist", _REAPPLY),
+    FailureCause.TOPIC_MISSING: (
+        _NO_TOPIC,
+        NextStep(f"create the topic and restart the task. {_CHECK_BROKERS}", (APPLY,)),
+    ),
     FailureCause.TOPIC_CREATION: ("Connect could not create the topic", _REAPPLY),
     FailureCause.CLUSTER_RIGHT: (
         "the connector's Kafka user is missing an ACL on the cluster",
@@ -484,11 +525,8 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
 }
 
 
-def _without_outbox(
-    cause: FailureCause, exceptions: Sequence[str], context: FailureContext
-) -> tuple[str, NextStep]:
+def _without_outbox(cause: FailureCause, trace: str, context: FailureContext) -> tuple[str, NextStep]:
     """Return the explanation and the next step for the failure of a connector of ordinary tables."""
-    trace = "\n".join(exceptions)
     meaning, advice = _WITHOUT_OUTBOX.get(cause, ("", _NOT_RECOGNIZED))
     if cause is FailureCause.PRIVILEGE and _OF_THE_PUBLICATION.search(trace):
         meaning = "the connector's role is not allowed to create or change the publication"
