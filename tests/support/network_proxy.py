@@ -18,6 +18,7 @@ class NetworkProxy:
     port: int
     target: int  # the server's port, for new connections
     advertised: int  # replaces the server's port in Kafka's metadata
+    advertised_host: str = HOST  # replaces the server's host, and must have the same length
     delay_seconds: float = 0.0
     silent_before: float = 0.0  # connections from before this monotonic time lose their requests
     is_cut: bool = False  # a connection that has lost data stays silent, and is closed after the cut
@@ -47,7 +48,8 @@ def network_proxy(target: int) -> Iterator[NetworkProxy]:
 
 
 def _serve(proxy: NetworkProxy, client: socket.socket) -> None:
-    real, shown = (HOST.encode() + port.to_bytes(4, "big") for port in (proxy.target, proxy.advertised))
+    real = HOST.encode() + proxy.target.to_bytes(4, "big")
+    shown = proxy.advertised_host.encode() + proxy.advertised.to_bytes(4, "big")
     responses: SimpleQueue[tuple[float, bytes]] = SimpleQueue()
     opened_at = time.monotonic()
 

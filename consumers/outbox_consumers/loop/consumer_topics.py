@@ -180,11 +180,12 @@ def open_consumer_topics(settings: Mapping[str, Any], wanted: Sequence[str]) -> 
 
     group = str(settings["group.id"])
     own: dict[str, Any] = connection_settings(settings) | _READER_SETTINGS | {"group.id": group}
-    with closing(confluent_kafka.Consumer(own)) as client:
+    with closing(confluent_kafka.Consumer(own | {"error_cb": listing.reasons.append})) as client:
         try:
             yield ConsumerTopics(client, listing, names, group)
         except KafkaException as error:
             reason = error.args[0]
             if reason.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
                 raise missing_acl("READ", f"group {group}", listing.where) from None
+            client.poll(0)  # runs the error callback
             raise listing.unreachable(reason) from None

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from outbox_connectors.shared.clients.kafka_refusals import failed_advertised_address
 from outbox_connectors.shared.text.formatting import duration
 
 log = logging.getLogger("outbox_consumers")
@@ -41,6 +42,8 @@ class KafkaLog:
     def log(self, level: int, template: str, facility: str, client: str, text: str) -> None:
         """Take a line of librdkafka. confluent-kafka calls this as if it were `Logger.log`."""
         if facility == _CONNECTION_FAILURE:
+            if error := failed_advertised_address(text, self._where):
+                text = f"{error.problem}; {error.remedy}"
             self._connection_failure = text
             if self.in_outage:
                 level = logging.DEBUG  # the report of the outage includes it

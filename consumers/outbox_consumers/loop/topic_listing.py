@@ -11,13 +11,19 @@ from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException, Topi
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
+from outbox_connectors.shared.clients.kafka_refusals import (
+    CONNECTION_TIME_LIMIT,
+    check_advertised_addresses,
+    failed_connection,
+    missing_acl,
+)
 from outbox_connectors.shared.service import background_thread
 from outbox_consumers.errors import Failed, MissingTopic, Unreachable
 from outbox_consumers.loop.kafka_settings import connection_settings
 
 FIRST_SECONDS: Final = 1.5  # a short first time-out, so that TLS and login errors are reported early
 _REJECTED: Final = (KafkaError._AUTHENTICATION, KafkaError._SSL)
+_UNANSWERED: Final = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT, KafkaError._DESTROY_BROKER)
 _LOOK_SECONDS: Final = 0.05
 _SETTING: Final = "kafka={...}"
 RETENTION_SECONDS: Final = 10.0
@@ -35,11 +41,10 @@ class TopicListing:
         self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
         self.cluster_id = ""  # known after `read_names`
         self._seconds = seconds
-        self._reasons: list[KafkaError] = []
+        self.reasons: list[KafkaError] = []  # the errors of failed connections
+        reporting = {"log_level": 0, "error_cb": self.reasons.append}
         try:
-            self.admin = AdminClient(
-                connection_settings(kafka) | {"log_level": 0, "error_cb": self._reasons.append}
-            )
+            self.admin = AdminClient(CONNECTION_TIME_LIMIT | connection_settings(kafka) | reporting)
         except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self.where) from None
 
@@ -55,8 +60,8 @@ class TopicListing:
             if stopping():
                 raise Unreachable("stopped before a broker had answered", where=self.where)
             self.admin.poll(0)
-            if self._reasons and not told and not any(reason.code() in _REJECTED for reason in self._reasons):
-                on_delay(self.unreachable(self._reasons[0]))
+            if self.reasons and not told and not any(reason.code() in _REJECTED for reason in self.reasons):
+                on_delay(failed_connection(self.reasons, self.where, setting=_SETTING))
                 told = True
         answer.result()
 
@@ -79,7 +84,7 @@ class TopicListing:
             return {}
 
         self.admin.poll(0)  # or the client's errors would pile up
-        self._reasons.clear()
+        self.reasons.clear()
 
         answers = self.admin.describe_topics(TopicCollection([*names]), request_timeout=seconds)
         by_name = {}
@@ -119,7 +124,10 @@ class TopicListing:
             raise MissingTopic(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
 
     def unreachable(self, reason: KafkaError) -> Unreachable:
-        return failed_connection(reason.name(), reason.str(), self.where, setting=_SETTING)
+        """Build the error for a failed request. The failed connections explain one that got no response."""
+        self.admin.poll(0)  # runs the error callback
+        causes = self.reasons if reason.code() in _UNANSWERED else []
+        return failed_connection([*causes, reason], self.where, setting=_SETTING)
 
     def _list_topics(self) -> set[str]:
         """Ask a broker for the names of all visible topics, and set `cluster_id`.
@@ -129,13 +137,14 @@ class TopicListing:
         for seconds in (FIRST_SECONDS, self._seconds):
             try:
                 metadata = self.admin.list_topics(timeout=seconds)
+                check_advertised_addresses(metadata.brokers.values(), self.where)
                 self.cluster_id = metadata.cluster_id or ""
                 return set(metadata.topics)
             except KafkaException as error:
                 failure = error.args[0]
 
             self.admin.poll(0)  # runs the error callback
-            for reason in self._reasons:
+            for reason in self.reasons:
                 if reason.code() in _REJECTED:
                     raise self.unreachable(reason)
         raise self.unreachable(failure)
@@ -153,7 +162,7 @@ def refused_client(error: Exception, where: str) -> OutboxError:
         error = error.__cause__  # a callback ran while the client was raising it
     reason = error.args[0] if isinstance(error, KafkaException) else None
     if reason is not None and reason.code() == KafkaError.SASL_AUTHENTICATION_FAILED:
-        return failed_connection(reason.name(), reason.str(), where, setting=_SETTING)
+        return failed_connection([reason], where, setting=_SETTING)
     cause = error if reason is None else reason.str()
     return Failed(f"Kafka's client rejects the configuration: {cause}", remedy=f"correct {_SETTING}")
 

@@ -18,24 +18,13 @@ def is_cluster_of(connect: Connect, kafka: Kafka) -> bool:
     event, or to a broker that advertises a name which only other containers can resolve.
     """
     host, _, port = kafka.client["bootstrap.servers"].rpartition(":")
-    if not _accepts_connections(host, int(port)):  # librdkafka would retry until the time limit
-        return False
-
     try:
+        # librdkafka would retry a closed port until the time limit.
+        socket.create_connection((host, int(port)), time_limits.SAMPLE_ANSWER).close()
         with ConnectClient(connect, timeout=time_limits.SAMPLE_ANSWER) as client:
             cluster_id = client.kafka_cluster_id()
         cluster = open_administrator(kafka).read_metadata(time_limits.SAMPLE_ANSWER)
-    except OutboxError:
+    except (OutboxError, OSError, UnicodeError):
         return False
 
-    is_same = cluster_id is not None and cluster.cluster_id == cluster_id
-    brokers = cluster.brokers.values()
-    return is_same and any(_accepts_connections(str(broker.host), broker.port) for broker in brokers)
-
-
-def _accepts_connections(host: str, port: int) -> bool:
-    try:
-        socket.create_connection((host, port), time_limits.SAMPLE_ANSWER).close()
-    except (OSError, UnicodeError):
-        return False
-    return True
+    return cluster_id is not None and cluster.cluster_id == cluster_id

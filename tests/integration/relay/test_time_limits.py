@@ -83,7 +83,9 @@ def test_a_relay_that_reaches_only_the_bootstrap_address_takes_no_stripes(
 ) -> None:
     proxy.advertised = 1
     done = behind(proxy, relayed).run("relay", "--until-empty")
-    assert (done.code, "Kafka at 127.0.0.1:1:" in done.err) == (ExitCode.UNREACHABLE, True), done.err
+    assert (done.code, "at 127.0.0.1:1, the address that" in done.err) == (ExitCode.UNREACHABLE, True), (
+        done.err
+    )
 
 
 def test_a_slow_broker_causes_no_repeats(relayed: Relayed, proxy: NetworkProxy) -> None:

@@ -56,6 +56,41 @@ def test_a_rejected_login_is_told_from_a_broker_that_does_not_answer(
     assert error.exit_code is ExitCode.UNREACHABLE
 
 
+REFUSED = "Connect to ipv4#127.0.0.1:9092 failed: Connection refused (after 0ms in state CONNECT)"
+UNRESOLVED = "Failed to resolve 'kafka:9092': Name or service not known (after 2ms in state CONNECT)"
+
+
+@pytest.mark.parametrize(
+    ("messages", "advertised"),
+    [
+        ([f"kafka:9092/1: {UNRESOLVED}"], "kafka:9092"),
+        (
+            [f"sasl_ssl://kafka:9092/1: {UNRESOLVED}", "Failed to get metadata: Local: Timed out"],
+            "kafka:9092",
+        ),
+        ([f"GroupCoordinator: kafka:9092: {UNRESOLVED}"], "kafka:9092"),
+        ([f"localhost:9092/1: {REFUSED}"], "localhost:9092"),
+        (
+            [f"kafka:9092/1: {UNRESOLVED}", "localhost:90/bootstrap: Connect to ipv6#[::1]:90 failed"],
+            "kafka:9092",
+        ),
+        # The bootstrap address is wrong, or the broker has stopped.
+        ([f"kafka:9092/bootstrap: {UNRESOLVED}"], None),
+        ([f"localhost:90/1: {REFUSED}"], None),
+        ([f"kafka:9092/1: {UNRESOLVED}", f"localhost:90/bootstrap: {REFUSED}"], None),
+        (["kafka:9092/1: Disconnected: connection closed by peer (after 9000ms in state UP)"], None),
+    ],
+)
+def test_an_advertised_address_is_told_from_a_bootstrap_address(
+    messages: list[str], advertised: str | None
+) -> None:
+    reasons = [KafkaError(KafkaError._TRANSPORT, message) for message in messages]
+    error = kafka.unreachable("Kafka at other:90,localhost:90", reasons)
+    assert ("advertis" in str(error)) == (advertised is not None)
+    assert ("bootstrap.servers" in error.remedy) == (advertised is None)
+    assert advertised is None or f"at {advertised}, " in error.problem
+
+
 @pytest.mark.parametrize("code", sorted(kafka.AUTHORIZATION_ERRORS))
 def test_a_missing_right_is_access_denied(code: int) -> None:
     answer: Future[None] = Future()

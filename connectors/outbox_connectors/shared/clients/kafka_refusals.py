@@ -2,19 +2,46 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+import socket
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
 
 from outbox_connectors.errors import AccessDenied, LoginFailed, Unreachable
 
+if TYPE_CHECKING:
+    from confluent_kafka import KafkaError
+    from confluent_kafka.admin import BrokerMetadata
 
-def failed_connection(code: str, message: str, where: str, *, setting: str) -> Unreachable:
-    """Build an Unreachable or LoginFailed error from the name (`code`) and message of a KafkaError.
+# A default for clients whose requests wait for 10 seconds. With librdkafka's 30 seconds, a request would time
+# out before the client has reported which address drops its packets.
+CONNECTION_TIME_LIMIT: Final = {"socket.connection.setup.timeout.ms": 8000}
+_PROBE_SECONDS: Final = 3.0
+_PROBED_BROKERS: Final = 3
+_SILENCE: Final = (
+    "check that the brokers are running, bootstrap.servers and security.protocol in {}, and that this client "
+    "can reach the addresses in the brokers' advertised.listeners"
+)
+# librdkafka starts an error with the connection's name: `host:port/bootstrap` for an address from the
+# settings, and `host:port/ID` or `GroupCoordinator: host:port` for one from the cluster's metadata.
+_CONNECTION: Final = re.compile(
+    r"(?:\w+Coordinator(?:/\d+)?: )?(?:\w+://)?(?P<address>\S+:\d+)(?:/(?P<node>\w+))?: (?P<cause>.*)"
+)
 
-    `setting` names the place where the user has written the client's properties, for the remedy.
+
+def failed_connection(reasons: Sequence[KafkaError], where: str, *, setting: str) -> Unreachable:
+    """Build an Unreachable or LoginFailed error from the errors that a client has reported, oldest first.
+
+    `where` ends with the client's bootstrap.servers. `setting` names the place where the user has written the
+    client's properties, for the remedy.
     """
-    cause = _without_counters(message)
+    if not reasons:
+        return Unreachable("Kafka does not answer", where=where, remedy=_SILENCE.format(setting))
+
+    reason = max(reversed(reasons), key=_relevance)
+    code, cause = reason.name(), _without_counters(reason.str())
     if "AUTHENTICATION" in code:
         by_token = "token" in cause.lower()
         names = (
@@ -29,11 +56,16 @@ def failed_connection(code: str, message: str, where: str, *, setting: str) -> U
             "TLS failed: the broker's certificate cannot be verified",
             where=where,
             remedy=f"check ssl.ca.location in {setting}, that no certificate has expired, and that the "
-            "broker's certificate is for this host name",
+            "broker's certificate is for this host name and for the one that the broker advertises",
         )
+
+    if code != "_SSL" and (error := failed_advertised_address(reason.str(), where)):
+        return error
 
     if code == "_SSL" or "SSL" in cause:
         remedy = f"check security.protocol and ssl.ca.location in {setting}"
+    elif "TIMED_OUT" in code or cause.startswith("Failed to get metadata"):
+        remedy = _SILENCE.format(setting)
     else:
         remedy = f"check bootstrap.servers in {setting} and that the broker is running"
 
@@ -43,10 +75,70 @@ def failed_connection(code: str, message: str, where: str, *, setting: str) -> U
     return Unreachable(f"Kafka does not answer: {cause}", where=where, remedy=remedy)
 
 
+def failed_advertised_address(message: str, where: str) -> Unreachable | None:
+    """Build an error if librdkafka's message is about a failure to connect to an advertised address.
+
+    Returns None if the address is also a bootstrap address, or if the connection was working. When the whole
+    cluster is down, librdkafka returns to the bootstrap addresses, and reports only those (KIP-899).
+    """
+    match = _CONNECTION.fullmatch(_without_counters(message))
+    if match is None or match["node"] == "bootstrap" or "in state UP" in message:
+        return None
+    if _is_bootstrap_address(match["address"], where):
+        return None
+    return _unreachable_broker(match["address"], match["cause"], where)
+
+
+def check_advertised_addresses(brokers: Iterable[BrokerMetadata], where: str) -> None:
+    """Raise Unreachable unless a broker accepts a connection at the address that it advertises.
+
+    A request for metadata does not prove that, because it can be served through the bootstrap address.
+    """
+    failure = None
+    for broker in islice(brokers, _PROBED_BROKERS):
+        host = str(broker.host)
+        address = f"[{host}]:{broker.port}" if ":" in host else f"{host}:{broker.port}"
+        try:
+            if not _is_bootstrap_address(address, where):
+                socket.create_connection((host, broker.port), _PROBE_SECONDS).close()
+        except (OSError, UnicodeError) as error:
+            failure = _unreachable_broker(address, getattr(error, "strerror", None) or str(error), where)
+        else:
+            return
+
+    if failure is not None:
+        raise failure
+
+
 def missing_acl(operation: str, resource: str, where: str = "") -> AccessDenied:
     """Build the error for an operation that Kafka denies on a resource, such as READ on `topic orders`."""
     return AccessDenied(
         f"Kafka denies access to {resource}", where=where, remedy=f"grant this user {operation} on it"
+    )
+
+
+def _unreachable_broker(address: str, cause: str, where: str) -> Unreachable:
+    # A broker that has just stopped looks the same, until the other brokers no longer list it.
+    return Unreachable(
+        f"Kafka does not answer at {address}, the address that a broker advertises: {cause}",
+        where=where,
+        remedy="if that broker is down, start it. Otherwise set its advertised.listeners to an address that "
+        "this client can reach, or connect to the port of a listener that has such an address",
+    )
+
+
+def _is_bootstrap_address(address: str, where: str) -> bool:
+    return address in re.split(r"[\s,/]", where)
+
+
+def _relevance(reason: KafkaError) -> tuple[bool, ...]:
+    """Rank a client's error by how well it explains a failed request."""
+    code, cause = reason.name(), _without_counters(reason.str())
+    return (
+        code == "_SSL" or "AUTHENTICATION" in code,
+        _CONNECTION.fullmatch(cause) is not None,
+        "ipv6#" not in cause,  # for a name such as localhost, the client tries IPv4 next
+        code != "_ALL_BROKERS_DOWN",
     )
 
 

@@ -26,7 +26,12 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import DefinitionError, Unreachable
-from outbox_connectors.shared.clients.kafka_refusals import failed_connection, missing_acl
+from outbox_connectors.shared.clients.kafka_refusals import (
+    CONNECTION_TIME_LIMIT,
+    check_advertised_addresses,
+    failed_connection,
+    missing_acl,
+)
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.answers import note_answer
 
@@ -46,7 +51,7 @@ _QUIET: Final = {"log_level": 2, "enable.metrics.push": False}
 # Defaults of an admin client, overridden by the definition. A broker that has just started, or was cut off
 # from its controller, briefly reports no controller. A client that connects at that time asks again only at
 # its next metadata refresh, by default five minutes later (librdkafka 2.16, Kafka 4.3).
-DEFAULT_SETTINGS: Final = {**_QUIET, "topic.metadata.refresh.interval.ms": 1000}
+DEFAULT_SETTINGS: Final = {**_QUIET, **CONNECTION_TIME_LIMIT, "topic.metadata.refresh.interval.ms": 1000}
 
 # For `open_groupless_consumer`: read the committed records of a partition, and report its end.
 TO_THE_END: Final[Mapping[str, Any]] = {
@@ -67,6 +72,7 @@ UNREACHABLE_ERRORS = frozenset(
         KafkaError._ALL_BROKERS_DOWN,
         KafkaError._TIMED_OUT,
         KafkaError._TRANSPORT,
+        KafkaError._DESTROY_BROKER,  # the client has given up a broker and returned to the bootstrap address
         KafkaError._RESOLVE,
         KafkaError._AUTHENTICATION,
         KafkaError._SSL,
@@ -110,7 +116,7 @@ class Administrator:
         """Return the cluster's id, its brokers, and the topics that this user may see.
 
         Raises Unreachable if no broker is available within `timeout_seconds`, and earlier after a wrong
-        password, a TLS error or an unknown host.
+        password, a TLS error or an unknown host. A broker must be reachable at its advertised address.
 
         Use this instead of AdminClient.describe_cluster, which aborts the process if the response lists no
         broker (an assertion in rd_kafka_admin_response_parse, librdkafka 2.16). A single broker responds that
@@ -121,6 +127,7 @@ class Administrator:
             with suppress(KafkaException):
                 metadata = self.client.list_topics(timeout=share * timeout_seconds)
                 if metadata.brokers:
+                    check_advertised_addresses(metadata.brokers.values(), self.servers)
                     note_answer()
                     self.has_answered = True
                     return metadata
@@ -172,17 +179,7 @@ class Administrator:
 
 def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
     """Build an Unreachable error from the most informative connection error that librdkafka reported."""
-    permanent = [reason for reason in reasons if reason.code() in PERMANENT_ERRORS]
-    specific = [reason for reason in reasons if reason.code() != KafkaError._ALL_BROKERS_DOWN]
-    candidates = permanent or specific or reasons
-    if not candidates:
-        return Unreachable(
-            "Kafka does not answer",
-            where=servers,
-            remedy="check the brokers' addresses, and security.protocol if the broker expects TLS",
-        )
-    reason = candidates[-1]
-    return failed_connection(reason.name(), reason.str(), servers, setting="kafka.client")
+    return failed_connection(reasons, servers, setting="kafka.client")
 
 
 def refused_settings(error: Exception) -> DefinitionError | Unreachable:
@@ -289,10 +286,13 @@ def list_readable_topics(
     """List the topics that this Kafka user can see, each with its partition numbers.
 
     Kafka silently omits topics that the user may not access, so a caller could wrongly conclude that events
-    are missing. Raises AccessDenied if the user may not access an `expected` one, and KafkaException if a
-    request fails.
+    are missing. Raises AccessDenied if the user may not access an `expected` one, Unreachable if no
+    advertised address can be reached, and KafkaException if a request fails.
     """
-    listed = consumer.list_topics(timeout=timeout_seconds).topics
+    cluster = consumer.list_topics(timeout=timeout_seconds)
+    check_advertised_addresses(cluster.brokers.values(), servers)
+
+    listed = cluster.topics
     for name in sorted(set(expected) - set(listed)):
         if is_forbidden(consumer, name, timeout_seconds):
             raise missing_acl("READ", f"topic {name}", servers)
