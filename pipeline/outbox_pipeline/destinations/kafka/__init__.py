@@ -16,7 +16,7 @@ from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.destinations.kafka import event_topics, progress
-from outbox_pipeline.destinations.kafka.outages import OutageMonitor
+from outbox_pipeline.destinations.kafka.outages import OutageMonitor, reach_brokers
 from outbox_pipeline.destinations.kafka.producers import KafkaProducer, TopicLimits
 from outbox_pipeline.destinations.protocol import Destination, DestinationNames, Producers, ProgressRecord
 from outbox_pipeline.servers import Connection, OnProgress, time_limits
@@ -97,7 +97,7 @@ class KafkaDestination(Destination):
         registration.refuse_other_form(self.definition, None)
 
     def admit(self) -> None:
-        open_administrator(self.definition.kafka).read_metadata(time_limits.KAFKA_ADMIN)
+        reach_brokers(self.definition.kafka, time_limits.KAFKA_ADMIN)
 
     def read_progress(self) -> dict[int, ProgressRecord]:
         return progress.read(self.definition)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from threading import Event, Lock, Thread
 from typing import Final
@@ -33,6 +33,19 @@ REMEMBER_SECONDS: Final = 300.0  # for how long a slow confirmation raises the l
 SLOW_SECONDS: Final = 5.0  # how long a producer may wait before the reason is looked for
 CHECK_SECONDS: Final = 2.0  # between two checks
 ANSWER_SECONDS: Final = 5.0  # for the brokers' answer to the new client
+
+
+def reach_brokers(kafka: Kafka, seconds: float) -> Mapping[str, TopicMetadata]:
+    """Check that a broker responds at the address that it advertises, and return the visible topics.
+
+    The bootstrap address can work while these do not. Raises Unreachable after `seconds` for each of the two.
+    """
+    brokers = open_administrator(kafka).read_metadata(seconds).brokers.values()
+    addresses = (
+        f"[{one.host}]:{one.port}" if ":" in str(one.host) else f"{one.host}:{one.port}" for one in brokers
+    )
+    advertised = replace(kafka, client={**kafka.client, "bootstrap.servers": ",".join(addresses)})
+    return open_administrator(advertised).read_metadata(seconds).topics
 
 
 @dataclass(slots=True)
@@ -107,7 +120,7 @@ class OutageMonitor:
 
     def _check(self) -> None:
         try:
-            self.topics = open_administrator(self._kafka).read_metadata(ANSWER_SECONDS).topics
+            self.topics = reach_brokers(self._kafka, ANSWER_SECONDS)
         except OutboxError as error:
             self.time_limit.failed_at = time.monotonic()
             # Open connections can work while a new one fails, for example after a change of password.
