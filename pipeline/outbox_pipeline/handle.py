@@ -144,13 +144,15 @@ def open_pipeline(
     *,
     only_look: bool = False,
     impatient: bool = False,
+    waits_for_locks: bool = True,
 ) -> Iterator[Pipeline]:
     """Open a pipeline's session in autocommit mode, without taking its lock.
 
     Raises Refused if the outbox or a table beside it would run code of an untrusted role. With `only_look`,
     or for somebody else's connector, only a statement that uses such a table is refused.
 
-    If `impatient`, Kafka Connect gets the short time limits of `plan`.
+    If `impatient`, Kafka Connect gets the short time limits of `plan`. A command that only reads passes
+    `waits_for_locks=False`; see `postgres.administer`.
     """
 
     @cache
@@ -160,7 +162,9 @@ def open_pipeline(
         return opened.enter_context(ConnectClient(definition.connect, timeout=timeout, patience=patience))
 
     with (
-        postgres.connect_as_admin(definition, application_name, only_look=only_look) as conn,
+        postgres.connect_as_admin(
+            definition, application_name, only_look=only_look, waits_for_locks=waits_for_locks
+        ) as conn,
         ExitStack() as opened,
     ):
         yield Pipeline(conn, definition, on_progress, get_client)

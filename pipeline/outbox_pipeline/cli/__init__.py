@@ -201,11 +201,16 @@ class Invocation:
         _refuse_unsupported(self._definition, str(self.command))
         return self._definition
 
-    def open_pipeline(self) -> AbstractContextManager[Pipeline]:
+    def open_pipeline(self, *, waits_for_locks: bool = True) -> AbstractContextManager[Pipeline]:
         """Open the pipeline's connections, in a session that is named after the command."""
         from outbox_pipeline.handle import open_pipeline
 
-        return open_pipeline(self.load_definition(), f"outboxctl {self.command}", output.print_progress)
+        return open_pipeline(
+            self.load_definition(),
+            f"outboxctl {self.command}",
+            output.print_progress,
+            waits_for_locks=waits_for_locks,
+        )
 
     def show(self, result: CommandResult) -> None:
         """Print a result. A command calls this itself only for what must appear before it returns."""

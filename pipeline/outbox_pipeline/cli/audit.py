@@ -103,7 +103,7 @@ def audit_(
     invocation.require("--topic", of_inbox["topics"])
     begin = moment(since)
     with ExitStack() as opened:
-        pipeline = opened.enter_context(invocation.open_pipeline())
+        pipeline = opened.enter_context(invocation.open_pipeline(waits_for_locks=False))
 
         def compare(deliveries: DeliveredEvents | None) -> audit.AuditReport:
             if definition.has_kafka:

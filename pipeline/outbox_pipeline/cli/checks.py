@@ -10,6 +10,7 @@ import click
 from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.definition import Definition
 from outbox_connectors.findings import Finding, Severity
+from outbox_connectors.shared.clients.table_locks import TableBusy
 from outbox_pipeline.cli import Invocation, output, pass_invocation, status
 from outbox_pipeline.cli.options import all_findings_option
 from outbox_pipeline.cli.output import CommandResult, Lines
@@ -19,6 +20,7 @@ from outbox_pipeline.connect import identity
 from outbox_pipeline.operations import doctor as examination
 from outbox_pipeline.operations import failover_check as failover
 from outbox_pipeline.operations.doctor import Report
+from outbox_pipeline.servers.postgres import locks
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.watch.output import layout
@@ -34,7 +36,11 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
     if there are no findings, 4 for a warning, 5 for a critical finding, 6 when an object could not be read.
     """
     definition = invocation.load_definition()
-    setup_report = _examine_setup(definition)
+    try:
+        setup_report = _examine_setup(definition)
+    except TableBusy as error:
+        setup_report = Report((locks.finding(error.problem),), ())
+
     assessment = status.assess(definition)
     report = examination.with_status(
         setup_report, assessment.verdict.all_findings, assessment.facts.destination.notes
@@ -55,7 +61,7 @@ def _examine_setup(definition: Definition) -> Report:
     """Check the set-up. Which checks run depends on whether there is an outbox, and who publishes it."""
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
-    with open_for_provisioning(definition) as pipeline:
+    with open_for_provisioning(definition, waits_for_locks=False) as pipeline:
         current = publisher.read_current(pipeline.conn, definition)
         awaits_relay = current is None and identity.is_meant_for_relay(pipeline.conn, definition)
         if awaits_relay or current is publisher.Publisher.RELAY:

@@ -55,7 +55,9 @@ _add_partitions = click.option(
 
 
 @contextmanager
-def open_for_provisioning(definition: Definition, *, only_look: bool = False) -> Iterator[Pipeline]:
+def open_for_provisioning(
+    definition: Definition, *, only_look: bool = False, waits_for_locks: bool = True
+) -> Iterator[Pipeline]:
     """Open the pipeline, and turn a psycopg error in the block into Unreachable or Failed.
 
     Kafka Connect gets the short time limits of `plan`, and no lock is taken. Raises Refused if one of the
@@ -65,9 +67,15 @@ def open_for_provisioning(definition: Definition, *, only_look: bool = False) ->
     database = definition.postgres.database
     try:
         with open_pipeline(
-            definition, on_progress=output.print_progress, only_look=only_look, impatient=True
+            definition,
+            on_progress=output.print_progress,
+            only_look=only_look,
+            impatient=True,
+            waits_for_locks=waits_for_locks,
         ) as pipeline:
             yield pipeline
+    except psycopg.errors.LockNotAvailable as error:
+        raise postgres.failure(error) from error
     except psycopg.OperationalError as error:
         problem = error.diag.message_primary or str(error)
         raise Unreachable(
@@ -107,7 +115,7 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
     """Compare the definition with the objects of whoever publishes the outbox: connector or relay."""
-    with open_for_provisioning(definition, only_look=definition.has_kafka) as pipeline:
+    with open_for_provisioning(definition, only_look=definition.has_kafka, waits_for_locks=False) as pipeline:
         if not definition.has_kafka or _is_relayed(pipeline):
             return set_up_relay(pipeline, dry_run=True, add_partitions=add_partitions)
         return provision.plan(pipeline, add_partitions=add_partitions)

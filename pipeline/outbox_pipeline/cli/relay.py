@@ -170,7 +170,7 @@ def _init(
     invocation: Invocation, stripes: int | None, *, notify: bool, moved: bool, dry_run: bool
 ) -> CommandResult:
     definition = invocation.load_definition()
-    with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
+    with postgres.connect_as_admin(definition, "outboxctl relay", waits_for_locks=True) as conn:
         if not moved:
             identity.refuse_other_database(conn, definition, None)
         number = stripes or relay_objects.read_current_options(conn, definition).stripes

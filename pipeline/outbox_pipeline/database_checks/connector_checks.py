@@ -134,6 +134,6 @@ def _step_of_pipeline(finding: Finding) -> NextStep:
     """Return a finding's step for a pipeline, whose publication and slot are managed by outboxctl."""
     if finding.code in ("publication_missing", "not_published"):
         return NextStep(commands=(positions.APPLY,))
-    if finding.code == positions.PositionCode.SLOT_LOST:
+    if finding.code in (positions.PositionCode.SLOT_LOST, database_checks.LATE_PUBLICATION):
         return positions.RECOVERY
     return finding.next_step

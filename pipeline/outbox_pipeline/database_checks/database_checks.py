@@ -30,7 +30,7 @@ from outbox_pipeline.database_checks import (
 from outbox_pipeline.database_checks.server import LiveServer
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import quoted
-from outbox_pipeline.servers.postgres import captured_tables, positions
+from outbox_pipeline.servers.postgres import captured_tables, positions, slots
 from outbox_pipeline.servers.postgres.captured_tables import (
     CapturedTables,
     ConnectorPrivileges,
@@ -38,8 +38,9 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 )
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import PLUGIN, PositionCode, SlotAndOffset
-from outbox_pipeline.servers.postgres.shell_commands import psql
+from outbox_pipeline.servers.postgres.shell_commands import NEW_SNAPSHOT, psql
 
+LATE_PUBLICATION: Final = "publication_late"
 _DISABLE: Final = 'set publication.autocreate.mode="disabled"'
 _NEED_A_KEY: Final = (
     "First make sure that each table has a primary key or a replica identity. Otherwise, UPDATE and DELETE "
@@ -63,6 +64,7 @@ class SourceDatabase:
     privileges: ConnectorPrivileges | None
     rights: PublishingRights | None
     outbox: CapturedTable | None = None  # the table that its Event Router gets, if it has one
+    slot_predates_publication: bool | None = False  # see `slots.predates_publication`
 
     @property
     def slot(self) -> Slot | None:
@@ -84,13 +86,18 @@ class ConnectorState:
     has_offset: bool | None = None  # one beyond its first snapshot; None: not known
 
 
-def read(conn: Connection, config: Mapping[str, str], debezium: Version | None) -> SourceDatabase:
-    """Read the catalogs for a configuration. Needs no privilege, and changes nothing."""
+def read(
+    conn: Connection, config: Mapping[str, str], debezium: Version | None, *, decode: bool = True
+) -> SourceDatabase:
+    """Read the catalogs for a configuration. Needs no privilege, and changes nothing.
+
+    With `decode`, an idle slot may be occupied for a moment; see `slots.predates_publication`.
+    """
     view = View(config, debezium)
     # A plug-in that only the worker can name may be the one that uses a publication.
     tables = captured_tables.read(conn, {**config, "plugin.name": _plugin(view) or PLUGIN})
     role = view.get("database.user")
-    return SourceDatabase(
+    database = SourceDatabase(
         conn.info.dbname,
         view,
         server.read(conn),
@@ -99,6 +106,11 @@ def read(conn: Connection, config: Mapping[str, str], debezium: Version | None) 
         captured_tables.read_publishing_rights(conn, role, tables.publication),
         captured_table.read(conn, config) if view.routers else None,
     )
+    if not (decode and view.streams and _has_known_publication(database)):
+        return database
+
+    predates = slots.predates_publication(conn, database.slot, tables.publication or "")
+    return replace(database, slot_predates_publication=predates)
 
 
 def fetch_state(client: ConnectClient, name: str) -> ConnectorState:
@@ -127,13 +139,49 @@ def findings(database: SourceDatabase, state: ConnectorState) -> list[Finding]:
     return [finding for check in checks for finding in check(database, state)]
 
 
-def late_publication(slot: str, publication: str | None, step: NextStep) -> Finding:
-    """Return the warning for a slot that still has WAL from before its publication was created or changed."""
-    cause = (
-        f"slot {slot} has changes from before publication {publication} was created or changed. The "
-        "connector fails on these changes, or skips them on PostgreSQL 18 and later"
+def _late_publication(database: SourceDatabase, slot: Slot, step: NextStep) -> Finding:
+    """Report a slot that is older than its publication. It is critical only if decoding has shown that."""
+    is_proven, skips = bool(database.slot_predates_publication), database.server.major >= 18
+    effect = (
+        "PostgreSQL skips such changes without an error"
+        if skips
+        else "PostgreSQL cannot decode such changes, so the connector retries forever and delivers nothing"
     )
-    return Finding("publication_late", Severity.WARNING, cause, step, kind=FindingKind.STOPS)
+    publication = f"publication {database.tables.publication}"
+    cause = f"slot {slot.name} may hold changes from before {publication} was created"
+    if is_proven:
+        cause = f"{publication} did not exist when some changes in slot {slot.name} were made"
+    return Finding(
+        LATE_PUBLICATION,
+        Severity.CRITICAL if is_proven else Severity.WARNING,
+        f"{cause}. {effect}",
+        step,
+        kind=FindingKind.LOSES_EVENTS if skips else FindingKind.STOPS,
+    )
+
+
+def _past_publication(database: SourceDatabase, slot: Slot) -> NextStep:
+    """Return the step that gets an existing connector past the changes that PostgreSQL cannot send."""
+    if database.server.major >= 18:
+        return NEW_SNAPSHOT
+    if database.server.in_recovery:  # the statement below needs a primary
+        return NextStep(
+            "register the connector with a new name and slot.name, so that it takes a new snapshot. Then "
+            "delete the old connector and drop its slot"
+        )
+
+    advice = (
+        "stop the connector, advance its slot to the end of the WAL, reset its offset and resume it. This "
+        "skips all changes in the slot. With snapshot.mode=initial, a new snapshot then sends the current "
+        "rows, but no deletes. In a mode without a snapshot, send the rows with an incremental snapshot"
+    )
+    commands = (
+        "outboxctl connectors stop",
+        psql(slots.advance_to_end(slot)),
+        "outboxctl connectors offsets reset",
+        "outboxctl connectors resume",
+    )
+    return NextStep(advice, commands)
 
 
 def _will_start(database: SourceDatabase, state: ConnectorState) -> bool:
@@ -178,7 +226,22 @@ def _slot(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
     elif state.is_new and slot.active:
         yield _stopping(PositionCode.SLOT_TAKEN, f"slot {slot.name} is held by {slot.sender}", other_name)
     elif state.is_new and _has_known_publication(database) and not tables.publication_exists:
-        yield late_publication(slot.name, tables.publication, other_name)
+        yield _late_publication(database, slot, other_name)
+    elif database.slot_predates_publication is False or _starts_after_snapshot(database, state):
+        return
+    elif database.slot_predates_publication:
+        step = other_name if state.is_new else _past_publication(database, slot)
+        yield _late_publication(database, slot, step)
+    elif state.is_new:
+        advice = f"if the publication was created before the slot, do nothing. Otherwise, {other_name.advice}"
+        yield _late_publication(database, slot, replace(other_name, advice=advice))
+
+
+def _starts_after_snapshot(database: SourceDatabase, state: ConnectorState) -> bool:
+    """Return whether the task takes a snapshot, and so skips the slot's changes (measured on 3.7.1)."""
+    is_deployed = state.is_new or state.is_updated
+    has_offset = not is_deployed if state.has_offset is None else state.has_offset
+    return database.view.takes_snapshot(has_offset=has_offset)
 
 
 def _role(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:

@@ -11,6 +11,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import Any
 
+import psycopg
+
 from outbox_connectors import checks
 from outbox_connectors.checks import Finding, Severity, value_rules
 from outbox_connectors.connector.ownership import has_heartbeat_table
@@ -30,7 +32,7 @@ from outbox_pipeline.database_checks import (
     role_reach,
     server,
 )
-from outbox_pipeline.database_checks.database_checks import ConnectorState, SourceDatabase
+from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION, ConnectorState, SourceDatabase
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline
@@ -46,8 +48,8 @@ from outbox_pipeline.relay import maintenance_rights
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
-from outbox_pipeline.servers.postgres import catalog, server_major, shard_layout, slots
-from outbox_pipeline.servers.postgres.positions import APPLY, RECOVERY, PositionCode
+from outbox_pipeline.servers.postgres import catalog, locks, server_major, shard_layout, slots
+from outbox_pipeline.servers.postgres.positions import APPLY, PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, for_standby
 from outbox_pipeline.servers.state import publisher
 
@@ -61,7 +63,13 @@ _ABSENCE_IS_A_VERDICT = frozenset({publications.KIND, slots.KIND, tables.KIND})
 _EXPLAINED_BY: dict[str, set[str]] = {
     "server_blocked": {server.WRONG_SETTING},
     "shards_blocked": {shard_layout.SHARDS_DIFFER},
-    "slot_blocked": {PositionCode.SLOT_FOREIGN, PositionCode.SLOT_LOST, PositionCode.SLOT_TAKEN},
+    "slot_blocked": {
+        PositionCode.SLOT_FOREIGN,
+        PositionCode.SLOT_LOST,
+        PositionCode.SLOT_TAKEN,
+        LATE_PUBLICATION,
+    },
+    LATE_PUBLICATION: {"publication_missing"},
     "publication_different": {"table_not_published"},
     "connector_different": {"configuration_drift", "connector_stopped"},
 }
@@ -247,6 +255,8 @@ def examine_without_outbox(definition: Definition) -> Report:
             else _inspect_slot(definition)
         ):
             findings.append(finding)
+    except psycopg.errors.LockNotAvailable as error:
+        findings.append(locks.finding(postgres.failure(error).problem))
     except OutboxError as error:
         return _report(definition, findings, [str(error)])
     return _report(definition, findings, [])
@@ -347,11 +357,6 @@ def _check_slot(conn: Connection, definition: Definition) -> Iterator[Finding]:
     live = catalog.read_slot(conn, definition.postgres.slot)
     if live is None or live.lost:
         return  # status reports it
-
-    name = definition.postgres.slot
-    skips = server_major(conn) >= 18 and definition.ownership.has_outbox
-    if skips and slots.publication_newer_than_slot(conn, definition.postgres.publication, name):
-        yield database_checks.late_publication(name, definition.postgres.publication, RECOVERY)
 
     yield from patroni.findings(conn, live)
 

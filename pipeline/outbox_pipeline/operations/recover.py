@@ -53,6 +53,7 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.postgres import (
+    catalog,
     live_table,
     lsn,
     outbox_shape,
@@ -276,9 +277,13 @@ def _connector_fault(
 
     Raises Refused if the repair could lose events. To tell, it may decode the slot and read the topics.
     """
+    conn, publication = pipeline.conn, pipeline.definition.postgres.publication
     if status is not None and status.failed:
         fault = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
         risk = cutover.why_slot_has_more(pipeline.conn, pipeline.definition)
+    elif slots.is_undecodable(conn, catalog.read_slot(conn, pipeline.slot), publication):
+        cause = f"slot {pipeline.slot} is older than publication {publication} and cannot be decoded"
+        fault, risk = Finding("publication_missing", Severity.CRITICAL, cause), None
     elif restart_guard.drops_slot(config):
         fault = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
         risk = None
@@ -349,7 +354,9 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
     def recovery_repairs(planned: ObjectPlan) -> bool:
         if planned.kind == debezium_connector.KIND:
             return moved and broken and debezium_connector.differs_in_database(planned)
-        return planned.kind == slots.KIND and broken and slots.is_lost(conn, planned.name)
+        if planned.kind != slots.KIND or not broken:
+            return False
+        return slots.TOO_OLD in planned.changes or slots.is_lost(conn, planned.name)
 
     # Asks the servers whether `apply` could finish, apart from the objects that the recovery repairs.
     provision.check(pipeline, repaired_before=recovery_repairs, error=Refused)

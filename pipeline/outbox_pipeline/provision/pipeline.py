@@ -604,8 +604,6 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
         slots.set_failover(pipeline.definition)
         return
 
-    # This notes in the publication's comment that it is older than the slot, which prevents a false alarm.
-    slots.record_publication_first(conn, pipeline.definition)
     writers = catalog.read_writers(conn)
     if writers:
         pipeline.on_progress(
@@ -657,8 +655,7 @@ def _plan_publication(conn: Connection, definition: Definition) -> ObjectPlan:
 def _plan_slot(shard: Pipeline) -> ObjectPlan:
     conn, definition = shard.conn, shard.definition
     live = catalog.read_slot(conn, shard.slot)
-    published = catalog.read_publication(conn, definition.postgres.publication) is not None
-    # The probe occupies an idle slot for a moment, and consumes nothing.
-    obstacle = slots.find_decoding_error(conn, live, definition) if published else ""
+    # A recovery advances the slot past the changes that cannot be decoded.
+    too_old = not shard.recovering and slots.is_undecodable(conn, live, definition.postgres.publication)
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
-    return slots.plan(live, definition, rights, obstacle=obstacle)
+    return slots.plan(live, definition, rights, too_old=too_old)

@@ -165,7 +165,7 @@ def compare(
     stored = resume_at.checkpoint if resume_at else _load_checkpoint(whole)
 
     with (
-        postgres.connect_as_admin(whole, APPLICATION) as conn,
+        postgres.connect_as_admin(whole, APPLICATION, waits_for_locks=True) as conn,
         closing(postgres.connect_as_admin(whole, APPLICATION, only_look=True)) as keeper,
     ):
         try:

@@ -557,7 +557,7 @@ def _among(numbers: PositionSet) -> dict[str, Any]:
 def open_session(conn: Connection, definition: Definition, statement_seconds: float) -> OutboxShape:
     """Prepare a new session for these queries, and read the outbox's columns. Raises psycopg.Error.
 
-    A statement may then take `statement_seconds`, and wait for a lock a sixtieth of that; 0 sets no limit.
+    A statement may then take `statement_seconds`; 0 sets no limit.
     Commits do not wait for a standby, and row-level security fails a query instead of hiding rows.
     """
     conn.execute(statements.get("reconcile_set_session"), {"milliseconds": f"{statement_seconds * 1000:.0f}"})

@@ -202,6 +202,8 @@ def _read_database(login: ChosenLogin, config: Mapping[str, str], debezium: Vers
             return _Database(login.conninfo, database_checks.read(conn, config, debezium))
     except OutboxError as error:
         return _Database(problem=error)
+    except psycopg.errors.LockNotAvailable as error:  # a lock is no reason to deploy without the checks
+        raise postgres.failure(error) from error
     except psycopg.Error as error:
         return _Database(problem=postgres.failure(error))
 

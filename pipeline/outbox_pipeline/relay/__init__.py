@@ -62,7 +62,7 @@ def run(
     becomes unavailable later, the relay waits for it.
     """
     try:
-        with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
+        with postgres.connect_as_admin(definition, "outboxctl relay", waits_for_locks=True) as conn:
             stripes = admission.check_start(conn, definition, on_progress)
             if settings.until_empty:
                 last = read_highest_position(conn, outbox_shape.read(conn, definition.outbox))

@@ -62,7 +62,9 @@ class RelaySession:
     @classmethod
     def open(cls, definition: Definition, stripes: int) -> RelaySession:
         """Connect, configure the session and LISTEN. Raises Unreachable."""
-        conn = postgres.connect_as_admin(definition, f"outboxctl relay {definition.pipeline}")
+        conn = postgres.connect_as_admin(
+            definition, f"outboxctl relay {definition.pipeline}", waits_for_locks=True
+        )
         try:
             session = cls(conn, row_format.read(conn, definition), stripes)
             conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})

@@ -16,12 +16,13 @@ from outbox_connectors.shared.service import backoff
 POSTGRES_CONNECT: Final = 5  # to connect to one address, unless conninfo or PGCONNECT_TIMEOUT set it
 POSTGRES_FIRST_ANSWER: Final = 10.0  # for each answer while a session is set up, or a connector is looked up
 POSTGRES_SAMPLE: Final = 30.0  # for an answer to the watch, whose statements the server ends much sooner
+LOCK_WAIT: Final = 3.0  # for a lock, unless the session waits on purpose; longer than a quick migration
 FOREIGN_ANSWER: Final = 600.0  # for any other answer of a database that a connector names
 FLEET_LOOKUP: Final = 30.0  # --url gives up on the remaining connectors if none is found for this long
 NAME_LOOKUP: Final = 1.0  # for the addresses of a host that a connector names
 SLOT_RELEASE: Final = 30.0  # for a slot's reader to release it before the slot is dropped
 SLOT_DETACH: Final = 180.0  # for a stopped connector to shut down its task and release its slot
-PEEK_FIRST: Final = 5.0  # to decode the first transaction of a slot
+PEEK_FIRST: Final = 1.5  # to decode the first changes of a slot; status gives up on a server after 2.5 s
 PEEK_ALL: Final = 60.0  # to decode all transactions of a slot
 
 # Kafka

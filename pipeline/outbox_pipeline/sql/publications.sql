@@ -218,20 +218,9 @@ SELECT jsonb_build_object(
 FROM publication AS p
 
 -- name: read_publication_after_slot
--- Read whether a publication was created or changed after the slot's catalog_xmin. False if the slot may have inherited that value from another slot.
--- A new slot inherits the horizon of existing slots, so apply and reshard record in a comment that the publication came first.
-SELECT
-    age(p.xmin) < age(s.catalog_xmin) AND NOT EXISTS (
-        SELECT FROM pg_replication_slots AS o
-        WHERE o.slot_name <> s.slot_name AND age(o.catalog_xmin) >= age(s.catalog_xmin)
-    ) AND NOT EXISTS (
-        SELECT FROM pg_description AS d
-        WHERE
-            d.classoid = p.tableoid AND d.objoid = p.oid AND (
-                d.description = %(comment)s || CAST(p.xmin AS text)
-                OR (starts_with(d.description, 'outboxctl reshard:') AND age(d.xmin) <= age(p.xmin))
-            )
-    ) AS late
+-- Read whether a publication was created or changed after the slot's catalog_xmin. If not, it existed for every change that the slot holds.
+-- The reverse does not hold: ALTER PUBLICATION also changes xmin, and a new slot inherits the catalog_xmin of existing slots.
+SELECT age(p.xmin) <= age(s.catalog_xmin) AS late
 FROM pg_publication AS p, pg_replication_slots AS s
 WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s
 
@@ -310,14 +299,6 @@ CROSS JOIN LATERAL (
 ) AS r
 WHERE p.pubupdate OR p.pubdelete
 ORDER BY p.pubname
-
--- name: read_publication_version
--- Read the id of the transaction that last changed a publication. Returns no row if another role owns it or somebody else has set its comment.
-SELECT CAST(p.xmin AS text) AS version
-FROM pg_publication AS p
-WHERE
-    p.pubname = %(publication)s AND pg_has_role(p.pubowner, 'USAGE')
-    AND starts_with(obj_description(p.oid, 'pg_publication'), %(comment)s) IS NOT FALSE
 
 -- name: read_published_tables
 -- Read for each table whether a publication publishes it, under its own name or that of an ancestor. Other statements embed this one.

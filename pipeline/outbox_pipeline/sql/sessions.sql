@@ -4,6 +4,23 @@
 -- Read whether this role may read a file of the data directory.
 SELECT has_function_privilege('pg_read_file(text, bigint, bigint, boolean)', 'EXECUTE')
 
+-- name: read_exclusive_locks
+-- Read the sessions that keep others from reading tables, because they hold or await an ACCESS EXCLUSIVE lock. Holders come first. Takes no lock on a table.
+-- The pid of a prepared transaction is NULL.
+SELECT
+    l.pid,
+    concat_ws(', ', a.usename, nullif(a.application_name, '')) AS client,
+    array_agg(DISTINCT c.oid::regclass::text) AS tables,
+    CASE WHEN NOT l.granted THEN pg_blocking_pids(l.pid) END AS behind
+FROM pg_locks AS l
+LEFT JOIN pg_index AS i ON i.indexrelid = l.relation
+JOIN pg_class AS c ON c.oid = coalesce(i.indrelid, l.relation) AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
+LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
+WHERE l.locktype = 'relation' AND l.mode = 'AccessExclusiveLock'
+    AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+GROUP BY l.pid, l.granted, a.usename, a.application_name
+ORDER BY l.granted DESC, l.pid
+
 -- name: read_patroni_configuration
 -- Read the copy of its dynamic configuration that Patroni keeps in the data directory; NULL without one.
 SELECT pg_read_file('patroni.dynamic.json', 0, 1000000, true)
@@ -80,12 +97,13 @@ WHERE s.backend_start IS NULL OR EXISTS (
 SELECT pg_advisory_unlock(hashtextextended(%(key)s, 0)) AS given
 
 -- name: set_admin_session
--- Turn off the idle time-outs of this session, and resolve function and operator names in pg_catalog only.
+-- Turn off the idle time-outs of this session, limit its waits for locks (NULL keeps the default), and resolve function and operator names in pg_catalog only.
 -- Above READ COMMITTED, a statement takes its snapshot before its locks, and a table that is rewritten in between looks empty.
 SELECT
     pg_catalog.set_config('default_transaction_isolation', 'read committed', false),
     pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', false),
-    pg_catalog.set_config('idle_session_timeout', '0', false)
+    pg_catalog.set_config('idle_session_timeout', '0', false),
+    pg_catalog.set_config('lock_timeout', %(lock_timeout)s, false)
 
 -- name: set_jit_off
 -- Turn off JIT, for the session or the transaction. The planner overrates queries on catalogs, and compiling one takes seconds.
@@ -94,6 +112,10 @@ SELECT pg_catalog.set_config('jit', 'off', %(local)s)
 -- name: set_lock_timeout
 -- Limit how long this session waits for a lock, in milliseconds. While it waits, writers queue behind it.
 SELECT set_config('lock_timeout', %(milliseconds)s, false)
+
+-- name: set_peek_session
+-- For this transaction, limit how long decoding may take, in milliseconds, and have its warnings sent to the client.
+SELECT set_config('statement_timeout', %(milliseconds)s::text, true), set_config('client_min_messages', 'warning', true)
 
 -- name: set_statement_timeout
 -- Limit how long each statement of this transaction may take, in milliseconds.

@@ -26,9 +26,9 @@ SELECT
     ARRAY(SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'physical' AND active) AS standbys
 
 -- name: peek_slot
--- Decode the first transaction that a slot would send, without consuming it. Needs REPLICATION; the slot must be idle.
+-- Decode the first changes that a slot would send, in whole transactions, without consuming them. Needs REPLICATION; the slot must be idle.
 SELECT count(*) FROM pg_logical_slot_peek_binary_changes(
-    %(slot)s, NULL, 1, 'proto_version', '1', 'publication_names', %(publication)s
+    %(slot)s, NULL, %(changes)s, 'proto_version', '1', 'publication_names', %(publication)s
 )
 
 -- name: peek_slot_transactions

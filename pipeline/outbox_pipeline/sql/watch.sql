@@ -44,7 +44,7 @@ FROM {table} ORDER BY {id} LIMIT 1
 SELECT jsonb_build_object('publisher', publisher, 'why', why, 'at', extract(epoch FROM since)) AS stored FROM {publisher}
 
 -- name: watch_relay_objects
--- Read which of the relay's tables this role may read, how its index computes a row's stripe, its workers, the stripes that they own, and whether a switch is running. Catalogs and pg_locks only.
+-- Read which of the relay's tables this role may read, whether its index exists, its workers, the stripes that they own, and whether a switch is running. Catalogs and pg_locks only.
 WITH objects AS (
     SELECT
         c.oid, c.relname, c.relkind,
@@ -64,9 +64,8 @@ locks AS (
 )
 SELECT jsonb_build_object(
     'readable', (SELECT coalesce(jsonb_object_agg(relname, readable), '{}') FROM objects WHERE relkind = 'r'),
-    'stripe_of', (
-        SELECT pg_get_indexdef(i.indexrelid, 1, TRUE)
-        FROM pg_index AS i
+    'indexed', EXISTS (
+        SELECT FROM pg_index AS i
         JOIN objects AS o ON o.oid = i.indexrelid
         WHERE i.indisvalid AND o.relname = %(index)s
     ),

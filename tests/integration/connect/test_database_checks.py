@@ -11,6 +11,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -209,12 +210,13 @@ def restart(server: Stack) -> None:
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[Stack]:
+def server(request: pytest.FixtureRequest) -> Iterator[Stack]:
     """A PostgreSQL whose settings and roles concern no other test."""
     name = f"{TEST_STACK}-checks"
+    major = getattr(request, "param", "18")  # 19 decodes with wal_level=replica too
     with in_use(name):
         run(name, "reset")
-        run(name, "up", "--postgres", "18", "postgres")  # 19 decodes with wal_level=replica too
+        run(name, "up", "--postgres", major, "postgres")
         yield running_stack(name)
 
 
@@ -556,3 +558,56 @@ def test_a_heartbeat_that_would_fail_the_task_is_refused(new_connector: NewConne
     until(forced.has_failed, "the predicted failure")
     until(lambda: cured.servers.client.tracked_topics(cured.servers.name), "a heartbeat")
     assert not cured.has_failed()
+
+
+@pytest.mark.slow
+def test_a_migration_that_locks_the_outbox(new_connector: NewConnector) -> None:
+    outbox = (
+        "CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text, "
+        "aggregateid text, type text, payload jsonb)"
+    )
+    router = {"transforms": "o", "transforms.o.type": "io.debezium.transforms.outbox.EventRouter"}
+    connector = new_connector(Setup(ORDERS + outbox, {**router, "table.include.list": "public.outbox"}))
+    servers = connector.servers
+    connector.register()
+    until(connector.is_streaming, "streaming")
+
+    with servers.database.connect() as migration, migration.transaction():
+        migration.execute("LOCK TABLE outbox")
+        lock = re.compile(rf"pid {migration.info.backend_pid} .*lock on table public\.outbox")
+        for command in ("status", "doctor"):
+            report = servers.run("--json", "--connector", servers.name, command, exits=ExitCode.WARNING)
+            assert lock.search(report.out)
+        assert lock.search(str(connector.run("validate", exits=ExitCode.FAILED)))
+        assert not servers.sql("SELECT FROM pg_locks WHERE NOT granted")
+
+    assert "exclusive lock" not in str(connector.look("status"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["17"], indirect=True)
+def test_a_slot_that_is_older_than_its_publication(new_connector: NewConnector) -> None:
+    connector = new_connector(Setup(ORDERS, {MODE: "disabled", "errors.max.retries": "-1"}))
+    servers = connector.servers
+    servers.sql("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", connector.config["slot.name"])
+    servers.sql("UPDATE orders SET n = 1")
+    servers.sql(PUBLISHED)
+    assert not critical(connector.register("--dry-run")), "a snapshot starts after the old changes"
+
+    connector.config["snapshot.mode"] = "no_data"
+    rejected = connector.register(exits=ExitCode.REFUSED)
+    assert [one["code"] for one in critical(rejected)] == ["publication_late"]
+
+    servers.client.put_config(servers.name, connector.config)
+    until(lambda: connector.look("status")["verdict"] == "publication_missing", "the verdict")
+    assert "publication dbz_publication did not exist" in str(critical(connector.look("doctor")))
+
+    commands = connector.look("status")["next_step"]["commands"]
+    script = "\n".join(command.replace("offsets reset", "offsets reset --yes") for command in commands)
+    environ = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    subprocess.run(["bash", "-ec", script], check=True, timeout=PATIENCE_SECONDS, env=environ)
+    connector.await_row()
+
+    servers.sql(f"DROP PUBLICATION dbz_publication; {PUBLISHED}")
+    connector.await_row()
+    assert "publication_missing" not in [one["code"] for one in connector.critical_status()]

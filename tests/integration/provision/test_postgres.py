@@ -19,7 +19,7 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations.maintenance import create_partitions
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers.plan import State, text_of
-from outbox_pipeline.servers.postgres import catalog, live_table, slots
+from outbox_pipeline.servers.postgres import catalog, live_table
 from outbox_pipeline.watch.rules import next_steps
 from support.erasing import on_purpose
 from support.fewer_majors import by_default_on
@@ -255,28 +255,6 @@ def test_the_script_for_a_dba_does_the_same(site: Site) -> None:
             if statement.strip():
                 conn.execute(statement.encode())
     assert set(states(site).values()) == {"present"}
-
-
-def test_an_inherited_catalog_xmin_does_not_make_the_publication_late(site: Site) -> None:
-    definition, other = site.definition, f"{site.definition.pipeline}_other"
-    with site.admin() as conn:
-        conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (other,))
-        provision.apply_postgres(Pipeline(conn, definition))
-        conn.execute("SELECT pg_drop_replication_slot(%s)", (other,))
-        assert not slots.publication_newer_than_slot(
-            conn, definition.postgres.publication, definition.postgres.slot
-        )
-
-
-@by_default_on(18)
-def test_a_comment_on_the_publication_is_kept(site: Site) -> None:
-    definition = site.definition
-    name = sql.Identifier(definition.postgres.publication)
-    with site.admin() as conn:
-        conn.execute(sql.SQL("CREATE PUBLICATION {0}; COMMENT ON PUBLICATION {0} IS 'ask Kim'").format(name))
-        provision.apply_postgres(Pipeline(conn, definition))
-        comments = conn.execute("SELECT obj_description(oid, 'pg_publication') FROM pg_publication")
-        assert comments.fetchall() == [("ask Kim",)]
 
 
 def test_printed_sql_quotes_every_reserved_word(server: Stack) -> None:

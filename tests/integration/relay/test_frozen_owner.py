@@ -40,8 +40,8 @@ def test_a_session_that_is_silent_is_ended_but_not_behind_a_flush(relayed: Relay
 def test_a_session_that_cannot_be_set_up_is_closed(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
     opened, connect = [], postgres.connect_as_admin
 
-    def connect_as_admin(definition: Definition, application_name: str) -> psycopg.Connection[TupleRow]:
-        opened.append(connect(definition, application_name))
+    def connect_as_admin(definition: Definition, name: str, **options: bool) -> psycopg.Connection[TupleRow]:
+        opened.append(connect(definition, name, **options))
         with suppress(psycopg.errors.DivisionByZero):
             opened[-1].execute("BEGIN; SELECT 1 / 0")
         return opened[-1]

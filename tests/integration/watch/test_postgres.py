@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -240,6 +241,26 @@ def test_what_is_missing_is_none_and_a_locked_table_does_not_hang(place: Place) 
     source.close()
     assert (sample.outbox, sample.publication) == (None, None)
     assert place.names.slot not in [slot.name for slot in sample.slots]
+
+
+def test_a_lock_is_reported_only_if_it_lasts(place: Place) -> None:
+    login = place.role("reader", "GRANT SELECT ON outbox TO {}")
+    with place.database.connect() as locker, closing(place.source(**login)) as source:
+        source.look()
+        locker.execute("BEGIN; LOCK TABLE outbox")
+        quick_migration = threading.Timer(1.0, locker.commit)
+        quick_migration.start()
+        assert source.look().lock is None
+        quick_migration.join()
+
+        locker.execute("BEGIN; LOCK TABLE outbox")
+        lock = source.look().lock
+        assert lock is not None
+        assert f"pid {locker.info.backend_pid} " in lock.cause
+        assert "holds an exclusive lock on table public.outbox" in lock.cause
+
+        locker.commit()
+        assert source.look().lock is None
 
 
 def test_open_gaps_are_seen_while_the_outbox_is_locked(place: Place) -> None:

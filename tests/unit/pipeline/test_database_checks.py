@@ -286,13 +286,14 @@ def test_the_watch_repeats_the_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     catalogs: SourceDatabase | None = database(slot=SLOT)
 
-    def read(*_: object) -> SourceDatabase:
+    def read(*_: object, **__: object) -> SourceDatabase:
         if catalogs is None:
             raise errors.QueryCanceled("statement timeout")
         return catalogs
 
     def results() -> tuple[list[str], str]:
-        sample = checks.add_results(cast(Connection, None), POSTGRES)
+        checks.run_if_due(cast(Connection, None), POSTGRES)
+        sample = checks.add_results(POSTGRES)
         return critical_codes(sample.problems), sample.why_not_checked
 
     monkeypatch.setattr(database_checks, "read", read)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeVar
 
 import psycopg
@@ -21,10 +22,11 @@ from outbox_connectors.shared.clients.postgres_connection import (
     probe_for_shared_sessions,
     unreachable,
 )
+from outbox_connectors.shared.clients.table_locks import TableBusy
 from outbox_connectors.shared.text.masking import Secret
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection, time_limits
-from outbox_pipeline.servers.postgres import logins, trust
+from outbox_pipeline.servers.postgres import locks, logins, trust
 from outbox_pipeline.servers.postgres.guarded_connection import GuardedConnection
 
 # SQLSTATEs of a session terminated by a shutdown, administrator or time-out (PostgreSQL docs, appendix A).
@@ -80,7 +82,9 @@ def connect(
     return conn
 
 
-def connect_as_admin(definition: Definition, application_name: str, *, only_look: bool = False) -> Connection:
+def connect_as_admin(
+    definition: Definition, application_name: str, *, only_look: bool = False, waits_for_locks: bool = False
+) -> Connection:
     """Open a session with `open_admin_session` in the outbox's database, using the `postgres.admin` setting.
 
     Raises Refused at once if the outbox or one of its auxiliary tables would run code of an untrusted role,
@@ -93,6 +97,7 @@ def connect_as_admin(definition: Definition, application_name: str, *, only_look
         application_name,
         policy=trust.TrustPolicy.of(definition),
         answer_seconds=time_limits.FOREIGN_ANSWER if definition.observed else None,
+        waits_for_locks=waits_for_locks,
     )
     if not (only_look or definition.observed):
         with _close_on_failure(conn):
@@ -107,6 +112,7 @@ def open_admin_session(
     *,
     policy: trust.TrustPolicy = trust.NAMED_BY_CONNECTOR,
     answer_seconds: float | None = time_limits.FOREIGN_ANSWER,
+    waits_for_locks: bool = False,
 ) -> Connection:
     """Open a session as `connect` does, and `administer` it. Without `database`, libpq chooses one.
 
@@ -114,20 +120,25 @@ def open_admin_session(
     """
     settings = _resolve_settings(conninfo, _DEFINITION, os.environ, application_name, database or None)
     with _open_and_prepare(settings, _DEFINITION) as conn:
-        administer(conn)
+        administer(conn, waits_for_locks=waits_for_locks)
     conn.policy = policy
     conn.answer_seconds = answer_seconds
     return conn
 
 
-def administer(conn: Connection) -> None:
+def administer(conn: Connection, *, waits_for_locks: bool = False) -> None:
     """Prepare a database session for administrative work.
 
     Sets `search_path` so that only built-in functions and operators are found. Turns off
     `idle_session_timeout`, because a caller may hold a lock for as long as it reads Kafka.
+
+    A statement fails after waiting time_limits.LOCK_WAIT for a lock. Otherwise it would keep waiting on the
+    server even after the command has exited. Commands that make changes pass `waits_for_locks`, so that a
+    migration does not interrupt them.
     """
+    lock_timeout = None if waits_for_locks else f"{time_limits.LOCK_WAIT:g}s"
     with _close_on_failure(conn):
-        conn.execute(statements.get("set_admin_session"))
+        conn.execute(statements.get("set_admin_session"), {"lock_timeout": lock_timeout})
 
 
 @contextmanager
@@ -149,6 +160,7 @@ def _open_and_prepare(
         else:
             _refuse_pooler(conn, settings, given_as)
             conn.execute(statements.get("set_jit_off"), {"local": False})
+            conn.describe_locks = partial(_describe_locks, settings, given_as)
 
         conn.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         if not (conn.info.parameter_status("DateStyle") or "").startswith("ISO"):
@@ -167,6 +179,17 @@ def _open(settings: Mapping[str, str], given_as: SettingNames) -> GuardedConnect
             dsn=given_as.conninfo,
             database=given_as.database,
         ) from error
+
+
+def _describe_locks(settings: Mapping[str, str], given_as: SettingNames) -> str:
+    """Describe the locks in a separate session, because the lock timeout may have aborted a transaction."""
+    try:
+        with _open(settings, given_as) as conn:
+            conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
+            administer(conn)
+            return locks.describe(conn)
+    except (psycopg.Error, OutboxError):
+        return locks.UNKNOWN_HOLDER
 
 
 def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: SettingNames) -> None:
@@ -222,6 +245,9 @@ def failure(error: psycopg.Error) -> OutboxError:
     problem = " ".join((error.diag.message_primary or str(error)).split())
     if is_lost(error):
         return Unreachable(f"the connection broke: {problem}", where="PostgreSQL", remedy="run it again")
+    if isinstance(error, psycopg.errors.LockNotAvailable):
+        description, *_ = getattr(error, "__notes__", [locks.UNKNOWN_HOLDER])
+        return TableBusy(description, where="PostgreSQL", remedy=locks.REMEDY)
     if isinstance(error, psycopg.errors.UndefinedTable | psycopg.errors.UndefinedColumn):
         return Failed(problem, where="PostgreSQL", remedy="run outboxctl plan to see what is missing")
     if isinstance(error, psycopg.errors.InsufficientPrivilege):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 from math import inf
@@ -19,6 +19,7 @@ from psycopg import sql
 from psycopg.rows import TupleRow
 
 from outbox_connectors.errors import Refused
+from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.postgres import trust
 
@@ -86,10 +87,14 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
     A table is checked at its first use, and again after RECHECK_SECONDS; before every statement if a
     connector named it. If an answer takes longer than `answer_seconds`, the connection is closed and
     psycopg.OperationalError is raised. TCP keepalives do not help there, since the host's kernel answers.
+
+    If a statement fails after waiting time_limits.LOCK_WAIT for a lock, the result of `describe_locks` is
+    added to the error as a note. Shorter timeouts belong to callers that handle the error themselves.
     """
 
     policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR
     answer_seconds: float | None = None
+    describe_locks: Callable[[], str] | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -130,13 +135,18 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
 
     def wait(self, gen: Generator[Any, Any, Result], *args: Any, **kwargs: Any) -> Result:
         """Wait for an answer. psycopg sends every operation through this method."""
+        began = time.monotonic()
         if self.answer_seconds is not None:
-            gen = _run_until(time.monotonic() + self.answer_seconds, gen)
+            gen = _run_until(began + self.answer_seconds, gen)
         try:
             answer = super().wait(gen, *args, **kwargs)
         except _NoAnswer:
             self.close()
             raise psycopg.OperationalError(f"no answer within {self.answer_seconds:g} s") from None
+        except psycopg.errors.LockNotAvailable as error:
+            if self.describe_locks and time.monotonic() - began >= time_limits.LOCK_WAIT:
+                error.add_note(self.describe_locks())
+            raise
         note_answer()
         return answer
 

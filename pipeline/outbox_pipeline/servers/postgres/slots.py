@@ -42,6 +42,9 @@ from outbox_pipeline.servers.postgres.positions import (
     judge,
 )
 
+TOO_OLD = FieldChange("created", "before the publication", "after the publication")
+_PEEKED_CHANGES = 10_000  # a slot may start with delivered changes that are not confirmed yet
+_SKIPPED_PUBLICATION = "55000"  # the SQLSTATE of the warning "skipped loading publication" (pgoutput.c)
 KIND = "slot"
 _STOP_FIRST = "stop the connector, run outboxctl apply, and resume the connector"
 POLL_SECONDS = 0.2
@@ -60,37 +63,56 @@ def find_any(conn: Connection, definition: Definition) -> Slot | None:
     return None
 
 
-def find_decoding_error(conn: Connection, live: Slot | None, definition: Definition) -> str:
-    """Return PostgreSQL's error message if a peek shows that a slot is older than its publication, or "".
+def predates_publication(conn: Connection, live: Slot | None, publication: str) -> bool | None:
+    """Return whether an idle slot holds a change that was made while its publication did not exist.
 
-    Only an idle slot is tried, for up to time_limits.PEEK_FIRST. The peek consumes nothing.
+    PostgreSQL 17 and older fail on such a change, and later versions skip it with a warning. The catalogs
+    cannot tell this from a publication that was altered, or replaced in one transaction. So if the
+    publication is newer than the slot's position, the slot is decoded for up to time_limits.PEEK_FIRST. That
+    occupies the slot, but consumes nothing.
+
+    Returns None if the slot could not be decoded, for example because the role lacks REPLICATION. Returns
+    False for a slot that is in use, and if the slot or the publication does not exist.
     """
-    if live is None or live.active or live.lost or live.plugin != PLUGIN:
-        return ""
+    if live is None or live.active or live.lost or live.plugin != PLUGIN or live.database != conn.info.dbname:
+        return False
 
-    names = {"slot": definition.postgres.slot, "publication": definition.postgres.publication}
+    values = {"slot": live.name, "publication": publication, "changes": _PEEKED_CHANGES}
+    if conn.execute(statements.get("read_publication_after_slot"), values).fetchone() != (True,):
+        return False
+
+    warnings: list[str | None] = []
+
+    def note(warning: psycopg.errors.Diagnostic) -> None:
+        warnings.append(warning.sqlstate)
+
+    conn.add_notice_handler(note)
     try:
         with conn.transaction():
             conn.execute(
-                statements.get("set_statement_timeout"), {"milliseconds": int(time_limits.PEEK_FIRST * 1000)}
+                statements.get("set_peek_session"), {"milliseconds": int(time_limits.PEEK_FIRST * 1000)}
             )
-            conn.execute(statements.get("peek_slot"), names)
-    except psycopg.errors.UndefinedObject as error:
-        return error.diag.message_primary or "the publication does not exist"
-    except (
-        psycopg.errors.QueryCanceled,
-        psycopg.errors.ObjectInUse,
-        psycopg.errors.InsufficientPrivilege,
-        psycopg.errors.ObjectNotInPrerequisiteState,
-    ):
-        return ""
-    return ""
+            conn.execute(statements.get("peek_slot"), values)
+    except psycopg.errors.UndefinedObject:
+        return read_slot(conn, live.name) is not None  # a slot that was dropped has the same error code
+    except psycopg.Error as error:
+        if postgres.is_lost(error):
+            raise
+        return _SKIPPED_PUBLICATION in warnings or None
+    finally:
+        conn.remove_notice_handler(note)
+    return _SKIPPED_PUBLICATION in warnings
 
 
-def plan(live: Slot | None, definition: Definition, rights: Rights, *, obstacle: str = "") -> ObjectPlan:
+def is_undecodable(conn: Connection, live: Slot | None, publication: str) -> bool:
+    """Return whether a slot is known to predate its publication, on a server that fails on such changes."""
+    return postgres.server_major(conn) < 18 and bool(predates_publication(conn, live, publication))
+
+
+def plan(live: Slot | None, definition: Definition, rights: Rights, *, too_old: bool = False) -> ObjectPlan:
     """Compare a slot with the definition and return the plan for it. Pure.
 
-    `obstacle` is the decoding error returned by `find_decoding_error`, if any.
+    `too_old` says that the slot cannot be decoded; see `is_undecodable`.
     """
     name = definition.postgres.slot
     if live is None:
@@ -105,8 +127,8 @@ def plan(live: Slot | None, definition: Definition, rights: Rights, *, obstacle:
     if worst.code == PositionCode.SLOT_TAKEN and live.sender:
         return _plan_active(live.sender, worst, definition)
 
-    if obstacle:
-        return _plan_too_old(live, definition, obstacle)
+    if too_old:
+        return _plan_too_old(live, definition)
     if wants_failover(definition, rights.server_major) and not live.failover:
         return _plan_failover(live)
     return ObjectPlan(KIND, name, State.PRESENT)
@@ -137,47 +159,6 @@ def has_heartbeat_sender(conn: Connection) -> bool:
     """Return whether `outboxctl watch` has a session in this database for sending heartbeats."""
     row = conn.execute(statements.get("read_sessions_named"), {"name": HEARTBEAT_SENDER}).fetchone()
     return row is not None and row[0] > 0
-
-
-def publication_newer_than_slot(conn: Connection, publication: str, slot: str) -> bool:
-    """Return whether the publication was created or changed after the position that the slot reads from.
-
-    If so, the slot may miss rows: PostgreSQL 18 silently skips rows written before the publication existed.
-
-    The answer is an estimate. It compares two transaction ids: the xmin of the publication's catalog row and
-    the slot's catalog_xmin. To avoid false alarms, the result is False in two cases:
-
-    - The slot may have inherited its catalog_xmin from an older slot, and so looks older than it is.
-    - The publication's comment says that it existed before the slot (see `record_publication_first`).
-    """
-    values = _order_values(publication, slot)
-    row = conn.execute(statements.get("read_publication_after_slot"), values).fetchone()
-    return row is not None and row[0] is True
-
-
-def record_publication_first(conn: Connection, definition: Definition) -> None:
-    """Note in the publication's comment that the publication existed before the slot.
-
-    Call this just before creating the slot. A new slot inherits the catalog_xmin of existing slots, and so
-    can look older than its publication. Without the note, `publication_newer_than_slot` could then wrongly
-    report that the slot may miss rows.
-
-    Does nothing if another role owns the publication, or if the publication has an unrelated comment.
-    """
-    values = _order_values(definition.postgres.publication, definition.postgres.slot)
-    if row := conn.execute(statements.get("read_publication_version"), values).fetchone():
-        conn.execute(
-            statements.compose(
-                "comment_on_publication",
-                publication=sql.Identifier(values["publication"]),
-                comment=values["comment"] + row[0],
-            )
-        )
-
-
-def _order_values(publication: str, slot: str) -> dict[str, str]:
-    comment = f"outboxctl: slot {slot} was created after transaction "
-    return {"slot": slot, "publication": publication, "comment": comment}
 
 
 def drop(conn: Connection, name: str) -> None:
@@ -352,14 +333,14 @@ def _plan_lost(live: Slot, finding: Finding, name: str) -> ObjectPlan:
     )
 
 
-def _plan_too_old(live: Slot, definition: Definition, obstacle: str) -> ObjectPlan:
+def _plan_too_old(live: Slot, definition: Definition) -> ObjectPlan:
     return blocked(
         KIND,
         definition.postgres.slot,
-        f"is older than the publication and cannot be decoded: {obstacle}",
+        f"is older than the publication {definition.postgres.publication} and cannot be decoded",
         f"{steps_past_publication(definition, live)}; then resend the rows of {definition.outbox.table} that "
         f"were written since {lsn.shown(live.confirmed_lsn)}",
-        changes=[FieldChange("created", "before the publication", "after the publication")],
+        changes=[TOO_OLD],
     )
 
 
@@ -370,17 +351,22 @@ def steps_past_publication(definition: Definition, slot: Slot) -> str:
     A slot that has moved since it was read as `slot` is left alone.
     """
     name = [definition.connect.connector] if definition.shard else []
-    advance = (
-        "SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) FROM pg_replication_slots "
-        "WHERE slot_name = {} AND confirmed_flush_lsn = {}"
-    )
     steps = (
         shell.command("outboxctl connectors stop {}", name),
-        advance.format(_literal(slot.name), _literal(lsn.text(slot.confirmed_lsn or 0))),
+        advance_to_end(slot),
         shell.command("outboxctl connectors offsets reset {}", name),
         shell.command("outboxctl connectors resume {}", name),
     )
     return "; ".join(steps)
+
+
+def advance_to_end(slot: Slot) -> str:
+    """Return the statement that skips everything in a slot, unless it has moved since it was read."""
+    advance = (
+        "SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) FROM pg_replication_slots "
+        "WHERE slot_name = {} AND confirmed_flush_lsn = {}"
+    )
+    return advance.format(_literal(slot.name), _literal(lsn.text(slot.confirmed_lsn or 0)))
 
 
 def _plan_active(sender: Sender, finding: Finding, definition: Definition) -> ObjectPlan:

@@ -94,6 +94,8 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
     finding = position(facts, PositionCode.SLOT_TAKEN)
     if slot is None or sender is None or finding is None:
         return None
+    if (sender.application or "").startswith("outboxctl"):  # it decodes or advances the slot for a moment
+        return None
 
     if finding.severity is Severity.CRITICAL:
         effect = (
@@ -155,11 +157,23 @@ def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
 
 
 def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if a running task restarts because its heartbeat table does not exist."""
-    finding = facts.postgres.missing_heartbeat_table if facts.postgres else None
-    if finding is None or facts.connect is None or facts.connect.state != "RUNNING":
+    """Return a reason and a step if a running task restarts over its heartbeat table or publication."""
+    postgres, publication = facts.postgres, facts.names.publication
+    if postgres is None or facts.connect is None or facts.connect.state != "RUNNING":
         return None
-    return finding.cause, finding.next_step
+    if finding := postgres.missing_heartbeat_table:
+        return finding.cause, finding.next_step
+    if not postgres.may_predate_publication or postgres.server.major >= 18:
+        return None
+
+    return (
+        f"either the slot holds changes from before publication {publication} was created, or the connector "
+        "is not connected for another reason",
+        look_at_connector(
+            "check the worker's log. If it reports that the publication does not exist, run status as a "
+            "role with REPLICATION, which can confirm the cause and print the repair"
+        ),
+    )
 
 
 def unknown_holder(facts: Facts) -> str | None:

@@ -8,11 +8,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
+from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION
 from outbox_pipeline.servers.postgres import catalog, lsn, shard_layout
 from outbox_pipeline.servers.postgres.catalog import Slot
-from outbox_pipeline.servers.postgres.positions import APPLY, RECOVER, SET_UP, UNFINISHED_OFFSET, PositionCode
+from outbox_pipeline.servers.postgres.positions import (
+    APPLY,
+    RECOVER,
+    RECOVERY,
+    SET_UP,
+    UNFINISHED_OFFSET,
+    PositionCode,
+)
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.estimates import checkpoints
 from outbox_pipeline.watch.estimates.facts import Facts
@@ -236,10 +245,17 @@ def _due(seconds: float) -> str:
     gap="publication {0.publication} was missing",
 )
 def publication_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the publication does not exist on the server that the connector reads."""
+    """Report that the publication does not exist on the connector's server, or did not for some changes."""
     postgres, names = facts.postgres, facts.names
-    if postgres is None or postgres.publication is not None or facts.read_elsewhere or _awaits_relay(facts):
+    if postgres is None or facts.read_elsewhere or _awaits_relay(facts):
         return None
+    if postgres.publication is not None:
+        late = next((problem for problem in postgres.problems if problem.code == LATE_PUBLICATION), None)
+        return (
+            Diagnosis(late.cause, late.next_step if names.capture is Capture.TABLES else RECOVERY)
+            if late
+            else None
+        )
 
     if postgres.server.major >= 18:
         effect = (

@@ -113,4 +113,6 @@ def _is_undecided(assessment: Assessment) -> bool:
     critical = {finding.code for finding in findings if finding.severity is Severity.CRITICAL}
     if status is None or status.unavailable or critical - _ENDED_BY_WAITING or not comparing(findings):
         return False
+    if assessment.facts.postgres is not None and assessment.facts.postgres.lock is not None:
+        return False
     return bool(status.in_flight or status.waiting_for) or not delivery.is_current(assessment.facts)

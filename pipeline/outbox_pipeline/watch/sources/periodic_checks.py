@@ -13,15 +13,15 @@ from psycopg import errors
 from outbox_connectors.errors import Refused
 from outbox_pipeline.database_checks import connector_checks, database_checks
 from outbox_pipeline.database_checks.connector_checks import ConnectorFindings
-from outbox_pipeline.database_checks.database_checks import ConnectorState
+from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION, ConnectorState
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.watch.sources.sample import PostgresSample
 
 INTERVAL_SECONDS: Final = 60.0
 # While there is a problem, the checks may take this share of the time, so that its repair is noticed soon.
 REPAIR_SHARE: Final = 0.1
-# These errors leave the session usable: a revoked privilege, a dropped or locked table, a time-out.
-_FAILED_READS: Final = (errors.ProgrammingError, errors.LockNotAvailable, errors.QueryCanceled, Refused)
+# These errors leave the session usable: a revoked privilege, a dropped table, a time-out.
+_FAILED_READS: Final = (errors.ProgrammingError, errors.QueryCanceled, Refused)
 
 
 class PeriodicChecks:
@@ -37,47 +37,66 @@ class PeriodicChecks:
 
         self._results = ConnectorFindings(())
         self._why_not_checked = ""
+        self._slot_predates: bool | None = False
+        self._decoded_at: int | None = None  # the slot's confirmed position when that was found out
         self._checked_inputs: object = None
         self._due_at = -inf
 
     def follow(self, config: Mapping[str, str] | None, *, has_offset: bool | None) -> None:
         """Use what Kafka Connect has reported from now on. `config` is None if there is no such connector."""
+        if config != self.config:  # it may name another publication
+            self._slot_predates = False
         self.config, self._state = config, ConnectorState(has_offset=has_offset)
 
-    def add_results(self, conn: Connection, sample: PostgresSample) -> PostgresSample:
-        """Return the sample with the latest results of the checks, and run them first if they are due.
+    def run_if_due(self, conn: Connection, sample: PostgresSample) -> None:
+        """Run the checks if they are due.
 
-        If a catalog cannot be read, the sample has the previous results and the error. Raises psycopg.Error
-        if the connection fails.
+        If a catalog cannot be read, the previous results are kept with the error. Raises psycopg.Error
+        if the connection fails or a table is locked; the checks then remain due.
         """
         stored = self.config  # the sampler's thread may replace it
         if stored is None:
-            return sample
+            return
 
         config = {**stored, "slot.name": self._slot}  # the stored value may be a reference
         state, slot = self._state, sample.slot(self._slot)
         inputs = (config, state, slot and slot.active, sample.publication, sample.skipped)
         started_at = self._clock()
         if inputs != self._checked_inputs or started_at >= self._due_at:
-            self._run(conn, config, state)
+            self._run(conn, config, state, sample)
             pause = INTERVAL_SECONDS
             has_problem = any(not problem.is_precaution for problem in self._results.present_problems)
             if has_problem or self._results.missing_heartbeat_table or self._why_not_checked:
                 pause = min(pause, (self._clock() - started_at) / REPAIR_SHARE)
             self._checked_inputs, self._due_at = inputs, started_at + pause
 
+    def add_results(self, sample: PostgresSample) -> PostgresSample:
+        """Return the sample with the latest results of the checks."""
+        if self.config is None:
+            return sample
         return replace(
             sample,
             problems=self._results.present_problems,
             missing_heartbeat_table=self._results.missing_heartbeat_table,
+            may_predate_publication=self._slot_predates is None,
             why_not_checked=self._why_not_checked,
         )
 
-    def _run(self, conn: Connection, config: Mapping[str, str], state: ConnectorState) -> None:
+    def _run(
+        self, conn: Connection, config: Mapping[str, str], state: ConnectorState, sample: PostgresSample
+    ) -> None:
+        # Decoding occupies the slot, which a repair needs. A change stays in the slot until the slot moves.
+        slot = sample.slot(self._slot)
+        position = slot.confirmed_lsn if slot else None
+        was_reported = any(one.code == LATE_PUBLICATION for one in self._results.present_problems)
+        is_known = was_reported and bool(self._slot_predates) and position == self._decoded_at
         try:
-            database = database_checks.read(conn, config, None)
+            database = database_checks.read(conn, config, None, decode=not (is_known or sample.lock_holder))
         except _FAILED_READS as error:
             self._why_not_checked = " ".join(str(error).split())
         else:
+            if is_known:
+                database = replace(database, slot_predates_publication=True)
+            self._slot_predates, self._decoded_at = database.slot_predates_publication, position
             self._results = connector_checks.run(config, database, state)
             self._why_not_checked = ""

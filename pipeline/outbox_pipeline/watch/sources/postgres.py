@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from math import inf
@@ -20,7 +21,15 @@ from outbox_pipeline import sql
 from outbox_pipeline.connect import source_server
 from outbox_pipeline.database_checks import captured_table, missing_heartbeat
 from outbox_pipeline.handle import LockHolder, lock_key
-from outbox_pipeline.servers.postgres import captured_tables, catalog, outbox_shape, shard_layout, trust
+from outbox_pipeline.servers import time_limits
+from outbox_pipeline.servers.postgres import (
+    captured_tables,
+    catalog,
+    locks,
+    outbox_shape,
+    shard_layout,
+    trust,
+)
 from outbox_pipeline.servers.postgres.captured_tables import OF_POSTGIS, SkippedTables
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, publication_statement
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
@@ -57,12 +66,11 @@ SETTINGS = (
     "idle_replication_slot_timeout",
     "synchronized_standby_slots",
 )
-# Errors of an optional statement that do not fail the sample: a revoked right, a table dropped or locked.
+# Errors of an optional statement that do not fail the sample: a revoked right, a dropped table, a time-out.
 HARMLESS = (
     errors.InsufficientPrivilege,
     errors.UndefinedTable,
     errors.UndefinedColumn,
-    errors.LockNotAvailable,
     errors.QueryCanceled,
 )
 _UNITS = {"B": 1, "kB": 1024, "8kB": 8192, "MB": 1024**2, "ms": 0.001, "s": 1, "min": 60}
@@ -81,6 +89,35 @@ class _ConnectedSource:
     def __init__(self, slot: str) -> None:
         self._conn: psycopg.Connection[Any] | None = None
         self.checks = PeriodicChecks(slot)
+        self._is_blocked = False  # a lock has kept the latest attempt from reading something
+
+    @contextmanager
+    def _unless_locked(self) -> Iterator[None]:
+        """Skip the rest of the block if a table is locked, and note that."""
+        try:
+            yield
+        except errors.LockNotAvailable:
+            self._is_blocked = True
+
+    def _sample(
+        self, conn: psycopg.Connection[Any], attempt: Callable[[psycopg.Connection[Any]], PostgresSample]
+    ) -> PostgresSample:
+        """Take a sample with the results of the checks, and name the lock if one leaves it incomplete.
+
+        A new lock gets time_limits.LOCK_WAIT to be released, so that a quick migration raises no alarm. The
+        wait consists of short attempts, because a server that is silent for so long is unreachable.
+        """
+        deadline = time.monotonic() + (0.0 if self._is_blocked else time_limits.LOCK_WAIT)
+        while True:
+            self._is_blocked = False
+            sample = attempt(conn)
+            with self._unless_locked():
+                self.checks.run_if_due(conn, sample)
+
+            if not self._is_blocked:
+                return self.checks.add_results(sample)
+            if time.monotonic() >= deadline:
+                return replace(self.checks.add_results(sample), lock=locks.finding(locks.describe(conn)))
 
     def close(self) -> None:
         if self._conn is not None:
@@ -142,6 +179,7 @@ class PostgresSource(_ConnectedSource):
         self._id_indexed = False
         self._trusted = False  # the trust check has found nothing against the outbox
         self._gap_oid: int | None = None  # of the gap table, once it is known to be trusted
+        self._is_shape_read = False
         self._has_events = True  # until a statement shows that the table lacks the columns
 
     def look(self) -> PostgresSample:
@@ -150,27 +188,30 @@ class PostgresSource(_ConnectedSource):
             if self._conn is None or self._conn.closed:
                 self._conn = self._open()
                 self._look(self._conn)  # finds out what the session may read
-            sample = self._look(self._conn)
-
-            if self._look_again:  # a relay was set up, or a switch has stored a publisher
-                self._has_events = self._read_shape(self._conn)  # `relay --init` may have added a column
-                self._trusted = not trust.find_untrusted_of_outbox(self._conn, self._table, self._policy)
-                sample = self._look(self._conn)
-            return self.checks.add_results(self._conn, sample)
+                self._is_blocked = False
+            return self._sample(self._conn, self._look_as_needed)
         except psycopg.Error as error:
             self.close()
             kind = AccessDenied if isinstance(error, errors.InsufficientPrivilege) else Unreachable
             raise kind(_describe_failure(error)) from error
 
+    def _look_as_needed(self, conn: psycopg.Connection[Any]) -> PostgresSample:
+        sample = self._look(conn)
+        if self._look_again:  # a relay was set up, or a switch has stored a publisher
+            self._is_shape_read = False  # `relay --init` may have added a column
+            self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._policy)
+            sample = self._look(conn)
+        return sample
+
     def _open(self) -> psycopg.Connection[Any]:
-        """Connect, set the time-outs, and find out the columns of the outbox and whether it is trusted.
+        """Connect, set the time-outs, and find out whether the outbox is trusted.
 
         The session is made read-only.
         """
         conn = self._conn = self._connect()
         try:
             conn.cursor().execute(sql.get("watch_session"), TIMEOUTS)
-            self._has_events = self._read_shape(conn)
+            self._is_shape_read = False
             conn.prepare_threshold = 0  # the trust check runs again for the gap table, and is slow to plan
             # Reading a view, or a table with a policy, runs code of its owner.
             self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._policy)
@@ -201,6 +242,10 @@ class PostgresSource(_ConnectedSource):
         prepares a statement only after five uses. If the batch of queries is aborted at that moment, psycopg
         wrongly believes that the statement has been prepared.
         """
+        if not self._is_shape_read:
+            with self._unless_locked():
+                self._has_events, self._is_shape_read = self._read_shape(conn), True
+
         major = conn.info.server_version // 10000
         main, publication, gap_table_lookup, wal, gaps, oldest, row_filter = (conn.cursor() for _ in range(7))
         lock_holder = conn.cursor()
@@ -233,6 +278,8 @@ class PostgresSource(_ConnectedSource):
                 if self._readable and self._id_indexed and (self._has_events or not self._shape.live):
                     query = self._shape.statement(self._shape.variant("watch_oldest_event"))
                     oldest.execute(outbox_shape.without_parameters(query), prepare=True)
+        except errors.LockNotAvailable:
+            self._is_blocked = True
         except (*HARMLESS, Refused) as error:
             if isinstance(error, Refused):  # a table has become untrusted
                 self._trusted = not trust.find_untrusted_of_outbox(conn, self._table, self._policy)
@@ -251,7 +298,9 @@ class PostgresSource(_ConnectedSource):
         sample = self._with_shards(sample, document["publications"], first(row_filter))
 
         self._may_list_wal, self._id_indexed = document["may_list_wal"], document["id_indexed"]
-        self._readable = self._trusted and sample.outbox is not None and sample.outbox.readable
+        self._readable = (
+            self._trusted and self._is_shape_read and bool(sample.outbox and sample.outbox.readable)
+        )
         sample = replace(sample, gap_table=self._check_gap_table(conn, first(gap_table_lookup), first(gaps)))
         relay, self._look_again = self._relay.read(trusted=self._trusted, readable=self._readable)
         return replace(sample, relay=relay, lock_holder=_lock_holder(lock_holder))
@@ -435,16 +484,18 @@ class TablesSource(_ConnectedSource):
                 self._conn = self._connect()
                 self._conn.execute(sql.get("watch_session"), TIMEOUTS)
                 self._next_listing_at = -inf  # this may be a new server, with other oids
-            sample = self.checks.add_results(self._conn, self._look(self._conn))
+            sample = self._sample(self._conn, self._look)
             return replace(sample, no_heartbeat=self._no_heartbeat, sent_tables=self._sent)
         except psycopg.Error as error:
             self.close()
             raise Unreachable(_describe_failure(error)) from error
 
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
-        is_listed_anew = time.monotonic() >= self._next_listing_at
-        if is_listed_anew:
-            self._list_tables(conn)
+        is_listed_anew = False
+        if time.monotonic() >= self._next_listing_at:
+            with self._unless_locked():
+                self._list_tables(conn)
+                is_listed_anew = True
 
         # Before the WAL position is read, so that every row that is counted was committed before it.
         asked = (oid for table in self._listing.asked for oid in table.oids)
@@ -466,7 +517,7 @@ class TablesSource(_ConnectedSource):
             sample,
             changed_rows=sum(table.inserted + table.updated + table.deleted for table in captured),
             skipped=self._skipped,
-            listing=self._listing,
+            listing=None if self._next_listing_at == -inf and self._is_blocked else self._listing,
             counts=counts,
         )
 

@@ -125,7 +125,7 @@ class RelaySource:
 
         # Remember what the next round can ask.
         self._stripes = sample.stripes or 0
-        self._known = self._possible_statements(rights, indexed=bool(objects["stripe_of"]))
+        self._known = self._possible_statements(rights, indexed=objects["indexed"])
         if objects["history_indexed"]:
             self._known += (_HISTORY,)
         return sample, self._statements_to_send(trusted, readable) != list(self._contents)

@@ -265,6 +265,8 @@ class PostgresSample:
     no_heartbeat: Finding | None = None  # without an outbox: that finding of `doctor`
     problems: tuple[Finding, ...] = ()  # see `ConnectorFindings.present_problems`
     missing_heartbeat_table: Finding | None = None  # from the same checks
+    may_predate_publication: bool = False  # the idle slot may be older, but could not be decoded
+    lock: Finding | None = None  # the warning that a locked table has left this sample incomplete
     why_not_checked: str = ""  # the error that has kept `problems` from being updated
     sent_tables: tuple[SentTable, ...] = ()  # without an outbox: the captured tables
     gap_table: GapTable | None = None  # None: no such table
@@ -302,7 +304,7 @@ class PostgresSample:
         relay = self.relay
         if relay is None or self.slot(slot) is not None:
             return False
-        return relay.is_stored if relay.stored else relay.workers > 0
+        return relay.is_stored if relay.stored else relay.workers > 0 or bool(self.lock and relay.set_up)
 
 
 @dataclass(frozen=True, slots=True)
