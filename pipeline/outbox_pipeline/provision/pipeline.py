@@ -604,6 +604,7 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
         slots.set_failover(pipeline.definition)
         return
 
+    second_reader.note_slot(conn, pipeline.definition)
     writers = catalog.read_writers(conn)
     if writers:
         pipeline.on_progress(

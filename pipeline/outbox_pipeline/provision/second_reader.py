@@ -11,14 +11,18 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from psycopg import sql
+
 from outbox_connectors.connector.config_view import View, passes_filters
 from outbox_connectors.connector.profile import render_for_oldest
 from outbox_connectors.connector.wire_form import topic_template
 from outbox_connectors.definition import CaptureShard, Definition
 from outbox_connectors.errors import AccessDenied
+from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.source_server import is_same_server
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
+from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State, blocked
 from outbox_pipeline.servers.postgres import catalog, server_major
 
@@ -37,6 +41,20 @@ def block(shard: Pipeline, planned: ObjectPlan) -> ObjectPlan:
     if why is None:
         return planned
     return replace(blocked(planned.kind, planned.name, why, _REMEDY), guarded=True)
+
+
+def note_slot(conn: Connection, definition: Definition) -> None:
+    """Record in a publication's comment which slot reads it, so that `block` can match their names.
+
+    Does nothing if the names are equal, if another role owns the publication, or if it has another comment.
+    """
+    publication, slot = definition.postgres.publication, definition.postgres.slot
+    if publication == slot:
+        return
+
+    if conn.execute(statements.get("read_publication_commentable"), {"publication": publication}).fetchall():
+        name, comment = sql.Identifier(publication), f"outboxctl: slot {slot} reads this publication"
+        conn.execute(statements.compose("comment_on_publication", publication=name, comment=comment))
 
 
 def _find(shard: Pipeline) -> str | None:

@@ -224,6 +224,12 @@ SELECT age(p.xmin) <= age(s.catalog_xmin) AS late
 FROM pg_publication AS p, pg_replication_slots AS s
 WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s
 
+-- name: read_publication_commentable
+-- Return a row if this role owns a publication, and nobody else has set its comment.
+SELECT FROM pg_publication
+WHERE pubname = %(publication)s AND pg_has_role(pubowner, 'USAGE')
+    AND starts_with(obj_description(oid, 'pg_publication'), 'outboxctl: slot ') IS NOT FALSE
+
 -- name: read_publication_comments
 -- Read the comments on the publications whose names begin like the pipeline's, and the name of this database.
 SELECT jsonb_build_object(

@@ -257,6 +257,16 @@ def test_the_script_for_a_dba_does_the_same(site: Site) -> None:
     assert set(states(site).values()) == {"present"}
 
 
+@by_default_on(18)
+def test_a_comment_on_the_publication_is_kept(new_site: NewSite, server: Stack) -> None:
+    site = new_site(server, postgres={"publication": "events"})
+    with site.admin() as conn:
+        conn.execute("CREATE PUBLICATION events; COMMENT ON PUBLICATION events IS 'ask Kim'")
+        provision.apply_postgres(Pipeline(conn, site.definition))
+        comments = conn.execute("SELECT obj_description(oid, 'pg_publication') FROM pg_publication")
+        assert comments.fetchall() == [("ask Kim",)]
+
+
 def test_printed_sql_quotes_every_reserved_word(server: Stack) -> None:
     with psycopg.connect(server.conninfo()) as conn:
         words = conn.execute("SELECT word FROM pg_get_keywords() WHERE catcode IN ('R', 'T')").fetchall()

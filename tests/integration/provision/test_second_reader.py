@@ -6,6 +6,7 @@ import pytest
 
 from fixtures.provision import Pipeline, Site
 from outbox_connectors.errors import ExitCode
+from outbox_pipeline import handle, provision
 
 pytestmark = pytest.mark.slow
 SLOTS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()"
@@ -38,3 +39,14 @@ def test_a_renamed_pipeline_is_refused_until_it_keeps_its_names(own_pipeline: Pi
     applied = kept.run("apply", "--no-wait")
     assert applied.code == ExitCode.OK, applied.err
     assert own_pipeline.sql(SLOTS) == [(old.postgres.slot,)]
+
+
+def test_a_publication_is_recognized_if_its_slot_has_another_name(own_pipeline: Pipeline) -> None:
+    first = own_pipeline.changed(postgres={"publication": "events"}, connect={"managed_by": "external"})
+    with first.site.admin() as conn:
+        provision.apply_postgres(handle.Pipeline(conn, first.site.definition))
+
+    name = f"{first.site.definition.pipeline}_v2"
+    renamed = Site(first.site.database, {**own_pipeline.site.document, "pipeline": name})
+    refused = Pipeline(renamed, own_pipeline.folder).run("apply", "--no-wait")
+    assert (refused.code, "and publication events of another" in refused.err) == (ExitCode.REFUSED, True)
