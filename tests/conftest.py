@@ -34,6 +34,7 @@ pytest_plugins = [
     "fixtures.tools",
     "fixtures.hanging_tests",
     "fixtures.signals",
+    "fixtures.exit_codes",
     "fixtures.stack",
     "fixtures.provision",
     "fixtures.consumer",

@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from outbox_connectors.errors import ExitCode
-
 SUMMARY_CHARACTERS = 140  # with a severity and a code, this fills two lines of 100 columns
 _ASIDE = re.compile(r'\([^()]*\)|"[^"]*"')
 _END_OF_SENTENCE = re.compile(r"; |\. (?=[A-Z])")
@@ -24,15 +22,6 @@ class Severity(StrEnum):
     OK = "ok"
     WARNING = "warning"
     CRITICAL = "critical"
-
-    @property
-    def exit_code(self) -> ExitCode:
-        """Return the exit code of a command whose most severe finding has this severity."""
-        return {
-            Severity.OK: ExitCode.OK,
-            Severity.WARNING: ExitCode.WARNING,
-            Severity.CRITICAL: ExitCode.CRITICAL,
-        }[self]
 
 
 class FindingKind(StrEnum):

@@ -331,6 +331,7 @@ STATUS_FIELDS = {
 }
 FINDING_FIELDS = {"code", "severity", "kind", "cause", "next_step", "source", "evidence"}
 AUDIT_FIELDS = {
+    "dead_letters",
     "delivered",
     "duplicated",
     "gaps",

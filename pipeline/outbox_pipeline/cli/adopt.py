@@ -12,6 +12,7 @@ import click
 from outbox_connectors.definition import ManagedBy
 from outbox_connectors.definition_file import starting_file
 from outbox_connectors.errors import UsageError
+from outbox_connectors.findings import Severity
 from outbox_pipeline.cli import Invocation, checked_url, output, pass_invocation
 from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import connector_files
@@ -109,6 +110,8 @@ def adopt(
       - behaviour that stays the same for consumers
       - settings that can lose events or stop delivery, and how outboxctl apply would fix them
       - harmless differences from this project's defaults
+
+    Exits 5 if the report has a critical problem, which outboxctl apply cannot fix. The file is still written.
     """
     name = name or invocation.connector
     polled = None if name or file else table
@@ -140,10 +143,11 @@ def adopt(
     file_document = {"file": str(invocation.file), "written": not dry_run, "content": described.text}
     document = result.document() | file_document
     if dry_run:
-        return CommandResult(document, [*_lines(result), *described.text.rstrip().split("\n")])
-    then = "outboxctl relay --init" if polled else "outboxctl plan and outboxctl apply"
-    next_step = output.hint(f"next: review the file, then run {then}")
-    return CommandResult(document, [*_lines(result), f"written: {invocation.file}", next_step])
+        ending: Lines = described.text.rstrip().split("\n")
+    else:
+        then = "outboxctl relay --init" if polled else "outboxctl plan and outboxctl apply"
+        ending = [f"written: {invocation.file}", output.hint(f"next: review the file, then run {then}")]
+    return CommandResult(document, [*_lines(result), *ending], advice=result.unsafe)
 
 
 def _managed_by(file: Path | None, url: str) -> ManagedBy:
@@ -157,7 +161,8 @@ def _managed_by(file: Path | None, url: str) -> ManagedBy:
 def _lines(result: AdoptionReport) -> Lines:
     unsafe = []
     for risk in result.unsafe:
-        unsafe += [risk.cause, *(f"  apply: {change}" for change in report.changes_of(risk))]
+        label = "critical: " if risk.severity is Severity.CRITICAL else ""
+        unsafe += [label + risk.cause, *(f"  apply: {change}" for change in report.changes_of(risk))]
         unsafe += [f"  do: {risk.next_step}"] if risk.next_step else []
     yield from _part("same: nothing changes for consumers", result.same)
     yield from _part("unsafe: can lose events, stop delivery or expose data today", unsafe)

@@ -85,7 +85,8 @@ def audit_(
     """Compare the event ids in the outbox, the topics and an inbox.
 
     Exits 5 if an event is missing from the topics, or if a hanging Kafka transaction blocks consumers.
-    Exits 4 if the delivery of an event could not be verified, or if the relay has yet to publish an event.
+    Exits 4 if the delivery of an event could not be verified, or if an event has not been published: it is
+    waiting for the relay, or is a dead letter.
 
     With --inbox, also reports what the consumer did with each delivered event. Exits 5 if an event is missing
     from the inbox. Exits 4 if an event is a dead letter, has an unknown type or has not been processed yet.
@@ -115,7 +116,7 @@ def audit_(
         if consumer is None:
             report = compare(None)
             document = report.document() | {"applied": None, "account": None}
-            return CommandResult(document, audit_lines(report), report.exit_code)
+            return CommandResult(document, audit_lines(report), report.outcome, findings=report.findings)
 
         inbox = _open_inbox(consumer, definition, opened)
         delivered = DeliveredEvents(inbox, opened.enter_context(open_spool()))
@@ -135,8 +136,9 @@ def audit_(
     return CommandResult(
         report.document() | document,
         [*audit_lines(report), *_account_lines(consumer, report, account, ids), *finding_lines(findings)],
-        output.most_important([report.exit_code, *(finding.severity.exit_code for finding in findings)]),
+        report.outcome,
         map(output.warning_line, _account_warnings(inbox, account)),
+        findings=[*report.findings, *findings],
     )
 
 
@@ -266,8 +268,7 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
     for gap in report.gaps:
         why = _NEEDS_REPAIR if gap.needs_repair else report.why_open or _TOO_EARLY
         yield output.warning_line(f"{gap}. This gap is still open because {why}")
-    if report.hanging:
-        yield from finding_lines([report.hanging])
+    yield from finding_lines(report.findings)
 
 
 def id_lines(what: str, ids: Sequence[str], count: int, shown: int = SHOWN) -> Lines:

@@ -9,6 +9,7 @@ import click
 
 from outbox_connectors.checks.finding_kinds import mentioned
 from outbox_connectors.definition import Definition
+from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.clients.table_locks import TableBusy
 from outbox_pipeline.cli import Invocation, output, pass_invocation, status
@@ -54,7 +55,9 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
     if not lines:
         lines.append("no known problem found")
     lines += [f"note: {note}" for note in assessment.verdict.notes if note not in report.unreachable]
-    return CommandResult(report.document(), lines, report.exit_code)
+
+    outcome = ExitCode.UNREACHABLE if report.is_inconclusive else ExitCode.OK
+    return CommandResult(report.document(), lines, outcome, findings=report.findings)
 
 
 def _examine_setup(definition: Definition) -> Report:
@@ -104,5 +107,5 @@ def failover_check(invocation: Invocation, standby: str) -> CommandResult:
     go = report.severity is not Severity.CRITICAL
     verdict = "go: the standby has the slot and all that was read from it" if go else "no-go"
     return CommandResult(
-        {"go": go, **report.document()}, [*_lines(report.findings), verdict], report.exit_code
+        {"go": go, **report.document()}, [*_lines(report.findings), verdict], findings=report.findings
     )

@@ -55,7 +55,7 @@ def show(connect: ConnectTarget, name: str | None) -> CommandResult:
             raise NotOffered(OFFSET_NOT_OFFERED, where=target.client.where, remedy="see outboxctl status")
     verdicts = reading.verdicts(positions)
     lines = _lines(target.name, positions, verdicts)
-    return CommandResult(_document(target.name, positions, verdicts), lines, verdicts[0].severity.exit_code)
+    return CommandResult(_document(target.name, positions, verdicts), lines, findings=verdicts)
 
 
 @offsets.command("set")

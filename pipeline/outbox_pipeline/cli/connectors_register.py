@@ -49,7 +49,7 @@ from outbox_pipeline.registration.diagnosis import (
     StatusAnswer,
     diagnose,
     find_uncreated_topics,
-    incomplete,
+    is_advice,
 )
 from outbox_pipeline.watch.verdict import rank
 
@@ -121,14 +121,10 @@ def _validate(
 
     connect.invocation.show(CommandResult(None, _problem_lines(plan, everything=everything)))
     if plan.errors:
-        return CommandResult(
-            _problems_document(plan), [f"{plan.name}: rejected by Kafka Connect"], ExitCode.FAILED
-        )
-
-    severity = checks.worst(list(plan.findings))
-    return CommandResult(
-        _problems_document(plan), [f"{plan.name}: {severity}; {connect_note}"], severity.exit_code
-    )
+        line, outcome = "rejected by Kafka Connect", ExitCode.FAILED
+    else:
+        line, outcome = f"{checks.worst(list(plan.findings))}; {connect_note}", ExitCode.OK
+    return CommandResult(_problems_document(plan), [f"{plan.name}: {line}"], outcome, findings=plan.findings)
 
 
 @click.command()
@@ -193,9 +189,12 @@ def register(
     An update restarts the task. If a restart could lose rows, the update is rejected unless you pass --force.
     A failed task is restarted even if the configuration is unchanged.
 
-    Exits with code 1 if Connect rejects a configuration or a task has failed. Exits with code 4 if a
-    connector is not delivering records, or if a required table or privilege is missing. If a new connector
-    inherits the offset of a deleted connector, the exit code is 4, or 5 if changes would be skipped.
+    Exits with code 1 if Connect rejects a configuration or a task has failed. Otherwise, exits with code 5 if
+    there is a critical problem, even if the configuration was applied or the problem is not new.
+
+    Exits with code 4 if a connector is not delivering records, lacks a required table or privilege, or
+    inherits the offset of a deleted connector. Other warnings, such as a plain-text password, are printed as
+    advice and do not affect the exit code.
     """
     entries = connector_files.read_all(files, name, output.print_progress)
     if unusable := [output.failure(entry) for entry in entries if isinstance(entry, UsageError)]:
@@ -267,8 +266,8 @@ def _ask_status(connect: ConnectTarget, target: Target) -> StatusAnswer:
 
 
 def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float) -> CommandResult:
-    """Return the line with the outcome, the document and the exit code of one connector."""
-    plan, status, finding = deployment.plan, deployment.status, deployment.finding
+    """Return the line with the outcome, the document and the findings of one connector."""
+    plan, status = deployment.plan, deployment.status
     plan = replace(plan, findings=(*deployment.start_findings, *plan.findings))
     changes = [asdict(change) for change in plan.changes]
     document = _problems_document(plan) | {"action": plan.action, "dry_run": dry_run, "changes": changes}
@@ -279,36 +278,37 @@ def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float
         assert isinstance(failure.document, dict)
         return replace(failure, document=document | failure.document)
 
-    line = f"{plan.name}: {_action_taken(deployment, dry_run)}"
-    codes = [finding.severity.exit_code] if finding else []
+    line, outcome = f"{plan.name}: {_action_taken(deployment, dry_run)}", ExitCode.OK
     if status is not None:
         document["status"] = status_document(status)
         if status.failed:
-            codes.append(ExitCode.FAILED)
+            outcome = ExitCode.FAILED
             line += f"; FAILED: {registration.explain(status)}"
         elif deployment.diagnosis is not None and not registration.is_working(status):
-            codes.append(ExitCode.WARNING)
+            outcome = ExitCode.WARNING
             line += "; its task has not started"
         elif deployment.diagnosis is not None and deployment.diagnosis.code in STANDSTILLS:
-            codes.append(ExitCode.WARNING)
+            outcome = ExitCode.WARNING
             line += "; its task is running, but does not deliver any records"
         elif registration.is_working(status):
             line += "; its task is running"
-        elif status.stopped and finding is not None:
-            codes.append(ExitCode.WARNING)
+        elif status.stopped and deployment.finding is not None:
+            outcome = ExitCode.WARNING
             line += "; STOPPED"  # the finding knows more about its slot than the status does
         elif wait_seconds >= registration.SETTLED_SECONDS or status.state in ("PAUSED", "STOPPED"):
-            codes.append(ExitCode.WARNING)
+            outcome = ExitCode.WARNING
             line += f"; {status.state}: {registration.explain(status)}"
         else:
             line += "; its task has not started yet"
 
-    if checks.worst(list(deployment.plan.findings)) is Severity.CRITICAL:
+    advice = [finding for finding in deployment.plan.findings if is_advice(finding)]
+    problems = [finding for finding in deployment.plan.findings if not is_advice(finding)]
+    if checks.worst(problems) is Severity.CRITICAL:
         line += "; there is a critical problem"
-    elif incomplete(deployment.plan.findings):
-        codes.append(ExitCode.WARNING)
+    elif problems:
         line += "; part of its configuration does not work"
-    return CommandResult(document, [line], output.most_important(codes))
+    findings = [*deployment.start_findings, *problems]
+    return CommandResult(document, [line], outcome, findings=findings, advice=advice)
 
 
 def _action_taken(deployment: ConnectorDeployment, dry_run: bool) -> str:
@@ -332,8 +332,10 @@ def _combined(results: Sequence[CommandResult], files: Sequence[Path]) -> Comman
     return CommandResult(
         [result.document for result in results],
         [line for result in results for line in result.lines or ()],
-        output.most_important(result.exit_code for result in results),
+        output.most_important(result.outcome for result in results),
         [note for result in results for note in result.notes],
+        findings=[finding for result in results for finding in result.findings],
+        advice=[finding for result in results for finding in result.advice],
     )
 
 
@@ -341,7 +343,7 @@ def _detail_lines(deployments: Sequence[ConnectorDeployment], dry_run: bool) -> 
     """Yield the problems and the changed properties of each connector, starting with those that failed."""
     for deployment in sorted(deployments, key=lambda deployment: deployment.error is None):
         plan = deployment.plan
-        lines = [*_problem_lines(plan, deployment.start_findings)]
+        lines = [*_problem_lines(plan, deployment.start_findings, marks_advice=True)]
         if dry_run or plan.action != "create":
             lines += _change_lines(plan)
 
@@ -362,11 +364,16 @@ def _change_lines(plan: Registration) -> Lines:
 
 
 def _problem_lines(
-    plan: Registration, start_findings: Sequence[Finding] = (), *, everything: bool = False
+    plan: Registration,
+    start_findings: Sequence[Finding] = (),
+    *,
+    everything: bool = False,
+    marks_advice: bool = False,
 ) -> Lines:
     """Yield Connect's errors, the findings about the task's start, and the others by their importance.
 
-    Harmless differences from our settings are included only with `everything`.
+    Harmless differences from our settings are included only with `everything`. With `marks_advice`, a
+    heading precedes the warnings that do not affect the exit code of `register`.
     """
     for error in plan.errors:
         yield f"  {error.field}: {error.message}"
@@ -375,22 +382,26 @@ def _problem_lines(
     findings = [finding for finding in start_findings if finding.severity is not Severity.OK]
     notes = [finding for finding in start_findings if finding.severity is Severity.OK]
     findings += sorted([*notes, *mentioned(plan.findings, everything=everything)], key=_importance)
-    yield from _finding_lines(findings)
+    for finding in findings:
+        is_warning = finding.severity is Severity.WARNING and finding not in start_findings
+        if marks_advice and is_warning and is_advice(finding):
+            yield output.hint("  advice, which does not affect the exit code:")
+            marks_advice = False
+        yield from _finding_lines(finding)
 
 
 def _importance(finding: Finding) -> tuple[int, bool, bool]:
     """Return a key that sorts by severity, with the reason for exit code 4 first and general advice last."""
-    is_advice = finding.kind in (FindingKind.EXPOSES, FindingKind.SLOW, FindingKind.DIFFERS)
-    return -rank(finding.severity), incomplete([finding]) is None, is_advice
+    is_general = finding.kind in (FindingKind.EXPOSES, FindingKind.SLOW, FindingKind.DIFFERS)
+    return -rank(finding.severity), is_advice(finding), is_general
 
 
-def _finding_lines(findings: Sequence[Finding]) -> Lines:
-    for finding in findings:
-        word = "note" if finding.severity is Severity.OK else str(finding.severity)
-        kind = f", {finding.kind.replace('_', ' ')}" if finding.kind is not None else ""
-        yield output.hint(f"  {word}{kind}: {finding.cause}")
-        for label, text in finding.next_step.labelled():
-            yield output.hint(f"    {label}: {text}")
+def _finding_lines(finding: Finding) -> Lines:
+    word = "note" if finding.severity is Severity.OK else str(finding.severity)
+    kind = f", {finding.kind.replace('_', ' ')}" if finding.kind is not None else ""
+    yield output.hint(f"  {word}{kind}: {finding.cause}")
+    for label, text in finding.next_step.labelled():
+        yield output.hint(f"    {label}: {text}")
 
 
 def _problems_document(plan: Registration) -> dict[str, Any]:

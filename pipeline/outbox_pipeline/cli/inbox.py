@@ -144,8 +144,8 @@ def status(target: InboxTarget) -> CommandResult:
     each. Also shows partitions, jobs, and how far back the inbox keeps event ids. If the table is larger than
     64 MB, the numbers of applied events and finished jobs are estimated from a sample.
 
-    The exit code is 0 even if problems are shown. Use outboxctl audit --inbox to get an exit code that
-    reflects problems, and to find unread and missing events.
+    Exits 4 for a warning, such as a dead letter, and 5 if a consumer has halted. Use outboxctl audit --inbox
+    to find unread and missing events.
     """
     table = target.table
     with consumer_database.open_inbox_session(target.dsn.value, "inbox status", table) as conn:
@@ -180,7 +180,7 @@ def status(target: InboxTarget) -> CommandResult:
     if lacks_index:
         slow = "the inbox was read in full, because it has no index of discarded ids"
         lines.append(output.hint(f"{slow}: run outboxctl inbox init again, as the owner of the inbox"))
-    return CommandResult(document, lines)
+    return CommandResult(document, lines, findings=findings)
 
 
 def _consumers(claims: Entries, counts: Sequence[EntryCount], groups: Sequence[StoredGroup]) -> Entries:

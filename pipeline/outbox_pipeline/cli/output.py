@@ -18,6 +18,7 @@ from typing import Final
 import click
 
 from outbox_connectors.errors import ExitCode, OutboxError
+from outbox_connectors.findings import Finding, Severity
 from outbox_connectors.shared.text.escaping import escaped, excerpt, json_text
 from outbox_connectors.shared.text.formatting import RunningTotal
 from outbox_connectors.shared.text.shell import as_invoked
@@ -33,6 +34,12 @@ PRECEDENCE: Final = (
     ExitCode.DIFFERENT,
     ExitCode.OK,
 )
+_ERRORS: Final = (ExitCode.FAILED, ExitCode.USAGE, ExitCode.UNREACHABLE, ExitCode.REFUSED)
+_EXIT_CODES: Final = {
+    Severity.OK: ExitCode.OK,
+    Severity.WARNING: ExitCode.WARNING,
+    Severity.CRITICAL: ExitCode.CRITICAL,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +58,29 @@ Lines = Iterable[str | Line]
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """What a command returns. --json prints `document`, otherwise `lines` are printed."""
+    """What a command returns. --json prints `document`, otherwise `lines` are printed.
+
+    Every finding that the command prints belongs in `findings` or `advice`, which decide the exit code.
+    """
 
     document: object  # None prints nothing; an iterator becomes an array, with one element in memory
     lines: Lines | None = None  # None prints the document even without --json
-    exit_code: int = ExitCode.OK
+    outcome: int = ExitCode.OK  # the exit code if there are no findings
     notes: Iterable[Line] = ()  # follow either form
     streamed: bool = False  # one of many results, so its document takes one line
     verbatim: bool = False  # `lines` are data or a file, so a command in them is no suggestion
+    findings: Sequence[Finding] = ()
+    advice: Sequence[Finding] = ()  # findings that affect the exit code only if they are critical
+
+    @property
+    def exit_code(self) -> int:
+        """The code of the command's error, or else the most important one of its outcome and its findings."""
+        if self.outcome in _ERRORS:
+            return self.outcome
+
+        critical_advice = [finding for finding in self.advice if finding.severity is Severity.CRITICAL]
+        codes = [_EXIT_CODES[finding.severity] for finding in (*self.findings, *critical_advice)]
+        return most_important([self.outcome, *codes])
 
 
 NOTHING: Final = CommandResult(None, ())

@@ -76,7 +76,7 @@ def recover_(
 
     If the connector cannot resume, the command stops it and recreates the slot. The missing rows are
     published in their original order, except for events that are superseded by a newer record in a compacted
-    topic. A row that Kafka rejects becomes a dead letter.
+    topic. A row that Kafka rejects becomes a dead letter (exit code 4).
 
     Delivery then resumes, and all rows are audited. The audit determines the exit code, and reports how many
     events have an unknown delivery status. The command also exits 5 if the slot or the connector has failed
@@ -120,17 +120,21 @@ def recover_(
     if result.report is None:  # no audit yet: the owner of an external connector must start it first
         unread = f"nothing reads slot {pipeline.slot}: it keeps all WAL until the connector runs"
         title = f"{result.published:,} events published; {unread}"
-        return CommandResult(result.document(), [title, *result.instructions], result.exit_code)
+        return CommandResult(result.document(), [title, *result.instructions], ExitCode.DIFFERENT)
 
     lines = list(audit_lines(result.report, f"{result.published:,} events published; "))
     if result.report.unexpected and pipeline.definition.outbox.rows is RowPolicy.KEPT:
         why = "unexpected records have no row: their rows were deleted early, or lost in a restore"
         lines.append(output.warning_line(why))
+
+    faults = []
     if result.new_fault:
         cause = f"delivery stopped again during the recovery: {result.new_fault}"
         again = CommandTarget.of(pipeline.definition).address(NextStep("run the recovery again", (RECOVER,)))
-        lines += finding_lines([Finding("new_fault", Severity.CRITICAL, cause, again)])
-    return CommandResult(result.document(), lines, result.exit_code)
+        faults.append(Finding("new_fault", Severity.CRITICAL, cause, again))
+    lines += finding_lines(faults)
+    findings = [*result.report.findings, *faults]
+    return CommandResult(result.document(), lines, result.report.outcome, findings=findings)
 
 
 def _left_behind(definition: Definition) -> str:

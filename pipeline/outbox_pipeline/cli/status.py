@@ -111,7 +111,7 @@ def status(
     report = document.status(assessment.facts, assessment.verdict)
     if evidence:
         report = report | {"sample": _raw_sample(assessment)}
-    return CommandResult(report, _lines(assessment, evidence), _exit_code(assessment))
+    return _result(assessment, report, _lines(assessment, evidence))
 
 
 def assess(definition: Definition) -> Assessment:
@@ -164,7 +164,7 @@ def _assess_several(invocation: Invocation, options: _Options) -> CommandResult:
     steps = _steps(assessments) if invocation.observes else ()
     lines = [*table, *steps, overview.summary(assessments, unknown)] if assessments else []
 
-    code = several_pipelines.exit_code(map(_exit_code, assessments), errors)
+    code = several_pipelines.exit_code((_result(assessment).exit_code for assessment in assessments), errors)
     return CommandResult(
         overview.statuses(assessments, errors), lines, code, several_pipelines.error_lines(errors)
     )
@@ -211,7 +211,7 @@ def _assess_slots(
             lines += ["", *table]
 
     report = document.status(worst.facts, worst.verdict) | {"slots": documents}
-    return CommandResult(report, lines, _exit_code(worst))
+    return _result(worst, report, lines)
 
 
 def _steps(assessments: list[Assessment]) -> Lines:
@@ -233,8 +233,9 @@ def _steps(assessments: list[Assessment]) -> Lines:
         yield from lines
 
 
-def _exit_code(assessment: Assessment) -> int:
-    return ExitCode.UNREACHABLE if assessment.nothing_seen else assessment.verdict.severity.exit_code
+def _result(assessment: Assessment, report: object = None, lines: Lines = ()) -> CommandResult:
+    outcome = ExitCode.UNREACHABLE if assessment.nothing_seen else ExitCode.OK
+    return CommandResult(report, lines, outcome, findings=assessment.verdict.all_findings)
 
 
 def _raw_sample(assessment: Assessment) -> dict[str, Any]:

@@ -82,11 +82,16 @@ class AuditReport:
     hanging: Finding | None = None  # about Kafka transactions that block the consumers
 
     @property
-    def exit_code(self) -> ExitCode:
-        """Return CRITICAL if an event is missing or consumers are blocked, WARNING if any is unverified."""
-        if self.missing or self.hanging:
+    def outcome(self) -> ExitCode:
+        """CRITICAL if an event is missing, and WARNING if any is unverified or has not been published."""
+        if self.missing:
             return ExitCode.CRITICAL
-        return ExitCode.WARNING if self.unknown or self.waiting or self.gaps else ExitCode.OK
+        is_open = self.unknown or self.waiting or self.dead_letters or self.gaps
+        return ExitCode.WARNING if is_open else ExitCode.OK
+
+    @property
+    def findings(self) -> list[Finding]:
+        return [self.hanging] if self.hanging else []
 
     def document(self) -> dict[str, Any]:
         return {
@@ -96,6 +101,7 @@ class AuditReport:
             "missing_count": self.missing,
             "in_flight": self.in_flight,
             "waiting": self.waiting,
+            "dead_letters": self.dead_letters,
             "superseded": self.superseded,
             "unknown": self.unknown_ids,
             "unknown_count": self.unknown,

@@ -18,7 +18,7 @@ from outbox_connectors.checks import Finding, Severity, value_rules
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.connector.profile import known_losses, protected_overrides
 from outbox_connectors.definition import Capture, Definition
-from outbox_connectors.errors import ExitCode, OutboxError
+from outbox_connectors.errors import OutboxError
 from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
 from outbox_pipeline.connect import heartbeats, offsets
@@ -87,19 +87,9 @@ class Report:
         return checks.worst(list(self.findings))
 
     @property
-    def exit_code(self) -> ExitCode:
-        """The exit code of `outboxctl doctor`.
-
-        The first case that applies decides:
-
-        - 5: there is a critical finding.
-        - 6: one of the pipeline's objects, such as a table or topic, could not be read.
-        - 4: there is a warning.
-        - 0: none of the above.
-        """
-        if self.unreachable and self.severity is not Severity.CRITICAL:
-            return ExitCode.UNREACHABLE
-        return self.severity.exit_code
+    def is_inconclusive(self) -> bool:
+        """Whether an object could not be read, and nothing critical was found in the others."""
+        return bool(self.unreachable) and self.severity is not Severity.CRITICAL
 
     def document(self) -> dict[str, Any]:
         """Return the JSON document that `doctor` and `failover-check` print with --json."""

@@ -29,7 +29,7 @@ import psycopg
 
 from outbox_connectors.connector.ownership import why_no_heartbeat
 from outbox_connectors.definition import Definition, RowPolicy
-from outbox_connectors.errors import ExitCode, Refused
+from outbox_connectors.errors import Refused
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline import provision
 from outbox_pipeline.connect import identity, offsets, registration, restart_guard
@@ -134,12 +134,6 @@ class RecoveryResult:
     report: AuditReport | None
     dead_letters: Mapping[str, str]
     new_fault: str | None = None
-
-    @property
-    def exit_code(self) -> ExitCode:
-        if self.new_fault:
-            return ExitCode.CRITICAL
-        return ExitCode.DIFFERENT if self.report is None else self.report.exit_code
 
     @property
     def instructions(self) -> list[str]:

@@ -23,13 +23,21 @@ STANDSTILLS = ("connector_down", "kafka_not_acking", "slot_missing")
 # Those that explain why a task has not started. Debezium opens or creates its slot before it reports RUNNING.
 _DELAYS_OF_THE_START = ("pinned_by_transaction", "slot_lost", "slot_foreign", "slot_taken", *STANDSTILLS)
 # The warnings by which a table or a feature that the configuration asks for does not work.
-_INCOMPLETE = ("no_such_table", "nothing_captured", "row_security", "missing_privilege")
+_INCOMPLETE = (
+    "missing_privilege",
+    "no_such_table",
+    "not_published",
+    "nothing_captured",
+    "publication_late",
+    "row_security",
+)
 
 
-def incomplete(findings: Sequence[Finding]) -> Finding | None:
-    """Return the first warning that keeps a registration from being a full success, if there is one."""
-    warnings = (finding for finding in findings if finding.severity is Severity.WARNING)
-    return next((one for one in warnings if one.code in _INCOMPLETE and not one.is_precaution), None)
+def is_advice(finding: Finding) -> bool:
+    """Return whether a finding of the review leaves the registration a full success."""
+    if finding.severity is Severity.WARNING:
+        return finding.is_precaution or finding.code not in _INCOMPLETE
+    return finding.severity is Severity.OK
 
 
 def diagnose(

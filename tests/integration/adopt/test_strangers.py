@@ -137,7 +137,8 @@ def test_no_command_runs_the_code_of_a_captured_tables_owner(existing: ExistingO
             "not trusted" in existing.run("--connector", existing.name, "audit", exits=ExitCode.REFUSED).err
         )
         existing.sql("DROP VIEW outboxevent_gap")
-        assert "calls public.trap()" in existing.run("adopt", "--connector", existing.name, "--dry-run").out
+        report = existing.run("adopt", "--connector", existing.name, "--dry-run", exits=ExitCode.CRITICAL)
+        assert "calls public.trap()" in report.out
         refused = existing.run("adopt", "--connector", existing.name, exits=ExitCode.REFUSED)
         assert "calls public.trap()" in refused.err
         existing.run("-f", "outbox.yaml", "status", exits=ExitCode.USAGE)  # there is no file

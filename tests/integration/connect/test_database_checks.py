@@ -279,7 +279,7 @@ def test_every_command_names_the_fault(
     checked.update_every_table()
 
     if LONG or words == FIRST_OF_CODE[code]:
-        unchecked.register("--accept-change", "--dry-run")
+        unchecked.register("--accept-change", "--dry-run", exits=ExitCode.CRITICAL)
         client.put_config(unchecked.servers.name, unchecked.config)
         starts = code in ("no_replica_identity", "not_published", "partition_root", "publication_case")
         until(unchecked.is_streaming if starts else unchecked.has_failed, "the predicted start")
@@ -411,11 +411,11 @@ def test_an_update_is_refused_only_for_what_it_adds(new_connector: NewConnector)
     others = "CREATE TABLE a (n int); CREATE TABLE b (n int)"
     listed = {"table.include.list": "public.orders,public.a,public.b"}
     connector = new_connector(Setup(ORDERS + TAGS + PUBLISHED + others, listed))
-    connector.register("--accept-change")
+    connector.register("--accept-change", exits=ExitCode.CRITICAL)
     connector.await_row()
 
     connector.config["table.include.list"] = "public.orders,public.a"
-    assert critical(connector.register("--dry-run"))
+    assert connector.register(exits=ExitCode.CRITICAL)["applied"]
 
     connector.config["table.include.list"] = "public.orders,public.tag.*"
     connector.follow(connector.register(exits=ExitCode.REFUSED))
@@ -483,7 +483,7 @@ def test_a_transformation_that_fails_on_a_tombstone_is_refused(new_connector: Ne
     cured, forced = new_connector(Setup(ORDERS, transforms)), new_connector(Setup(ORDERS, transforms))
     cured.follow(cured.register(exits=ExitCode.REFUSED))
     cured.register()
-    forced.register("--accept-change")
+    forced.register("--accept-change", exits=ExitCode.CRITICAL)
 
     for connector in (cured, forced):
         until(connector.is_streaming, "streaming")
@@ -553,7 +553,7 @@ def test_a_heartbeat_that_would_fail_the_task_is_refused(new_connector: NewConne
     cured, forced = new_connector(setup), new_connector(setup)
     cured.follow(cured.register(exits=ExitCode.REFUSED))
     cured.register()
-    forced.register("--accept-change")
+    forced.register("--accept-change", exits=ExitCode.CRITICAL)
 
     until(forced.has_failed, "the predicted failure")
     until(lambda: cured.servers.client.tracked_topics(cured.servers.name), "a heartbeat")

@@ -71,7 +71,8 @@ def test_a_publication_that_nobody_creates_is_critical(existing: ExistingOutbox)
     answer = existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.CRITICAL)
     assert "publication dbz_publication does not exist" in answer.err
 
-    accepted = existing.run(*REGISTER, *save(existing.name, config), "--accept-change", "--dry-run")
+    options = (*save(existing.name, config), "--accept-change", "--dry-run")
+    accepted = existing.run(*REGISTER, *options, exits=ExitCode.CRITICAL)
     assert "critical" in accepted.out.splitlines()[0]
 
 
@@ -142,7 +143,7 @@ def test_each_risk_has_its_own_option(
     assert "not shown to be the same server" in refusal
     assert "--accept-change" in refusal
     assert "--force" in existing.run(*update, "--accept-change", exits=ExitCode.REFUSED).err
-    existing.run(*update, "--accept-change", "--force")
+    existing.run(*update, "--accept-change", "--force", exits=ExitCode.CRITICAL)
 
 
 @pytest.mark.slow

@@ -137,7 +137,7 @@ def test_an_application_supplies_the_database_and_the_name(bench: Bench, on_app:
 
     assert listed("list billing:app") == listed("show billing:app") == [own]
     assert listed("list billing:app --consumer shipping") == [other]
-    status = on_app.document(app, "inbox status billing:app")
+    status = on_app.document(app, "inbox status billing:app", 4)
     assert [consumer["consumer"] for consumer in status["consumers"]] == ["billing"]
 
     ((retry,),) = (finding["next_step"]["commands"] for finding in status["findings"])

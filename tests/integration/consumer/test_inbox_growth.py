@@ -86,11 +86,11 @@ def counting_blocks(database: Database, table: str = "inbox") -> Iterator[list[i
     blocks.append(read() - before)
 
 
-def outboxctl(capsys: pytest.CaptureFixture[str], database: Database, *arguments: str) -> str:
+def outboxctl(capsys: pytest.CaptureFixture[str], database: Database, *arguments: str, code: int = 0) -> str:
     with pytest.raises(SystemExit) as caught:
         main([*arguments, "--dsn", from_file(database.conninfo)])
     captured = capsys.readouterr()
-    assert caught.value.code == 0, captured.err
+    assert caught.value.code == code, captured.err
     return captured.out + captured.err
 
 
@@ -180,22 +180,22 @@ def test_status_estimates_what_is_finished_and_counts_the_rest(
         conn.execute("VACUUM ANALYZE inbox, inbox_job")
         sizes = size(conn), size(conn, "inbox_job")
 
-    exact = json.loads(outboxctl(capsys, database, "--json", "inbox", "status"))
+    exact = json.loads(outboxctl(capsys, database, "--json", "inbox", "status", code=4))
     others = {"waiting": 1, "dead_letter": 1, "discarded": 3}
     assert exact["percent_read"] == {"inbox": 100, "jobs": 100}
     assert exact["consumers"][0]["states"] == {"applied": 99_995, **others}
-    assert "about" not in outboxctl(capsys, database, "inbox", "status")
+    assert "about" not in outboxctl(capsys, database, "inbox", "status", code=4)
 
     monkeypatch.setattr(inbox_commands, "MIN_SAMPLE_BLOCKS", 80)
     with counting_blocks(database) as of_inbox, counting_blocks(database, "inbox_job") as of_jobs:
-        sampled = json.loads(outboxctl(capsys, database, "--json", "inbox", "status"))
+        sampled = json.loads(outboxctl(capsys, database, "--json", "inbox", "status", code=4))
     assert of_inbox[0] < sizes[0] / 3
     assert of_jobs[0] < sizes[1] / 3
     assert sampled["consumers"][0]["states"] == {"applied": pytest.approx(100_000, rel=0.3), **others}
     jobs = {state: count["jobs"] for state, count in sampled["queues"][0]["states"].items()}
     assert jobs == {"dead": 1, "ready": 1, "done": pytest.approx(30_000, rel=0.3)}
 
-    text = outboxctl(capsys, database, "inbox", "status")
+    text = outboxctl(capsys, database, "inbox", "status", code=4)
     assert text.count("about ") == 3  # events, applied events, done jobs
     assert "come from a sample of 11% of the inbox" in text
     assert "inbox init" not in text

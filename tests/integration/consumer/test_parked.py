@@ -35,8 +35,8 @@ from support.waiting import until
 PARKED = Parked("billing", "inbox", USUAL, None)
 
 
-def outboxctl(dsn: str, command: str) -> None:
-    assert cli.run([*shlex.split(command), "--dsn", from_file(dsn)], Interruption()) == 0
+def outboxctl(dsn: str, command: str, code: int = 0) -> None:
+    assert cli.run([*shlex.split(command), "--dsn", from_file(dsn)], Interruption()) == code
 
 
 def parking(bench: Bench, faults: dict[int, Exception], **settings: Any) -> Consumer:
@@ -207,9 +207,9 @@ def test_events_that_are_parked_or_dead_are_not_forgotten(bench: Bench) -> None:
 def test_the_commands_of_the_guide(
     bench: Bench, capsys: pytest.CaptureFixture[str], on_app: ApplicationCommands
 ) -> None:
-    def printed(command: str) -> Any:
+    def printed(command: str, code: int = 0) -> Any:
         capsys.readouterr()
-        outboxctl(bench.dsn, f"--json {command}")
+        outboxctl(bench.dsn, f"--json {command}", code)
         return json.loads(capsys.readouterr().out)
 
     with running(parking(bench, {1: LookupError("no such order")})) as app:
@@ -222,7 +222,7 @@ def test_the_commands_of_the_guide(
         assert printed("dead-letters show --parked --max 1")[0]["payload"] == '{"n": 1}'
         assert printed("dead-letters list --parked --consumer mail") == printed("dead-letters list") == []
         assert len(printed("dead-letters discard --parked --dry-run")["discarded"]) == 3
-        status = printed("inbox status")
+        status = printed("inbox status", 4)
         assert ([one["events"] for one in status["parked"]], status["queues"]) == ([3], [])
         (block,) = (
             one for one in pages.blocks(pages.read("how-to/handle-failures")) if "test_parked" in one.mark

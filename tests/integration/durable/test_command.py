@@ -133,11 +133,11 @@ class Program:
         self._dsn = dsn
         self._capsys = capsys
 
-    def __call__(self, *arguments: str) -> str:
+    def __call__(self, *arguments: str, code: int = 0) -> str:
         with pytest.raises(SystemExit) as caught:
             main([*arguments, "--dsn", from_file(self._dsn)])
         captured = self._capsys.readouterr()
-        assert caught.value.code == 0, captured.err
+        assert caught.value.code == code, captured.err
         return captured.out
 
     def dead(self, *filters: str) -> list[int]:
@@ -220,9 +220,9 @@ def test_status_shows_the_queue(jobs_db: JobDatabase, program: Program) -> None:
         )
     with running_workers(durable):
         until(lambda: jobs_db.states() == {"dead": 1, "later": 1})
-        [queue] = json.loads(program("inbox", "status", "--json"))["queues"]
+        [queue] = json.loads(program("inbox", "status", "--json", code=4))["queues"]
         assert (queue["consumer"], queue["workers"]) == ("billing", 1)
         assert {state: n["jobs"] for state, n in queue["states"].items()} == {"dead": 1, "later": 1}
-        text = program("inbox", "status")
+        text = program("inbox", "status", code=4)
     assert "jobs of billing, 1 workers running" in text
     assert "later" in text

@@ -103,7 +103,7 @@ class Project:
             sys.executable, "-m", "django", *arguments, given=given, DJANGO_SETTINGS_MODULE="settings"
         )
         assert done.returncode == code, done.stderr
-        return done.stderr if code else done.stdout
+        return done.stdout if code in (0, 4) else done.stderr
 
     def one(self, query: str) -> tuple[object, ...] | None:
         with self.site.database.connect() as conn:
@@ -227,7 +227,7 @@ def test_inbox_status_names_the_project_s_consumer_in_a_rewind(project: Project)
     (project.folder / "shop.py").write_text(TWO_CONSUMERS)
     project.configure({"CONSUMERS": ["absent:app", "shop:elsewhere", "shop:mail"]})
 
-    findings = json.loads(project.manage("outboxctl", "--json", "inbox", "status"))["findings"]
+    findings = json.loads(project.manage("outboxctl", "--json", "inbox", "status", code=4))["findings"]
     mail, stock = sorted(findings, key=lambda finding: finding["cause"])
     assert "rewind shop:mail --to" in str(mail)
     assert "${APP:" in str(stock)

@@ -47,8 +47,8 @@ class Shop:
     def audit(self, app: object, code: int, inbox: str = "billing:app") -> str:
         return self.on_app(app, f"-f {self.definition_file} audit --settle 0 --inbox {inbox}", code)
 
-    def status(self) -> str:
-        return self.on_app(None, f"inbox status --dsn {from_file(self.bench.dsn)}")
+    def status(self, code: int) -> str:
+        return self.on_app(None, f"inbox status --dsn {from_file(self.bench.dsn)}", code)
 
     def follow(self, app: object, report: str) -> None:
         (command,) = re.findall(r"^ +run: (.*)", report, re.MULTILINE)
@@ -92,7 +92,7 @@ def test_dead_letters_are_reported_until_they_are_retried(shop: Shop) -> None:
     assert f"dead letter {shop.bench.sent[0]}" in report
     assert "password=" not in report
     assert re.search(
-        r"dead_letter: consumer billing has 7 unprocessed events\b.*\s.*The oldest", shop.status()
+        r"dead_letter: consumer billing has 7 unprocessed events\b.*\s.*The oldest", shop.status(4)
     )
 
     assert "inbox rename billing:app --from" in shop.audit(shop.bench.applying("invoicing"), 4)
@@ -101,10 +101,10 @@ def test_dead_letters_are_reported_until_they_are_retried(shop: Shop) -> None:
     assert gauge(app, "outbox_consumer_dead_letters") == []
     with running(app):
         assert until(lambda: gauge(app, "outbox_consumer_dead_letters")) == [7]
-        shop.follow(app, shop.status())
+        shop.follow(app, shop.status(4))
         until(lambda: app.counters.processed == 7 and gauge(app, "outbox_consumer_dead_letters") == [0])
     assert "applied 7" in shop.audit(app, 0)
-    assert "warning" not in shop.status()
+    assert "warning" not in shop.status(0)
     shop.bench.applied_once()
 
 
@@ -125,9 +125,9 @@ def test_a_renamed_type_is_reported_until_its_events_are_read_again(shop: Shop) 
     with running(renamed()) as app:
         assert until(lambda: gauge(app, "outbox_consumer_unknown_types")) == [1]
     assert "missing: 2 events (read without effect)" in shop.audit(app, 5)
-    assert "have a handler now" in shop.status()
+    assert "have a handler now" in shop.status(4)
 
-    shop.follow(app, shop.status())
+    shop.follow(app, shop.status(4))
     assert "waiting: 2 events (not read yet)" in shop.audit(app, 4)
     with running(renamed()) as app:
         until(lambda: app.counters.processed == 2)
@@ -214,7 +214,7 @@ def test_no_offset_passes_an_unknown_type_that_is_not_stored(shop: Shop) -> None
         assert until(lambda: gauge(app, "outbox_consumer_unknown_types")) == [0]
     assert "passed over 1" in shop.audit(app, 0)
     assert "passed over 1" in shop.audit(None, 0, from_file(shop.bench.dsn))
-    assert "Rated" not in shop.status()
+    assert "Rated" not in shop.status(0)
 
 
 def test_only_the_first_start_of_a_name_passes_events_over(shop: Shop) -> None:
@@ -235,10 +235,10 @@ def test_a_halted_consumer_is_reported_until_it_is_rewound(shop: Shop) -> None:
         until(lambda: app.counters.processed == 1)
     shop.bench.run("UPDATE inbox_group SET rewind_to = date_trunc('hour', now())")
 
-    for report in shop.status(), shop.audit(app, 5):
+    for report in shop.status(5), shop.audit(app, 5):
         assert "billing has halted, because its database has lost commits" in report
-    shop.follow(app, shop.status())
-    assert "halted" not in shop.status() + shop.audit(app, 0)
+    shop.follow(app, shop.status(5))
+    assert "halted" not in shop.status(0) + shop.audit(app, 0)
 
 
 def test_an_audit_after_a_split_expects_each_event_at_its_half(shop: Shop) -> None:
@@ -370,7 +370,9 @@ def test_an_event_is_applied_only_when_all_its_webhooks_are_delivered(
     def expect(code: int, counts: str) -> None:
         for named in "billing:app", inbox, f"{inbox} --consumer billing":
             assert f"applied 1  passed over 0  unknown type 0  {counts}" in shop.audit(app, code, named)
-        status = json.loads(shop.on_app(None, f"--json inbox status --dsn {inbox}"))
+        status = json.loads(
+            shop.on_app(None, f"--json inbox status --dsn {inbox}", 4 if "dead letter 1" in counts else 0)
+        )
         assert sum(consumer["states"]["applied"] for consumer in status["consumers"]) == 1
 
     expect(4, "waiting 1  dead letter 1  discarded 0")

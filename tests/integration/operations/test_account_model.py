@@ -206,7 +206,9 @@ class Deployment:
             assert [one["state"] for one in traced["inbox"]] == [state]
 
     def status(self) -> dict[str, Any]:
-        return next(iter(self.run(f"inbox status --dsn {from_file(self.dsn)}")["consumers"]), {})
+        stored = self.ledger.at("parked", "dead_letter", "skipped")
+        code = 4 if any(self.ledger.state(event) in EXIT_CODES for event in stored) else 0
+        return next(iter(self.run(f"inbox status --dsn {from_file(self.dsn)}", code)["consumers"]), {})
 
 
 @pytest.fixture

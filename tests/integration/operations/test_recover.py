@@ -119,7 +119,7 @@ def test_a_row_that_stops_the_connector_is_set_aside(pipeline: Pipeline) -> None
     bad = fail_on_a_colliding_type(pipeline)
     written.write(20)
     done = pipeline.run("--json", "recover")
-    assert done.code == ExitCode.OK, done.err
+    assert done.code == ExitCode.WARNING, done.err
     [dead] = done.document()["dead_letters"]
     assert (dead["id"], "collides with topic" in dead["cause"]) == (bad, True)
     written.write(5)

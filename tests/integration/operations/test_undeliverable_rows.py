@@ -10,7 +10,7 @@ import pytest
 
 from fixtures.provision import Site, overlaid
 from fixtures.relay import Relayed
-from outbox_connectors.errors import OutboxError
+from outbox_connectors.errors import ExitCode, OutboxError
 from outbox_pipeline import outbox, provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import missing_rows
@@ -113,4 +113,5 @@ def test_every_refusal_by_the_broker_is_traced_to_its_row(relayed: Relayed) -> N
         conn.execute("DROP TABLE outbox_relay")
         assert missing_rows.publish_all(Pipeline(conn, relayed.definition, print), "test", since=None) == 0
         assert {one["id"] for one in dead_letters.find(conn, relayed.definition)} == relayed.written.keys()
-    assert "exclude 20 dead letters" in relayed.outboxctl("audit").stderr
+    audited = relayed.outboxctl("audit")
+    assert (audited.returncode, "exclude 20 dead letters" in audited.stderr) == (ExitCode.WARNING, True)

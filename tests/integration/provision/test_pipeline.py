@@ -326,7 +326,7 @@ def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> Non
         silent.settimeout(0)
         with pytest.raises(BlockingIOError):
             silent.accept()
-    assert report.exit_code == 6
+    assert report.is_inconclusive
     [unreachable] = report.unreachable
     assert "no answer to GET /connector-plugins within 0.2 s" in unreachable
 

@@ -133,7 +133,7 @@ def test_prune_believes_the_checkpoint_only_if_the_owner_says_so(by_hand: HandPu
     done = pruned(by_hand)
     assert (done.rows, done.unverified, done.expired) == (2, 2, 2)
     report = audited(by_hand)
-    assert (report.exit_code, report.written, report.unknown) == (0, 2, 0)
+    assert (report.outcome, report.written, report.unknown) == (0, 2, 0)
     with pytest.raises(Refused, match="only the checkpoint says"):
         pruned(by_hand)
     assert pruned(by_hand, expired_too=True).rows == 2

@@ -37,12 +37,13 @@ def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket() -> None:
     [
         (AuditReport(superseded=1, written_off=1, duplicated=1, unexpected=1), ExitCode.OK),
         (AuditReport(unknown=1), ExitCode.WARNING),
+        (AuditReport(dead_letters=1), ExitCode.WARNING),
         (AuditReport(gaps=(Gap("slot_lost", "slot s was lost"),)), ExitCode.WARNING),
         (AuditReport(missing=1, unknown=1), ExitCode.CRITICAL),
     ],
 )
 def test_not_known_is_not_fine(report: AuditReport, code: ExitCode) -> None:
-    assert report.exit_code is code
+    assert report.outcome is code
 
 
 def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:

@@ -59,7 +59,7 @@ def test_on_a_copy_no_other_step_is_printed() -> None:
 
 
 def test_what_was_not_checked_is_never_fine() -> None:
-    assert with_status(Report((), ()), [], ["the bindings"]).exit_code == 6
+    assert with_status(Report((), ()), [], ["the bindings"]).is_inconclusive
 
 
 def test_no_check_of_the_set_up_makes_a_finding_under_the_key_of_a_verdict() -> None:
