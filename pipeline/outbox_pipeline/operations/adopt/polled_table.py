@@ -133,7 +133,7 @@ def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
     unsafe = [
         Finding(
             "poller_position_unknown",
-            Severity.CRITICAL,
+            Severity.WARNING,
             "it is not known which rows the poller has published, so the relay refuses to start",
             NextStep(f"follow {GUIDE}; if a connector reads this table, adopt with --connector NAME instead"),
         )
@@ -141,7 +141,7 @@ def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
     if not topics:
         cause = f"no topic is named like {template}, so consumers would not get the events"
         step = NextStep("set kafka.topic to the name of the poller's topics")
-        unsafe.append(Finding("no_such_topic", Severity.CRITICAL, cause, step))
+        unsafe.append(Finding("no_such_topic", Severity.WARNING, cause, step))
     named = f"column {outbox.column('aggregate_type')}" if template == ANY_TOPIC else ", ".join(topics)
     headers = ", ".join(("id", *(placed.name for placed in headers_of(definition))))
     return AdoptionReport(
