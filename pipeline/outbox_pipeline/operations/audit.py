@@ -94,6 +94,7 @@ class AuditReport:
         return [self.hanging] if self.hanging else []
 
     def document(self) -> dict[str, Any]:
+        not_counted = dict.fromkeys(("duplicated", "unexpected", "dead_letters"))
         return {
             "written": self.written,
             "delivered": self.delivered,
@@ -112,7 +113,7 @@ class AuditReport:
             "pruned": self.pruned,
             "gaps": [gap.document() for gap in self.gaps],
             "hanging_transaction": self.hanging and self.hanging.document(),
-            **({"duplicated": None, "unexpected": None, "limits": self.limits} if self.limits else {}),
+            **({**not_counted, "limits": self.limits} if self.limits else {}),
         }
 
 

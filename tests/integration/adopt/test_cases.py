@@ -49,7 +49,7 @@ def test_only_what_loses_events_is_changed(
             f"--resolve={key}={value}" for key, value in here.items() if f" {key}=VALUE" in refused.err
         ]
 
-    report = existing.adopt(*options)
+    report = existing.adopt(*options, exits=ExitCode.CRITICAL if case == "django" else ExitCode.OK)
 
     definition = loading.load(Path("outbox.yaml"), os.environ)
     assert definition.kafka.topic == topic

@@ -121,7 +121,7 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
         DEBEZIUM_DEFAULT,
         {"table.include.list": "public.outboxevent,public.heartbeat", "errors.tolerance": "all"},
     )
-    existing.adopt("--add-position")
+    existing.adopt("--add-position", exits=ExitCode.CRITICAL)
     existing.run("relay", "--init", "--stripes", "1")
 
     def refusal() -> str:
@@ -135,7 +135,8 @@ def test_the_relay_does_not_replace_a_connector_that_does_more(existing: Existin
     existing.run("destroy", "--yes", exits=ExitCode.REFUSED)
     existing.assert_consumers_saw_no_difference()
 
-    (tolerance,) = (one for one in existing.adopt("--dry-run")["unsafe"] if "tolerance" in one["cause"])
+    unsafe = existing.adopt("--dry-run", exits=ExitCode.CRITICAL)["unsafe"]
+    (tolerance,) = (one for one in unsafe if "tolerance" in one["cause"])
     assert not tolerance["evidence"], "not corrected: the first row of the other table would fail the task"
 
 
