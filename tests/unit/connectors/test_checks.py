@@ -20,7 +20,6 @@ from outbox_connectors.checks import (
 from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.versions import Version
 from outbox_connectors.definition import TopicSpec
-from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
 from outbox_connectors.record import COLUMNS
 from unit.connectors.definitions import definition
@@ -370,11 +369,11 @@ def test_a_topic_with_unreadable_settings_is_reported_as_not_checked() -> None:
     assert (found.code, "hidden" in found.cause) == ("topics_not_checked", True)
 
 
-def test_the_worst_comes_first_and_decides_the_exit_code() -> None:
+def test_the_worst_comes_first() -> None:
     found = check({})
     assert found[0].severity is Severity.CRITICAL
-    assert worst(found).exit_code is ExitCode.CRITICAL
-    assert worst([]).exit_code is ExitCode.OK
+    assert worst(found) is Severity.CRITICAL
+    assert worst([]) is Severity.OK
 
 
 def test_nothing_is_said_of_a_value_that_is_a_secret() -> None:

@@ -12,7 +12,6 @@ from outbox_connectors.checks import Severity, check, renamed_rules, value_rules
 from outbox_connectors.checks.finding_kinds import KINDS, mentioned
 from outbox_connectors.connector.config_view import CapturedTable, TableColumn
 from outbox_connectors.connector.versions import Version
-from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import FindingKind
 
 PACKAGE: Final = Path(value_rules.__file__).parent
@@ -176,7 +175,7 @@ def test_a_difference_has_no_severity_and_an_error_is_no_difference(config: dict
 def test_a_sound_connector_of_another_contract_is_fine() -> None:
     found = check({**BYTES, **EVERY_EVENT_ARRIVES}, debezium=V370, postgres_major=18)
     assert mentioned(found) == ()
-    assert worst(found).exit_code is ExitCode.OK
+    assert worst(found) is Severity.OK
     assert mentioned(found, everything=True) == tuple(found) != ()
 
 
@@ -188,7 +187,7 @@ def test_what_loses_events_stays_critical_whatever_the_contract() -> None:
     found = mentioned(check(config, debezium=V370, postgres_major=18, table=table))
     lost = {one.code for one in found if one.kind is FindingKind.LOSES_EVENTS}
     assert {"errors_tolerance", "slot_drop_on_stop", "value_converter"} <= lost
-    assert worst(list(found)).exit_code is ExitCode.CRITICAL
+    assert worst(list(found)) is Severity.CRITICAL
 
 
 def test_only_a_value_above_the_default_of_debezium_is_slow() -> None:
