@@ -953,6 +953,94 @@ tests:
             exp_annotations:
               summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
               runbook: outboxctl runbook OutboxDeliveryStopped
+  - name: OutboxDeliveryStopped keeps quiet if only the watch cannot reach Kafka
+    interval: 1m
+    input_series:
+      - series: 'outbox_verdict{pipeline="shop", key="kafka_unreachable"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="kafka_unreachable"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="connector_down"}'
+        values: '0x30'
+      - series: 'outbox_finding{pipeline="shop", key="kafka_not_acking"}'
+        values: '0x30'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OutboxDeliveryStopped
+        exp_alerts: []
+  - name: OutboxDeliveryStopped fires if Kafka cannot be reached and the slot has no reader
+    interval: 1m
+    input_series:
+      - series: 'outbox_verdict{pipeline="shop", key="kafka_unreachable"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="kafka_unreachable"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="connector_down"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="kafka_not_acking"}'
+        values: '0x30'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OutboxDeliveryStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, pipeline: shop}
+            exp_annotations:
+              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              runbook: outboxctl runbook OutboxDeliveryStopped
+  - name: OutboxDeliveryStopped keeps quiet if PostgreSQL rejects the watch's password
+    interval: 1m
+    input_series:
+      - series: 'outbox_verdict{pipeline="shop", key="postgres_unreachable"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="postgres_unreachable"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OutboxDeliveryStopped
+        exp_alerts: []
+  - name: OutboxDeliveryStopped fires if PostgreSQL is down
+    interval: 1m
+    input_series:
+      - series: 'outbox_verdict{pipeline="shop", key="postgres_unreachable"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="postgres_unreachable"}'
+        values: '1 1 2x28'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OutboxDeliveryStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, pipeline: shop}
+            exp_annotations:
+              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              runbook: outboxctl runbook OutboxDeliveryStopped
+  - name: OutboxDeliveryStopped keeps quiet for a slot that was created without failover
+    interval: 1m
+    input_series:
+      - series: 'outbox_verdict{pipeline="shop", key="failover_not_ready"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="failover_not_ready"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OutboxDeliveryStopped
+        exp_alerts: []
+  - name: OutboxDeliveryStopped fires if the slot waits for a standby
+    interval: 1m
+    input_series:
+      - series: 'outbox_verdict{pipeline="shop", key="failover_not_ready"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="failover_not_ready"}'
+        values: '1x30'
+      - series: 'outbox_finding{pipeline="shop", key="kafka_not_acking"}'
+        values: '1x30'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OutboxDeliveryStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, pipeline: shop}
+            exp_annotations:
+              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxEventsAtRisk leaves other pipelines alone
     interval: 1m
     input_series:

@@ -30,7 +30,6 @@ _NAMES: Final = ("slot.name", "topic.prefix")
 _INCLUDED: Final = "table.include.list"
 _SKIPPED: Final = "skipped.operations"
 _LIST: Final = re.compile(r"(?:schema|table|column)\.(?:include|exclude)\.list")
-_ERROR_HANDLING: Final = ("event.converting.failure.handling.mode", "event.processing.failure.handling.mode")
 _NEWEST: Final = FIXES_COPY_PAGES
 
 
@@ -137,12 +136,11 @@ def _property_drifts(
 def _corrected_by_adoption(keys: list[str], live: Mapping[str, str]) -> tuple[str, ...]:
     """Return the properties whose drift does not count as misrouting on an adopted connector.
 
-    It may have run with them for years, and `apply` corrects them. They are the modes of error handling and,
-    if the connector has no predicate at all, the predicate's properties among `keys`. Without any predicate
-    every event is routed; `apply` adds the predicate along with the heartbeats.
+    If the connector has no predicate at all, these are the predicate's properties among `keys`. Without any
+    predicate every event is routed; `apply` adds the predicate along with the heartbeats.
     """
     routes_all = not any("predicate" in key for key in live)
-    return (*_ERROR_HANDLING, *(key for key in keys if routes_all and "predicate" in key))
+    return tuple(key for key in keys if routes_all and "predicate" in key)
 
 
 def _filter_drifts(live: Mapping[str, str], wanted: Mapping[str, str]) -> Iterator[Drift]:

@@ -142,7 +142,6 @@
 - key: errors.tolerance
   value: none
   protects: true
-  routes: true
   why: With errors.tolerance=all, a row that cannot be routed, converted or produced is dropped, while the connector stays RUNNING.
 - key: errors.max.retries
   value: "30"
@@ -162,12 +161,10 @@
 - key: event.processing.failure.handling.mode
   value: fail
   protects: true
-  routes: true
   why: The other values, warn and skip, lose the event.
 - key: event.converting.failure.handling.mode
   value: fail
   protects: true
-  routes: true
   why: The default turns a value that cannot be converted into NULL, so a payload becomes a tombstone.
 
 # -- speed and memory --

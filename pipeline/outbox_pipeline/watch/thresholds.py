@@ -8,6 +8,7 @@ from outbox_connectors.definition import WatchSection
 from outbox_pipeline.servers.postgres.catalog import PINNED_SECONDS
 
 MIB = 1024 * 1024
+USUAL_HEARTBEAT_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,8 @@ class Thresholds:
     stalled_critical: float = 300.0
     # A healthy connector confirms after each offset flush: Connect's default is every 60 s.
     stuck: float = 90.0
+    # How much longer than usual a heartbeat may take, because watch.heartbeat_interval is longer.
+    heartbeat_pause: float = 0.0
     # A silent client counts as frozen after this time, or after half of wal_sender_timeout if that is longer.
     frozen: float = 30.0
     # An idle server writes this much WAL by itself; a slot that is no further behind has caught up.
@@ -57,7 +60,9 @@ class Thresholds:
 def thresholds_of(watch: WatchSection, interval_seconds: float = 0.0) -> Thresholds:
     """Return the thresholds for the definition's `watch` section and the interval between two looks."""
     default = Thresholds()
+    heartbeat_seconds = watch.heartbeat_interval.total_seconds() if watch.heartbeat_interval else 0.0
     return Thresholds(
+        heartbeat_pause=max(0.0, heartbeat_seconds - USUAL_HEARTBEAT_SECONDS),
         comparison_current=default.comparison_current + 2 * interval_seconds,
         reconciliation_stale=default.reconciliation_stale + 2 * interval_seconds,
         warn_left=watch.warn_left.total_seconds(),

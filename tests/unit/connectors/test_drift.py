@@ -34,7 +34,7 @@ def test_what_apply_renders_for_any_version_is_no_drift(version: Version, interv
         ("transforms.outbox.route.topic.replacement", "elsewhere.${routedByValue}", True),
         ("transforms.outbox.route.by.field", "event_type", True),
         ("predicates.isOutbox.pattern", "nothing", True),
-        ("errors.tolerance", "all", True),
+        ("errors.tolerance", "all", False),
         ("snapshot.mode", "initial", False),
         ("plugin.name", "decoderbufs", False),
         ("message.prefix.exclude.list", "theirs", False),

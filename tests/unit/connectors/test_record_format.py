@@ -53,11 +53,13 @@ def test_preserved_properties_are_stored_as_they_were_and_read_as_what_they_stan
         preserved_properties.to_store(rendered, preserve, {})
 
 
-@pytest.mark.parametrize("key", ["errors.tolerance", "transforms.router.route.topic.replacement"])
-def test_a_default_that_an_adopted_connector_loses_is_drift(key: str) -> None:
+@pytest.mark.parametrize(
+    ("key", "routes"), [("errors.tolerance", False), ("transforms.router.route.topic.replacement", True)]
+)
+def test_a_default_that_an_adopted_connector_loses_is_drift(key: str, routes: bool) -> None:
     rendered = render_for_oldest(ADOPTED)
     assert (drift(ADOPTED, rendered, 18), deviations(rendered, ADOPTED)) == ((), ())
-    assert [(one.key, one.routes) for one in drift(ADOPTED, {**rendered, key: "all"}, 18)] == [(key, True)]
+    assert [(one.key, one.routes) for one in drift(ADOPTED, {**rendered, key: "all"}, 18)] == [(key, routes)]
 
 
 @pytest.mark.parametrize(

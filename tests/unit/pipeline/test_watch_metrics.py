@@ -185,7 +185,7 @@ def test_every_rule_has_a_test_that_fires_keeps_quiet_and_vanishes_and_a_runbook
 def test_every_key_has_an_alert_or_is_fine() -> None:
     watched = set()
     for alert, expr in rules(alerting.OWN).items():
-        for operator, pattern in re.findall(r'key(=~|=|!~)"(.*?)"', expr):
+        for operator, pattern in re.findall(r'key(=~|=|!~)"(.*?)"', expr.partition(" unless ")[0]):
             keys = [key for key in declared() if (key in pattern.split("|")) != (operator == "!~")]
             assert keys == alerting.verdicts_of(alert)
             watched |= set(keys)

@@ -188,8 +188,8 @@ def test_a_short_pause_is_no_dead_sink() -> None:
     assert verdict(*growing(60)).key != "kafka_not_acking"
 
 
-def test_kafka_gone_makes_a_dead_sink_certain_at_once() -> None:
-    answer = verdict(*(replace(s, kafka=KAFKA_GONE) for s in growing(20)))
+def test_kafka_gone_is_named_as_the_cause_of_a_dead_sink() -> None:
+    answer = verdict(*(replace(s, kafka=KAFKA_GONE) for s in growing(180)))
     assert (answer.key, answer.severity) == ("kafka_not_acking", Severity.WARNING)
     assert "connection refused" in answer.cause
     assert "kafka_unreachable" in outranked(answer)

@@ -39,7 +39,7 @@ _END_SESSION = (
 _APPLICATION = "driver.ApplicationName"  # passed on to the JDBC driver
 _PLUGIN_OF_DEBEZIUM = "decoderbufs"  # Debezium's default for plugin.name
 _SNAPSHOTS_WITHOUT_OFFSET = frozenset({"initial", "always", "when_needed", "initial_only"})
-_UNCHECKED = frozenset({"trust_slot", "trust_greater_lsn"})
+FOLLOW_THE_SLOT = frozenset({"trust_slot", "trust_greater_lsn"})
 
 UNFINISHED_OFFSET = 1  # marks an unfinished recovery: an LSN that no slot can start from
 
@@ -245,7 +245,7 @@ def _findings(state: SlotAndOffset) -> Iterator[Finding]:
 
 def _missing(state: SlotAndOffset) -> Finding:
     has_offset = state.offset is not None
-    if has_offset and state.mismatch_strategy not in _UNCHECKED:
+    if has_offset and state.mismatch_strategy not in FOLLOW_THE_SLOT:
         effect = "but an offset is stored: the connector fails at its start with 'no longer available'"
     else:
         effect = (

@@ -11,6 +11,7 @@ sum of the end offsets of the publisher's topics.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 from outbox_pipeline.watch.estimates.waiting_rows import report_delay
 from outbox_pipeline.watch.past.points import Point
@@ -30,6 +31,30 @@ def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: fl
         return None
     gain = drain_rate - (wal_rate or 0.0)
     return undelivered / gain if gain > 0 else None
+
+
+def share_left_behind(points: Sequence[Point], sent: int | None, thresholds: Thresholds) -> float | None:
+    """Return the share of new WAL by which a steadily too slow connector falls behind; otherwise None.
+
+    Only samples in which the slot has just advanced are compared, because the backlog of any connector grows
+    between two offset flushes. At each of the last two such samples, the connector must have been more than
+    `thresholds.stuck` seconds behind. `sent` is the position up to which the server has sent WAL, if known.
+    """
+    if sent is not None and (points[-1].wal or 0) - sent < thresholds.quiet_bytes:
+        return None
+
+    known = [(p.at, p.wal, p.confirmed) for p in points if p.wal is not None and p.confirmed is not None]
+    advances: list[tuple[float, int, int]] = []  # newest first
+    for (at, wal, confirmed), (_, _, confirmed_before) in pairwise(reversed(known)):
+        if confirmed > confirmed_before and (not advances or advances[-1][0] - at >= thresholds.stuck):
+            advances.append((at, wal, confirmed))
+    if len(advances) < 3:
+        return None
+
+    (_, wal, confirmed), (_, earlier_wal, earlier_confirmed), (_, earliest_wal, _) = advances[:3]
+    written, drained = wal - earlier_wal, confirmed - earlier_confirmed
+    was_behind = confirmed < earlier_wal and earlier_confirmed < earliest_wal
+    return 1 - drained / written if was_behind and drained < written else None
 
 
 def by_rows(

@@ -14,7 +14,13 @@ from outbox_pipeline.servers.kafka.unread_records import COUNTED, Unread
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Sender, Slot
 from outbox_pipeline.watch.estimates import catch_up
 from outbox_pipeline.watch.estimates.forecast import Rates, forecasts, rates_of
-from outbox_pipeline.watch.estimates.pins import left_of, other_slot, pin_of, stalled_seconds
+from outbox_pipeline.watch.estimates.pins import (
+    left_of,
+    left_while_behind,
+    other_slot,
+    pin_of,
+    stalled_seconds,
+)
 from outbox_pipeline.watch.estimates.waiting_rows import WaitingRows, report_delay, waiting_rows
 from outbox_pipeline.watch.past.arrivals import Arrivals
 from outbox_pipeline.watch.past.history import History, comparable, since_replacement
@@ -97,6 +103,7 @@ class Facts:
     offset_still: float | None  # since the stored offset last moved; None unless it did after the slot
     groups: tuple[GroupFacts, ...]
     eta: float | None  # seconds until the consumer has caught up; None: it is not seen to catch up
+    falls_behind: bool  # the slot advances, but for minutes more slowly than WAL is written
     will_be_gone: bool  # the backlog will be gone long before the slot is lost or the disk is full
     left: SecondsLeft | None  # while WAL piles up: the nearest forecast
     pin: OpenTransaction | None  # the server's oldest writer, if it may be old enough to blame; see `pin_of`
@@ -149,6 +156,16 @@ class Facts:
         known = [(point.at, point.produced) for point in self.points if point.produced is not None]
         recently = self.sample.at - self.thresholds.stuck
         return any(at >= recently and after > before for (_, before), (at, after) in pairwise(known))
+
+    @property
+    def unacknowledged_seconds(self) -> float:
+        """For how long the connector has confirmed nothing, although events or heartbeats were waiting."""
+        without_heartbeat = min(self.confirmed_still, self.heartbeat_sender_seconds)
+        waited = max(without_heartbeat - self.thresholds.heartbeat_pause, self.waiting.seconds)
+        # Only the time of the present session counts, but the server's flush lag may show a longer wait.
+        stalled = max(min(waited, self.session_seconds), self.waiting.flush_lag)
+        # Debezium confirms to the slot only with the next record, so a stored offset is more accurate.
+        return stalled if self.offset_still is None else min(stalled, self.offset_still)
 
     def has_piled_up(self, position: int) -> bool:
         """Return whether `thresholds.quiet_bytes` or more of WAL lie beyond the LSN `position`.
@@ -247,17 +264,15 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
     pin = pin_of(points, slot, postgres, kept, wal_rate, reserve, thresholds) if slot and postgres else None
     restart_still = stalled_seconds(points, slot, kept, wal_rate) if slot else 0.0
     left = left_of(points, slot, kept, reserve, pin, restart_still, thresholds)
+    share_behind = catch_up.share_left_behind(points, sender.sent_lsn, thresholds) if sender else None
+    left = left or left_while_behind(reserve, share_behind)
 
     # Measure the backlog, and estimate when the connector will have caught up.
     unconfirmed = unconfirmed_bytes(postgres, slot)
     undelivered = _undelivered(unconfirmed, present)
-    in_delivery = catch_up.rows_in_delivery(points, sample.at - confirmed_still, thresholds)
-    produced_rate = rate(points, lambda p: p.produced)
-    fresh = confirmed_still < thresholds.stuck or in_delivery > 0
-    eta = catch_up.catch_up_seconds(
-        catch_up.by_positions(undelivered, drain_rate, wal_rate),
-        catch_up.by_rows(points, unconfirmed, max(waiting.written, in_delivery), produced_rate, fresh=fresh),
-    )
+    by_positions = catch_up.by_positions(undelivered, drain_rate, wal_rate)
+    by_rows = _eta_by_rows(points, unconfirmed, waiting, confirmed_still, thresholds)
+    eta = None if share_behind else catch_up.catch_up_seconds(by_positions, by_rows)
 
     return Facts(
         sample=sample,
@@ -284,6 +299,7 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         offset_still=None if offset_moved_at is None else sample.at - offset_moved_at,
         groups=_groups(sample, points),
         eta=eta,
+        falls_behind=bool(share_behind),
         will_be_gone=_will_be_gone(points, slot, eta, left),
         left=left,
         pin=pin,
@@ -291,6 +307,21 @@ def facts_of(history: History, sample: Sample, thresholds: Thresholds) -> Facts:
         reserve=reserve,
         arrivals=history.arrivals,
     )
+
+
+def _eta_by_rows(
+    points: Sequence[Point],
+    unconfirmed: int | None,
+    waiting: WaitingRows,
+    confirmed_still: float,
+    thresholds: Thresholds,
+) -> float | None:
+    """Estimate from the counts of rows and records when the connector will have caught up."""
+    in_delivery = catch_up.rows_in_delivery(points, points[-1].at - confirmed_still, thresholds)
+    produced_rate = rate(points, lambda p: p.produced)
+    fresh = confirmed_still < thresholds.stuck or in_delivery > 0
+    rows = max(waiting.written, in_delivery)
+    return catch_up.by_rows(points, unconfirmed, rows, produced_rate, fresh=fresh)
 
 
 def _waiting(

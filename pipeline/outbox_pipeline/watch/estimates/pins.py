@@ -11,6 +11,7 @@ the disk is nearly full.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from statistics import median
 
@@ -173,6 +174,15 @@ def left_of(
     if retained < harmless_bytes and slot.wal_status == "reserved":
         return None
     return end if stalled >= stalled_limit(points, stalled, end) else None
+
+
+def left_while_behind(ends: Sequence[SecondsLeft], share: float | None) -> SecondsLeft | None:
+    """Return the time left for a slot that advances, but keeps `share` of the WAL that is written."""
+    end = nearest(ends)
+    if end is None or share is None:
+        return None
+    earliest, expected = (seconds and seconds / share for seconds in (end.earliest, end.expected))
+    return replace(end, earliest=earliest, expected=expected)
 
 
 def other_slot(

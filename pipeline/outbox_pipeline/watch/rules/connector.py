@@ -271,7 +271,7 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
         f"connector {facts.names.connector} {words}, so nothing is delivered",
         RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
-        stalled=down_seconds(facts),  # never below connector_down, which it explains
+        stalled=max(down_seconds(facts), facts.unacknowledged_seconds),  # never below what it explains
         details=wal_figures(facts),
     )
 
@@ -442,7 +442,7 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
         f"{duration(restarts.seconds)}, {progress}; {why}",
         step,
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
-        stalled=facts.confirmed_still,
+        stalled=min(facts.confirmed_still, restarts.seconds),
         details=wal_figures(facts),
     )
 

@@ -90,7 +90,10 @@ def group_stopped(facts: Facts) -> Diagnosis | None:
     problem = _why_stopped(facts, group)
     age = f", and the oldest is {duration(group.lag_seconds)} old" if group.lag_seconds else ""
     if not group.group.members:
-        step = NextStep("start the consumer. If it exited unexpectedly, check its log for the reason")
+        step = NextStep(
+            "start the consumer. If it exited unexpectedly, check its log for the reason. If it runs on a "
+            "schedule, remove it from watch.groups"
+        )
     elif group.stuck is not None:
         step = _look_at_record(facts, group.stuck)
     else:
@@ -154,7 +157,9 @@ def _why_stopped(facts: Facts, group: GroupFacts) -> str:
     if group.lag == 0:
         return ""
     if group.group.state.upper() in GONE or group.group.members == 0:
-        return "has no running consumer" if group.group.committed else "has never read anything"
+        if group.group.committed:
+            return "has no running consumer"
+        return "has never read anything, or has been down for so long that Kafka deleted its offsets"
 
     stalled = group.still_seconds >= facts.thresholds.group_stopped
     if stalled and (group.lag_seconds is None or group.lag_seconds >= facts.thresholds.group_stopped):

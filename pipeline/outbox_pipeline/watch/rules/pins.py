@@ -192,8 +192,9 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
         explanation = "Likely cause: " + "; or ".join(cause for cause, _ in causes)
         _, step = causes[0]
 
+    progress = "is falling behind" if facts.falls_behind else "is not advancing"
     return Diagnosis(
-        f"slot {slot.name} is not advancing, and its WAL is approaching the limit. {explanation}",
+        f"slot {slot.name} {progress}, and its WAL is approaching the limit. {explanation}",
         step,
         evidence={"retained": facts.retained, "wal_rate": facts.wal_rate, "end": left.end.value},
         severity=severity,
@@ -204,7 +205,9 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
 def time_running_out_severity(facts: Facts) -> Severity:
     """Return the severity of `time_running_out`, which is OK if that verdict does not apply."""
     slot, left = facts.slot, facts.left
-    if slot is None or left is None or facts.will_be_gone or _awaits_next_flush(facts, slot, left):
+    if slot is None or left is None or facts.will_be_gone:
+        return Severity.OK
+    if not facts.falls_behind and _awaits_next_flush(facts, slot, left):
         return Severity.OK
     return urgency(facts, Severity.OK)
 
@@ -265,6 +268,9 @@ def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tupl
         yield slot_title(facts.other), look_at_slot(facts.other)
     if not slot.active:
         yield "nothing is reading the slot", look_at_connector("find out why the connector is not running")
+    elif facts.falls_behind:
+        advice = "pause bulk writes, or make the slot's consumer faster. A restart will not help"
+        yield "changes are written faster than they are delivered", NextStep(advice)
     elif facts.unconfirmed:
         eta = facts.eta
         when = f" (catching up would take {duration(eta)} at the present rate)" if eta is not None else ""

@@ -80,7 +80,11 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     if relay is None:
         return None
     if relay.switching:
-        return Diagnosis("another process is switching the outbox to the connector", severity=Severity.OK)
+        cause = "another process is switching the outbox to the connector"
+        if (relay.oldest_free_seconds or 0.0) < facts.thresholds.relay_behind:
+            return Diagnosis(cause, severity=Severity.OK)
+        step = NextStep("wait for the switch. If its process hangs, stop it and run the switch again")
+        return Diagnosis(cause, step, severity=Severity.WARNING, details=(_backlog(relay),))
 
     # `switch_begun` is set only by a switch to the connector.
     if relay.switch_begun and facts.slot is not None:
@@ -246,7 +250,10 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
 )
 def relay_behind(facts: Facts) -> Diagnosis | None:
-    """Report running workers whose oldest publishable row has waited for `thresholds.relay_behind`."""
+    """Report running workers whose oldest publishable row has waited for `thresholds.relay_behind`.
+
+    A row's age comes from occurred_at, which the writer may set. While records arrive, this is a warning.
+    """
     relay = seen(facts)
     if relay is None or not relayed(facts) or not relay.workers:
         return None
@@ -259,7 +266,7 @@ def relay_behind(facts: Facts) -> Diagnosis | None:
         f"the relay is running, but the oldest publishable event is {duration(oldest_seconds)} old: {why}",
         step,
         evidence={"oldest_free_seconds": oldest_seconds, "workers": relay.workers, "stripes": relay.stripes},
-        severity=severity_by_wait(facts, relay),
+        severity=Severity.WARNING if facts.records_arrive else severity_by_wait(facts, relay),
     )
 
 
@@ -290,10 +297,12 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
             incoming = f"the outbox receives {number(facts.insert_rate)} rows/s and "
         return (
             f"{incoming}Kafka receives {number(records_per_second)} records/s "
-            f"{figures.measured(facts.rate_seconds)}",
+            f"{figures.measured(facts.rate_seconds)}. Either events are late, or they are written with an "
+            "earlier occurred_at",
             NextStep(
                 "check the relay's log, because one topic or stripe may be failing. If none is, start "
-                "another relay process. The processes share the stripes automatically",
+                "another relay process. The processes share the stripes automatically. If the events are "
+                "backdated, this warning clears when the last one is published",
                 (START,),
             ),
         )
@@ -382,7 +391,7 @@ def in_order(facts: Facts) -> Finding:
     relay = seen(facts)
     if relay is None:
         cause = "this server is a standby, so it cannot show whether the relay is publishing on the primary"
-        return Finding("unverified", Severity.OK, cause, NextStep("connect to the primary instead"))
+        return Finding("unverified", Severity.WARNING, cause, NextStep("connect to the primary instead"))
 
     workers = count(relay.workers, "worker")
     if relay.stripes is not None:

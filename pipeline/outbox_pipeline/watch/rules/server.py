@@ -18,6 +18,7 @@ from outbox_pipeline.watch.rules import (
     since,
     slot_title,
 )
+from outbox_pipeline.watch.rules.connector import connector_down, down_seconds
 from outbox_pipeline.watch.rules.figures import disk_figures, wal_figures
 from outbox_pipeline.watch.rules.next_steps import (
     change_setting,
@@ -47,17 +48,21 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     effect=Effect.UNVERIFIED,
 )
 def postgres_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that PostgreSQL did not answer: as a warning at once, as critical once that has lasted."""
+    """Report that PostgreSQL did not answer: as a warning at once, as critical once that has lasted.
+
+    It stays a warning if the server rejects this client, or if records still arrive in Kafka.
+    """
     unreachable = facts.sample.postgres
     if not isinstance(unreachable, UnreachableSource):
         return None
 
     seconds = facts.unreachable_seconds("postgres")
+    is_down = seconds >= facts.thresholds.stuck and not unreachable.refused and not facts.records_arrive
     subject = "outbox" if facts.names.destination.only_relay else "slot"
     return Diagnosis(
         f"{unreachable.reason}{since(seconds)}. As a result, the state of the {subject} is unknown",
         NextStep(unreachable.remedy or "check that PostgreSQL is running"),
-        severity=Severity.CRITICAL if seconds >= facts.thresholds.stuck else Severity.WARNING,
+        severity=Severity.CRITICAL if is_down else Severity.WARNING,
     )
 
 
@@ -75,7 +80,8 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     """Report that this process cannot reach Kafka, and what is known about delivery meanwhile.
 
-    A single failed sample is not always enough; see `Facts.unreachable`.
+    A single failed sample is not always enough; see `Facts.unreachable`. The duration alone never makes this
+    critical. If the connector holds the slot and data waits, `kafka_not_acking` reports the standstill.
     """
     unreachable = facts.unreachable("kafka")
     if unreachable is None:
@@ -89,13 +95,15 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     elif isinstance(facts.sample.connect, UnreachableSource):
         effect = "Kafka is unreachable, so Kafka Connect cannot deliver events or respond to requests"
     else:
-        effect = "Kafka is unreachable, so nothing can be delivered"
+        effect = (
+            "either the brokers are down and nothing is delivered, or only this machine cannot reach them"
+        )
 
     return Diagnosis(
         f"{effect}: {unreachable.reason}{since(seconds)}",
         NextStep(unreachable.remedy or "start the brokers; the connector resumes automatically"),
         evidence={"seconds": seconds},
-        stalled=seconds,  # makes the finding critical if this lasts, or if little time is left
+        stalled=down_seconds(facts) if connector_down(facts) else 0.0,  # never below what it explains
         details=wal_figures(facts),
     )
 
@@ -103,9 +111,9 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 def still_delivers(facts: Facts) -> bool:
     """Return whether the connector is still delivering, although this process cannot reach Kafka.
 
-    The evidence is that the slot has advanced more than ACKNOWLEDGED_SECONDS after the outage began.
+    The evidence is that the slot has advanced lately, and more than ACKNOWLEDGED_SECONDS into the outage.
     """
-    if facts.slot is None:
+    if facts.slot is None or facts.confirmed_still >= facts.thresholds.stuck:
         return False
     return facts.confirmed_still + ACKNOWLEDGED_SECONDS < facts.unreachable_seconds("kafka")
 
@@ -429,8 +437,9 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     "slot",
     "The slot is not ready for a failover",
     Severity.WARNING,
-    precedence=700,
+    precedence=570,
     setups=Setup.ANY_SLOT,
+    alerts=("OutboxDeliveryStopped", "OutboxHousekeeping"),
 )
 def failover_not_ready(facts: Facts) -> Diagnosis | None:
     """Report that the slot would be missing or unusable after a failover, or waits for an absent standby.

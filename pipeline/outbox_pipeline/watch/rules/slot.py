@@ -16,6 +16,7 @@ from outbox_pipeline.servers.postgres import catalog, lsn, shard_layout
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import (
     APPLY,
+    FOLLOW_THE_SLOT,
     RECOVER,
     RECOVERY,
     SET_UP,
@@ -35,7 +36,12 @@ from outbox_pipeline.watch.rules.next_steps import (
     quoted,
     table,
 )
-from outbox_pipeline.watch.rules.slot_and_offset import confirmed_before, position, seen_before
+from outbox_pipeline.watch.rules.slot_and_offset import (
+    confirmed_before,
+    position,
+    reader_passed_offset,
+    seen_before,
+)
 from outbox_pipeline.watch.sources.sample import PostgresSample, ServerSettings, WatchedNames
 
 _TABLES_WITH_COLUMN = "SELECT table_schema, table_name FROM information_schema.columns WHERE column_name = $1"
@@ -412,6 +418,19 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     # An unfinished recovery has stored this mark. It is no position, so there is no distance to tell.
     if connect.offset_lsn == UNFINISHED_OFFSET:
         return finding
+
+    strategy = (connect.config or {}).get("offset.mismatch.strategy")
+    if strategy in FOLLOW_THE_SLOT and reader_passed_offset(facts):
+        return Diagnosis(
+            f"slot {slot.name} is ahead of the stored offset, which offset.mismatch.strategy={strategy} "
+            "allows. Either the connector has confirmed WAL without changes, which is harmless, or the slot "
+            "was recreated or read by another consumer, and changes were skipped",
+            NextStep(
+                "configure a heartbeat, which keeps the stored offset current. If the slot was recreated or "
+                f"read by another consumer, {finding.next_step.advice}"
+            ),
+            severity=Severity.WARNING,
+        )
 
     confirmed = confirmed_before(facts)
     if confirmed is None:

@@ -29,7 +29,7 @@ from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.pins import time_running_out_severity
 from outbox_pipeline.watch.rules.server import still_delivers
-from outbox_pipeline.watch.rules.slot_and_offset import offset_unknown
+from outbox_pipeline.watch.rules.slot_and_offset import offset_unknown, snapshot_session
 
 _RESTART_WORKER = "perform the check described in this verdict's runbook, then restart the worker"
 LET_CONNECT_CREATE = (
@@ -56,10 +56,13 @@ _CHECK_KAFKA = NextStep(
 def kafka_not_acking(facts: Facts) -> Diagnosis | None:
     """Report a connector that reads the slot, but confirms nothing although data is waiting.
 
-    Normally this must have lasted for `thresholds.stuck` seconds, but not if the brokers cannot be reached.
-    A missing topic can be reported even before any data waits for it. A frozen connector is left to
-    `connector_frozen`.
+    This must have lasted for `thresholds.stuck` seconds, and so must a snapshot that delivers nothing. A
+    missing topic can be reported before any data waits for it. `connector_frozen` reports a frozen connector.
     """
+    if snapshot := snapshot_session(facts):
+        is_overdue = (snapshot.seconds or facts.confirmed_still) >= facts.thresholds.stuck
+        return (_topic_not_created(facts) or _snapshot_unsent(facts)) if is_overdue else None
+
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
         return None
@@ -69,10 +72,12 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
         return None  # there is nothing to acknowledge
 
     outage = facts.unreachable("kafka")
-    stalled = unacknowledged_seconds(facts)
+    stalled = facts.unacknowledged_seconds
     if outage is not None and not outage.refused:  # brokers that reject this client are running
         if still_delivers(facts) or not facts.unconfirmed:
             return None  # unreachable only from here, or nothing to deliver
+        if stalled < facts.thresholds.stuck:
+            return None  # too early to tell, which `kafka_unreachable` says
         reason = f"Kafka is unreachable: {outage.reason}"
         step = NextStep("start the brokers; the connector resumes automatically")
     else:
@@ -138,7 +143,7 @@ def _topic_missing(facts: Facts) -> Diagnosis | None:
         return None
 
     others = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
-    stalled = unacknowledged_seconds(facts)
+    stalled = facts.unacknowledged_seconds
     waits = f". The connector has confirmed nothing for {duration(stalled)}" if stalled >= 1 else ""
     return Diagnosis(
         f"topic {missing[0]}{others} does not exist. The next event for this topic will block Connect's "
@@ -169,7 +174,7 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
     # A table's topic is needed by the initial snapshot, and after that only by a change.
     no_offset = connect.offset_known and connect.offset_lsn is None
     in_snapshot = no_offset and view.get("snapshot.mode", "initial") == "initial"
-    is_stalled = bool(facts.waiting.count) and unacknowledged_seconds(facts) >= facts.thresholds.stuck
+    is_stalled = bool(facts.waiting.count) and facts.unacknowledged_seconds >= facts.thresholds.stuck
     needed = facts.missing_table_topics(only_with_rows=True) if in_snapshot or is_stalled else []
     return uncreated_topics(facts, needed)
 
@@ -192,7 +197,7 @@ def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None
         "producer will wait forever, which blocks all later changes",
         NextStep(f"create each missing topic, or {LET_CONNECT_CREATE}"),
         evidence={"missing_topics": missing},
-        stalled=unacknowledged_seconds(facts),
+        stalled=facts.unacknowledged_seconds,
         details=wal_figures(facts),
     )
 
@@ -200,7 +205,7 @@ def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None
 def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
     """Report a connector that takes a snapshot and has written no record, although its tables have rows.
 
-    The caller has seen that the slot is being read, so the snapshot is over. Connect lists a topic as soon as
+    The caller has seen that the snapshot is over, or has run for a while. Connect lists a topic as soon as
     Kafka has acknowledged a record for it (KIP-558), so this rule does not need Kafka's address.
     """
     connect = facts.connect
@@ -229,7 +234,7 @@ def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
     return Diagnosis(
         f"the connector has written no records, although there are rows in {some_of(unsent)}. {reason}",
         step,
-        stalled=unacknowledged_seconds(facts),
+        stalled=facts.unacknowledged_seconds,
         details=wal_figures(facts),
     )
 
@@ -259,8 +264,8 @@ def _why_not_taken(facts: Facts) -> str:
         return f"Topic {missing[0]} does not exist, and Connect's producer waits for it forever"
 
     reason = (
-        "Kafka is not accepting any records, because a broker is down, a topic or an ACL is missing, or a "
-        "record is too large"
+        "Possible causes: a broker is down, a topic or an ACL is missing, a record is too large, or "
+        "PostgreSQL is still decoding a large transaction"
     )
     if facts.names.external:
         reason += ". The connector may also be paused, or may not match the output of outboxctl render"
@@ -285,19 +290,6 @@ def _without_outbox(facts: Facts) -> tuple[str, NextStep]:
         "the task is waiting for",
         NextStep(in_the_log),
     )
-
-
-def unacknowledged_seconds(facts: Facts) -> float:
-    """Return for how many seconds the connector has confirmed nothing although data was waiting.
-
-    Both outbox events and heartbeats count as data.
-    """
-    heartbeats_waited = min(facts.confirmed_still, facts.heartbeat_sender_seconds)
-    waited = max(heartbeats_waited, facts.waiting.seconds)
-    # Only the time of the present session counts, but the server's flush lag may show a longer wait.
-    stalled = max(min(waited, facts.session_seconds), facts.waiting.flush_lag)
-    # Debezium confirms to the slot only with the next record, so a stored offset is more accurate.
-    return stalled if facts.offset_still is None else min(stalled, facts.offset_still)
 
 
 def sending_heartbeats(facts: Facts) -> bool:
@@ -491,7 +483,9 @@ def catching_up(facts: Facts) -> Diagnosis | None:
 
     when = f" and should finish in {duration(facts.eta)}" if facts.eta is not None else ""
     cause = f"the connector is working through a backlog of {size(facts.undelivered)} of WAL{when}"
-    if facts.eta is None and not facts.drain_rate:
+    if facts.falls_behind:
+        cause += ". The backlog is growing, because changes are written faster than they are delivered"
+    elif facts.eta is None and not facts.drain_rate:
         cause = (
             f"the connector has a backlog of {size(facts.undelivered)} of WAL, and has confirmed none of it "
             f"for {duration(facts.confirmed_still)}. A delay of up to {duration(facts.thresholds.stuck)} "

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
@@ -25,6 +26,7 @@ from outbox_pipeline.watch.rules import (
     slot,
     slot_progress,
     slot_title,
+    urgency,
 )
 from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.next_steps import look_at_slot
@@ -56,13 +58,21 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
         return None  # the task has not come as far as creating it, and `task_failed` says why
 
     connect = facts.connect
+    if connect and not View(connect.config or {}).streams:
+        return None  # it only takes a snapshot, which needs no slot
+    if connect is None and facts.sample.connect and not (seen_before(facts) or facts.unreachable("connect")):
+        return None  # Connect has missed this one sample, and the next will show whether a slot is needed
     if connect and connect.offset_known and connect.offset_lsn is None and not seen_before(facts):
-        not_created_yet = (
-            "the connector has not created the slot yet",
+        cause = f"slot {facts.names.slot} does not exist, and no offset is stored"
+        if obstacle := connector.why_it_cannot_start(facts):
+            why, step = obstacle
+            return Diagnosis(f"{cause}: {why}", step)
+        return Diagnosis(
+            f"{cause}: the connector has not created the slot yet",
             NextStep("if this persists, check the worker's log"),
+            severity=Severity.WARNING,
+            stalled=facts.sample.at - facts.points[0].at,
         )
-        why, step = connector.why_it_cannot_start(facts) or not_created_yet
-        return Diagnosis(f"slot {facts.names.slot} does not exist, and no offset is stored: {why}", step)
 
     cause = f"slot {facts.names.slot} does not exist on this server, so no changes are kept for its reader"
     step = NextStep(
@@ -98,7 +108,10 @@ def snapshot_running(facts: Facts) -> Diagnosis | None:
     session, name = snapshot_session(facts), facts.names.connector
     if session is not None:
         began = f" for {duration(session.seconds)}" if session.seconds is not None else ""
-        cause = f"connector {name} has been taking a snapshot{began}, and will read the slot afterwards"
+        cause = (
+            f"connector {name} has been taking a snapshot{began}, and will read the slot afterwards. The "
+            "snapshot's progress is not checked"
+        )
     elif facts.connect is not None and facts.connect.incremental_snapshot:
         cause = f"connector {name} is taking an incremental snapshot, and reads the slot at the same time"
     else:
@@ -111,7 +124,8 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
 
     This function is registered once for each of three verdicts, and `key` says for which. It runs the rules
     that those verdicts have for connectors, and takes the first finding. That finding is reworded and
-    returned only if its code is `key`, so at most one of the three verdicts is reported.
+    returned only if its code is `key`, so at most one of the three verdicts is reported. The reader may run
+    on a schedule, so the finding becomes critical only if little time is left.
     """
     finding = (
         connector.connector_down(facts)
@@ -125,7 +139,8 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     problem, advice = {
         "connector_down": (
             "has no reader",
-            "start the program that reads the slot, or ask its owner whether the slot can be dropped",
+            "start the program that reads the slot, or ask its owner whether the slot can be dropped. If the "
+            "program runs on a schedule, this warning clears while it runs",
         ),
         "kafka_not_acking": (
             f"has confirmed nothing for {still}. Tables in the slot's database have changed in that time",
@@ -143,7 +158,8 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     step = NextStep(advice, (show_slot(facts.slot.name),))
     if facts.slot.kind == "physical":
         step = look_at_slot(facts.slot)
-    return replace(finding, cause=cause, next_step=step, details=wal_figures(facts))
+    severity = urgency(facts, Severity.WARNING)
+    return replace(finding, severity=severity, cause=cause, next_step=step, details=wal_figures(facts))
 
 
 for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):
