@@ -39,22 +39,24 @@ from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     debezium_connector,
     external_connector,
+    indexes,
     message_rights,
     newer_servers,
     publications,
+    roles,
     tables,
 )
 from outbox_pipeline.relay import maintenance_rights
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.kafka import GIVE_ADDRESS, UNKNOWN_ADDRESS
-from outbox_pipeline.servers.plan import ObjectPlan, Plan, State
+from outbox_pipeline.servers.plan import ChangeKind, ObjectPlan, Plan, State
 from outbox_pipeline.servers.postgres import catalog, locks, server_major, shard_layout, slots
 from outbox_pipeline.servers.postgres.positions import APPLY, PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget, for_standby
 from outbox_pipeline.servers.state import publisher
 
-# Kinds of objects for which any difference can lose rows or stop the pipeline.
-_VITAL = frozenset({server.KIND, publications.KIND, slots.KIND, debezium_connector.KIND})
+# Kinds of objects that do not stop delivery merely because `apply` cannot change them.
+_WORK_WHILE_BLOCKED = frozenset({event_topics.KIND, indexes.KIND, roles.GRANTS})
 _PLAN_SOURCE = "outboxctl plan"
 _STATUS_SOURCE = "outboxctl status"
 # Kinds of objects whose absence `status` reports. It knows whether events were lost with them.
@@ -71,7 +73,8 @@ _EXPLAINED_BY: dict[str, set[str]] = {
     },
     LATE_PUBLICATION: {"publication_missing"},
     "publication_different": {"table_not_published"},
-    "connector_different": {"configuration_drift", "connector_stopped"},
+    "connector_different": {"configuration_drift"},
+    "connector_blocked": {"connector_stopped"},
 }
 
 
@@ -333,14 +336,29 @@ def _plan_findings(planned: ObjectPlan, repair: str = APPLY) -> Iterator[Finding
 
     fields = ", ".join(f"{change.field} is {change.have}" for change in planned.changes[:3])
     state = f"is {planned.state}: {fields}" if fields else f"is {planned.state}"
-    vital = planned.kind in _VITAL or planned.state is State.BLOCKED
     yield Finding(
         f"{planned.kind}_{planned.state}",
-        Severity.CRITICAL if vital else Severity.WARNING,
+        Severity.CRITICAL if _stops_delivery(planned) else Severity.WARNING,
         f"{title} {planned.why or state}",
         NextStep(planned.remedy) or NextStep(advice, (repair,)),
         _PLAN_SOURCE,
     )
+
+
+def _stops_delivery(planned: ObjectPlan) -> bool:
+    """Return whether a difference from the definition shows that the pipeline cannot work.
+
+    Most differences do not. If one of them makes a task fail or misroutes events, `status` reports that.
+    """
+    if planned.state is not State.BLOCKED:
+        is_missing_connector = planned.kind == debezium_connector.KIND and planned.state is State.MISSING
+        return is_missing_connector or planned.kind == publications.KIND
+
+    if planned.kind == debezium_connector.KIND:
+        return not (planned.guarded or debezium_connector.halted(planned))
+    if planned.kind == tables.KIND and planned.changes:
+        return any(change.kind is ChangeKind.MISSING_COLUMN for change in planned.changes)
+    return planned.kind not in _WORK_WHILE_BLOCKED
 
 
 def _check_slot(conn: Connection, definition: Definition) -> Iterator[Finding]:

@@ -404,6 +404,20 @@ def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) ->
     exposed |= {"messages_public", "short_retention"}  # the broker keeps records as long as outbox.retention
     assert exposed <= codes
     assert codes - exposed <= {"no_heartbeat_sender", "wal_unbounded", "wal_sender_timeout"}
+
+    # These differ from the definition, and two of them block `apply`, but events are still delivered.
+    pipeline.sql("ALTER TABLE outbox ADD COLUMN tenant int NOT NULL")
+    for code, edited in (
+        ("connector_different", pipeline.changed(connect={"config": {"poll.interval.ms": 40}})),
+        ("topic_blocked", pipeline.changed(kafka={"defaults": {"partitions": 3}})),
+    ):
+        differing = edited.run("--json", "doctor")
+        assert differing.code == 4
+        assert {found["code"] for found in differing.document()["findings"]} >= {code, "table_blocked"}
+    assert pipeline.run("connectors", "pause").code == 0
+    assert pipeline.run("doctor").code == 4
+    assert pipeline.run("connectors", "resume", "--wait", "0").code == 0
+
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN payload SET DEFAULT '{{}}'")
     pipeline.sql("DROP PUBLICATION {publication}")
     pipeline.sql("DROP TRIGGER keep_copy_rows_apart ON outbox")

@@ -32,10 +32,10 @@ def test_the_faults_of_status_are_listed_with_the_others_the_worst_first() -> No
 
 def test_status_has_the_last_word_on_a_fault_that_both_see() -> None:
     same_code = Finding("slot_lost", Severity.WARNING, "it is gone", NextStep("apply"))
-    same_fault = Finding("connector_different", Severity.CRITICAL, "state is STOPPED", NextStep("apply"))
+    same_fault = Finding("connector_blocked", Severity.WARNING, "it is STOPPED", NextStep("resume"))
     report = with_status(Report((same_code, same_fault), ()), [LOST, STOPPED])
     assert [finding.next_step for finding in report.findings] == [LOST.next_step, STOPPED.next_step]
-    assert codes(with_status(Report((same_fault,), ()), [])) == ["connector_different"]
+    assert codes(with_status(Report((same_fault,), ()), [])) == ["connector_blocked"]
 
 
 def test_a_problem_of_the_database_is_listed_once() -> None:
