@@ -18,6 +18,7 @@ from confluent_kafka import Message
 
 from outbox_connectors.errors import AccessDenied
 from outbox_connectors.shared.text.escaping import excerpt
+from outbox_consumers import sql
 from outbox_consumers.application import Application
 from outbox_consumers.application.topics import event_reader, open_topics, receiver_of, type_text
 from outbox_consumers.consumer import Consumer
@@ -92,8 +93,8 @@ def rehearse(
     """Predict what `app` would do with its dead letters, and with the `last` records of each of its topics.
 
     `conn` leads to the inbox; it is None if there is none yet. A record whose event is a dead letter is
-    judged only as that. Raises UsageError for an application without handlers of its own, and the errors of
-    `open_topics`.
+    judged only as that, and one whose event was discarded is skipped. Raises UsageError for an application
+    without handlers of its own, and the errors of `open_topics`.
 
     If a handled type is not among these records, it is also looked for in the last records of the other
     topics for which `in_pipeline` is true.
@@ -101,8 +102,10 @@ def rehearse(
     if not isinstance(app, Consumer | DurableInbox):
         raise UsageError(f"{app!r} has no handlers to check", remedy="name a Consumer or a DurableInbox")
     rehearsal = Rehearsal()
-    dead_ids = set()
+    dead_ids: set[bytes] = set()
     if conn is not None:
+        discarded = conn.execute(sql.of(app.table)["read_discarded_ids"], {"consumer": app.name})
+        dead_ids = {packed_id for (packed_id,) in discarded}
         for row in _read_dead_letters(app, conn):
             event = dead_letter.event_of(row, app._layout)
             dead_ids.add(event._packed_id)

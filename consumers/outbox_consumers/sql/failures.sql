@@ -74,6 +74,10 @@ WITH deleted AS (
 )
 SELECT event_id FROM deleted
 
+-- name: read_discarded_ids
+-- Read the ids of the events that a person has discarded, which the consumer will not handle again.
+SELECT uuid_send(event_id) FROM {inbox} WHERE consumer = %(consumer)s AND discarded_at IS NOT NULL
+
 -- name: find_attempt
 -- Find out whether an attempt of this event was counted and has not ended.
 SELECT FROM {attempt} WHERE event_id = %(event_id)s AND consumer = %(consumer)s

@@ -165,6 +165,23 @@ def test_a_dead_letter_of_the_handler_is_not_said_to_pass(bench: Bench, on_app: 
     assert forecasts(on_app.document(app, CHECK)) == {("untested", "Placed"): 1, ("now_passes", "Paid"): 1}
 
 
+def test_a_discarded_event_does_not_hold_up_a_deployment(bench: Bench, on_app: ApplicationCommands) -> None:
+    bench.send({"amount": 1}, kind="OrderPlaced")
+    bench.send({"total": 1}, kind="OrderPlaced")
+    bench.flush()
+    app = bench.app()
+    app.handler(OrderPlaced)(done)
+    consume(app, 2)
+    on_app(app, CHECK, 4)
+
+    on_app(app, "dead-letters discard billing:app --error UnreadablePayload --yes")
+    on_app(app, CHECK)
+
+    bench.send({"amount": 2}, kind="OrderPlaced")
+    bench.flush()
+    assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 1
+
+
 def test_jobs_are_checked_with_the_handlers_of_the_workers(bench: Bench, on_app: ApplicationCommands) -> None:
     kafka = {"bootstrap.servers": bench.server.kafka}
     app = DurableInbox("billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic])
