@@ -23,6 +23,9 @@ from outbox_pipeline.cli.consumer_database import InboxOptions
 from outbox_pipeline.cli.output import Lines
 
 TYPES_SHOWN: Final = 10
+_MAY_BE_BEHIND: Final = (
+    "could not determine how far the consumer has read. If it is behind, let it catch up and audit again"
+)
 _REWIND: Final = "stop all consumer processes, rewind the consumer, and restart the processes"
 # For the reasons that no single command ends.
 _ADVICE: Final = {
@@ -115,8 +118,8 @@ class Repairs:
             return self._retry(reason, account.consumers[reason])
         if reason is StateReason.NOT_IN_THE_INBOX and not (self.groups or self.reference):
             return NextStep(
-                "could not determine how far the consumer has read. If it has caught up and should handle "
-                "these events, publish them again, for example with outboxctl replay --id ID"
+                f"{_MAY_BE_BEHIND}. If it has caught up and should handle these events, publish them again, "
+                "for example with outboxctl replay --id ID"
             )
 
         since = rewind_time(account.earliest[reason], self.now)
@@ -127,7 +130,7 @@ class Repairs:
 
         advice = f"{_REWIND}. The inbox skips the events that were already applied"
         if reason is StateReason.NOT_IN_THE_INBOX:
-            advice = f"could not determine how far the consumer has read. If it has caught up, {advice}"
+            advice = f"{_MAY_BE_BEHIND}. If it has caught up, {advice}"
         if not self.groups:
             advice = self._unless_renamed(advice)
         return NextStep(advice, rewind)
@@ -208,7 +211,9 @@ def _rewind(since: datetime, groups: Iterable[StoredGroup], now: datetime, refer
 
 
 def _finding(reason: StateReason, cause: str, step: NextStep) -> Finding:
-    severity = Severity.CRITICAL if reason.state is EventState.MISSING else Severity.WARNING
+    # Without the group's offsets, a lost event looks the same as one that has not been read yet.
+    is_lost = reason.state is EventState.MISSING and reason is not StateReason.NOT_IN_THE_INBOX
+    severity = Severity.CRITICAL if is_lost else Severity.WARNING
     if reason.detail:
         cause += f" ({reason.detail})"
     return Finding(reason.state, severity, cause, step, evidence={"reason": reason})

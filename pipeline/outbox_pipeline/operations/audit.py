@@ -83,10 +83,10 @@ class AuditReport:
 
     @property
     def outcome(self) -> ExitCode:
-        """CRITICAL if an event is missing, and WARNING if any is unverified or has not been published."""
-        if self.missing:
+        """CRITICAL if an event is lost, and WARNING if any is unverified or has not been published."""
+        if self.missing > self.in_flight:
             return ExitCode.CRITICAL
-        is_open = self.unknown or self.waiting or self.dead_letters or self.gaps
+        is_open = self.missing or self.unknown or self.waiting or self.dead_letters or self.gaps
         return ExitCode.WARNING if is_open else ExitCode.OK
 
     @property
@@ -508,6 +508,7 @@ def audit_confirms(
                 spool.read_events(conn, shape, unpublished, since, (), waiting)
                 report.missing_ids = read_id_texts(conn, shape, _count_waiting(report, written, waiting))
                 if not report.missing or time.monotonic() >= deadline:
+                    report.in_flight = max(report.missing - dead_letters.count(conn, definition), 0)
                     if deliveries:
                         _pass_on_confirmed(deliveries, written, waiting, handled)
                     return report

@@ -33,7 +33,7 @@ def lose(outbox: ExistingOutbox, count: int) -> list[str]:
         conn.execute("ALTER PUBLICATION dbz_publication ADD TABLE outboxevent")
 
     def are_missing() -> bool:
-        report = outbox.run("--json", "audit", exits=ExitCode.CRITICAL).document()
+        report = outbox.run("--json", "audit", exits=None).document()
         return not report["in_flight"] and set(ids) <= set(report["missing"])
 
     until(are_missing, "the audit's result")

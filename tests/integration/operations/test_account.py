@@ -172,7 +172,7 @@ def test_a_handler_is_reported_until_the_topic_of_its_type_is_read(shop: Shop) -
     assert "passed over 2" in shop.audit(app, 0, f"billing:app --topic {shop.bench.topic}")
     assert "passed over 2" in shop.audit(shop.bench.applying(), 0)  # without the handler
 
-    report = shop.audit(None, 5, from_file(shop.bench.dsn))
+    report = shop.audit(None, 4, from_file(shop.bench.dsn))
     assert re.search(f"do: the inbox contains no events from {refunds}. .* --topic. Otherwise", report)
 
     with running(billing(shop.bench.topic, refunds)) as app:

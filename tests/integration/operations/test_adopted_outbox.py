@@ -140,7 +140,7 @@ def test_audit_inspection_and_prune(own_pipeline: Pipeline, adopted: Adopted) ->
     if adopted is QUOTED:  # the same ids again: they are in the topics
         assert missing.code == ExitCode.OK
         return
-    assert missing.code == ExitCode.CRITICAL
+    assert missing.code == ExitCode.WARNING, "the stopped connector may still deliver them"
     new = [str(n) for n in range(21, 41)] if adopted is NUMBERED else [f"new {one}" for one in adopted.ids]
     assert sorted(missing.document()["missing"]) == sorted(new)
 

@@ -113,7 +113,7 @@ def test_what_a_consumer_has_not_applied(relayed: Relayed) -> None:
     where = ("--inbox", from_file(relayed.site.database.conninfo), "--consumer")
     done = relayed.run("--json", "audit", "--settle", "0", *where, "billing")
     books = json.loads(done.out)
-    assert done.code == ExitCode.CRITICAL
+    assert done.code == ExitCode.WARNING, "without its offsets, the consumer may only be behind"
     assert books["account"]["reasons"] == {"applied": 98, "not_in_the_inbox": 2 + KEPT}
     books = json.loads(relayed.run("--json", "audit", "--settle", "0", *where, "nobody").out)
     assert (books["applied"], len(books["account"]["ids"]["missing"])) == (0, 100 + KEPT)

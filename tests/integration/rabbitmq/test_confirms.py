@@ -43,6 +43,7 @@ def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: To
     site = to_rabbitmq
     site.write(12, keys=3, aggregate_type="payment")
     site.write(1000, keys=700)
+    assert site.run("audit", "--settle", "0").code == 4, "the events are only waiting"
     assert site.carry() == 1000
     assert causes(site) == 3 * [f"unroutable: exchange {EXCHANGE} has no queue for routing key 'payment'"]
     assert site.left() == 9

@@ -39,6 +39,8 @@ def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket() -> None:
         (AuditReport(unknown=1), ExitCode.WARNING),
         (AuditReport(dead_letters=1), ExitCode.WARNING),
         (AuditReport(gaps=(Gap("slot_lost", "slot s was lost"),)), ExitCode.WARNING),
+        (AuditReport(missing=2, in_flight=2), ExitCode.WARNING),
+        (AuditReport(missing=2, in_flight=1), ExitCode.CRITICAL),
         (AuditReport(missing=1, unknown=1), ExitCode.CRITICAL),
     ],
 )
