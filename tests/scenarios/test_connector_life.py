@@ -212,6 +212,8 @@ def start_again(life: Life) -> None:
     step = printed(run_shell(REGISTER, ExitCode.CRITICAL), "run: ")
     assert printed(run_shell(REGISTER, ExitCode.CRITICAL), "run: ") == step
 
-    # The step also works where only Connect can be reached.
-    run_shell(f"export OUTBOX_PG_ADMIN_LOCALHOST_$PGPORT='host=127.0.0.1 port=1'\n{step} --wait 0")
+    # Where only Connect can be reached, the loss cannot be known, but the step works.
+    without_database = "export OUTBOX_PG_ADMIN_LOCALHOST_$PGPORT='host=127.0.0.1 port=1'"
+    assert "connectors offsets show" in run_shell(f"{without_database}\n{REGISTER}", ExitCode.WARNING)
+    run_shell(f"{without_database}\n{step} --wait 0")
     life.await_new_row()

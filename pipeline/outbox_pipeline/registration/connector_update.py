@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Final
 
 import psycopg
 
@@ -27,6 +28,10 @@ from outbox_pipeline.connect.registration import Registration
 from outbox_pipeline.servers import OnProgress, postgres
 from outbox_pipeline.servers.postgres import shard_layout
 from outbox_pipeline.servers.state import local_state
+
+_NOT_VERIFIED: Final = (
+    "outboxctl could not verify that the slot still has the changes after the stored offset"
+)
 
 
 def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
@@ -234,7 +239,15 @@ def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) 
     has_offset = View(plan.config).reads_postgres and target.client.offsets(plan.name) is not None
     if has_offset and (doubt := _doubt_offset(target, plan)):
         cause = f"the connector is stopped and has a stored offset, but {doubt}"
-        return Finding("left_stopped", Severity.CRITICAL, cause, _start_afresh(target, plan, options))
+        if doubt != _NOT_VERIFIED:
+            return Finding("left_stopped", Severity.CRITICAL, cause, _start_afresh(target, plan, options))
+
+        advice = (
+            "run this on a machine that can reach the database. If the slot has retained the changes, run "
+            "connectors resume. Otherwise, follow the step that the command prints"
+        )
+        show = shell.command("outboxctl {} connectors offsets show {}", options, plan.name)
+        return Finding("left_stopped", Severity.WARNING, cause, NextStep(advice, (show,)))
 
     resume = shell.command("outboxctl {} connectors resume {}", options, plan.name)
     return Finding(
@@ -257,7 +270,7 @@ def _doubt_offset(target: Target, plan: Registration) -> str | None:
                 )
             worst = offsets.verdicts(positions)[0]
             return worst.cause if worst.severity is Severity.CRITICAL else None
-    return "outboxctl could not verify that the slot still has the changes after the stored offset"
+    return _NOT_VERIFIED
 
 
 def _start_afresh(target: Target, plan: Registration, options: Sequence[str]) -> NextStep:
