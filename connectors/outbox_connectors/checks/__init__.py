@@ -114,7 +114,7 @@ _OF_ANY_CONNECTOR: Final = frozenset(
         *("errors_tolerance", "event_failures", "producer_acks", "producer_idempotence", "flush_lsn_source"),
         *("literal_secret", "logged_payloads", "no_tls", "status_interval", "queue_size", "message_prefixes"),
         *("misspelt_option", "misspelt_value", "renamed_option", "unlisted_alias", "untyped_alias"),
-        "heartbeat_query_unused",
+        *("heartbeat_query_unused", "lsn_flush_mode"),
     )
 )
 # Findings that depend on a whole group of properties. Others name theirs in `Finding.assumes`.

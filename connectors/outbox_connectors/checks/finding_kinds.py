@@ -160,6 +160,10 @@ _HEARTBEAT: Final = (
 _FAILING: Final = (
     "look for rows that fail in the worker's log, then {advice}; from then on, such a row stops the connector"
 )
+_LARGE_EVENTS: Final = (
+    "an event that exceeds the limit stops the connector, and smaller events are not affected. If the limit "
+    "is not needed, {advice}. Otherwise, make sure that the application writes no larger event"
+)
 
 # Maps a finding's code to its new severity and advice. None and "" keep the original ones, and {advice}
 # stands for the original advice, which has the value to set.
@@ -201,8 +205,8 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "publication_autocreate": (Severity.WARNING, _PUBLICATION),
     "lsn_flush_mode": (None, _OFFSETS.format("lsn.flush.mode=connector")),
     "offset_mismatch_strategy": (None, _OFFSETS.format("offset.mismatch.strategy=no_validation")),
-    "errors_tolerance": (None, _FAILING),
-    "event_failures": (None, _FAILING),
+    "request_limit": (Severity.WARNING, _LARGE_EVENTS),
+    "topic_limit": (Severity.WARNING, _LARGE_EVENTS),
     "conversion_failures": (None, _FAILING),
     "guardrail": (
         None,
@@ -323,5 +327,5 @@ def _only_differs(finding: Finding, view: View) -> bool:
         query = view.get("heartbeat.action.query")
         return bool(query) and EMITS_MESSAGE.search(query) is None  # so it writes to a table
     if finding.code == "no_predicate":
-        return finding.severity is not Severity.CRITICAL  # it captures one table
+        return finding.severity is not Severity.CRITICAL  # it captures only outboxes
     return finding.code in _DIFFERS

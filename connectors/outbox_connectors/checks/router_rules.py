@@ -151,10 +151,15 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
 
 
 def _no_predicate(view: View, alias: str) -> Finding:
-    """Build the finding for a router without a predicate. It is critical if other tables are captured."""
+    """Build the finding for a router without a predicate.
+
+    It is critical if a signal table or a heartbeat table is captured. The configuration does not show whether
+    any other table is an outbox.
+    """
     entries = view.names("table.include.list")
     outboxes = _named_as_outbox(view)
-    has_others = len(entries) > max(len(outboxes), 1) or view.get("signal.data.collection")
+    has_others = len(entries) > len(view.tables) or view.get("signal.data.collection")
+    is_one_table = len(entries) == 1 and is_plain_name(entries[0])
 
     cause = "EventRouter has no predicate: the first row of any other table fails the task"
     remedy = (
@@ -162,7 +167,15 @@ def _no_predicate(view: View, alias: str) -> Finding:
         f"predicates.isOutbox.pattern=.*[.]({'|'.join(outboxes) or 'SCHEMA.TABLE'}) and "
         f"transforms.{alias}.predicate=isOutbox"
     )
-    return mistake("no_predicate", C if has_others else W, cause, remedy, assumes=("transforms",))
+    if has_others or is_one_table or all("outbox" in entry.lower() for entry in entries):
+        return mistake("no_predicate", C if has_others else W, cause, remedy, assumes=("transforms",))
+
+    cause = (
+        "EventRouter has no predicate, and table.include.list may match several tables. That works if all of "
+        "them are outboxes, but the first row of any other table fails the task"
+    )
+    remedy += ". Make sure that the pattern matches every outbox table, and no other table"
+    return mistake("no_predicate", W, cause, remedy, assumes=("transforms",), any_format=True)
 
 
 def _pattern(view: View, alias: str, name: str) -> Iterator[Finding]:

@@ -15,14 +15,16 @@ from outbox_connectors.findings import Finding
 _NEED_A_VALUE: Final = tuple(
     OF_KAFKA + name for name in ("HeaderFrom$Value", "MaskField$Value", "ValueToKey")
 )
+_MODE: Final = "delete.tombstone.handling.mode"
 _END_A_TOMBSTONE: Final = tuple(OF_KAFKA + name for name in ("Filter", "HoistField$Value"))
 
 
 def _rejected_tombstones(view: View) -> Iterator[Finding]:
-    """Report the transformations that are known to get a tombstone, and to fail on it."""
+    """Report the transformations that get a tombstone, and fail on it."""
+    reached = list(_reached_by_tombstones(view))
     rejecting = [
         alias
-        for alias in _reached_by_tombstones(view)
+        for alias in reached
         if view.option(alias, "type") in _NEED_A_VALUE and not view.option(alias, "predicate")
     ]
     if not rejecting:
@@ -35,9 +37,16 @@ def _rejected_tombstones(view: View) -> Iterator[Finding]:
 
     is_tolerated = view.get("errors.tolerance").lower() == "all"
     effect = "errors.tolerance=all drops the tombstone" if is_tolerated else "the first DELETE stops the task"
+    before = reached[: reached.index(rejecting[0])]
+    doubtful = [alias for alias in before if _depends_on_version(view, alias)]
+    if doubtful:
+        effect += (
+            f" if {doubtful[0]} passes tombstones on, as it does by default in Debezium "
+            f"{UNWRAPS_TO_TOMBSTONES}. If your version drops them, nothing fails"
+        )
     yield mistake(
         "tombstone_rejected",
-        W if is_tolerated else C,
+        W if is_tolerated or doubtful else C,
         f"transformation {rejecting[0]} fails on the tombstone of a deleted row: {effect}",
         f"let tombstones pass unchanged, with their original key: set {', '.join(settings)}",
         "measured on Kafka Connect 4.3.1",
@@ -48,7 +57,7 @@ def _rejected_tombstones(view: View) -> Iterator[Finding]:
 
 def _reached_by_tombstones(view: View) -> Iterator[str]:
     """Yield the aliases of the transformations, up to the first one that may not pass a tombstone on."""
-    if view.is_for_outbox or not view.streams or DELETE in view.names("skipped.operations"):
+    if view.routers or not view.streams or DELETE in view.names("skipped.operations"):
         return
     if not view.true("tombstones.on.delete", default=True):
         return
@@ -64,9 +73,17 @@ def _reached_by_tombstones(view: View) -> Iterator[str]:
 def _passes_tombstones(view: View, alias: str) -> bool:
     kind = view.option(alias, "type")
     if kind == UNWRAP:
-        mode = view.option(alias, "delete.tombstone.handling.mode") or "tombstone"
-        return "tombstone" in mode.lower() and not view.older_than(UNWRAPS_TO_TOMBSTONES)
+        if mode := view.option(alias, _MODE):
+            return "tombstone" in mode.lower()
+        is_kept = view.option(alias, "drop.tombstones").lower() == "false"  # an option of older versions
+        return is_kept or not view.older_than(UNWRAPS_TO_TOMBSTONES)
     return kind in TOPIC_ROUTERS or (kind.startswith(OF_KAFKA) and kind not in _END_A_TOMBSTONE)
+
+
+def _depends_on_version(view: View, alias: str) -> bool:
+    """Return whether a transformation is an unwrap that is not known to pass tombstones on."""
+    is_measured = view.debezium is not None and not view.older_than(UNWRAPS_TO_TOMBSTONES)
+    return view.option(alias, "type") == UNWRAP and not (is_measured or view.option(alias, _MODE))
 
 
 RULES: Final = (_rejected_tombstones,)

@@ -45,8 +45,15 @@ class Expectation:
     severity: Severity
     cause: str
     source: str = MEASURED
+    advice: str = ""  # what follows the instruction to set the first good value
 
 
+_MAY_HAVE_DROPPED: Final = (
+    ", which changes nothing if no row fails. If rows have been dropped, first correct the cause and send "
+    "them again, because such a row will then stop the connector. To find out, check {}"
+)
+# These concern only the slot, so they do not apply to a connector that stops after its snapshot.
+_OF_STREAMING: Final = ("slot_drop_on_stop", "lsn_flush_mode", "flush_lsn_source")
 EXPECTATIONS: Final = (
     Expectation(
         "connector_class", "connector.class", (DEBEZIUM_POSTGRES, "PostgresConnector", "Postgres"), "", C,
@@ -67,9 +74,8 @@ EXPECTATIONS: Final = (
         "filtered removes tables that were added by hand",
     ),
     Expectation(
-        "lsn_flush_mode", "lsn.flush.mode", ("connector",), "connector", C,
-        "is unsafe: with connector_and_driver, the slot gets ahead of the stored offset and the next "
-        "restart fails; with manual, the slot never advances",
+        "lsn_flush_mode", "lsn.flush.mode", ("connector", "connector_and_driver"), "connector", C,
+        "keeps the connector from advancing the slot",
     ),
     Expectation(
         "flush_lsn_source", "flush.lsn.source", ("true",), "true", C,
@@ -85,13 +91,15 @@ EXPECTATIONS: Final = (
         "Debezium dbz#76",
     ),
     Expectation(
-        "errors_tolerance", "errors.tolerance", ("none",), "none", C,
+        "errors_tolerance", "errors.tolerance", ("none",), "none", W,
         "drops rows that cannot be routed, converted or produced, while the connector stays RUNNING",
+        advice=_MAY_HAVE_DROPPED.format("the task's metric total-record-errors"),
     ),
     Expectation(
-        "event_failures", "event.processing.failure.handling.mode", ("fail",), "fail", C,
+        "event_failures", "event.processing.failure.handling.mode", ("fail",), "fail", W,
         "drops events that cannot be processed",
         "Debezium documentation",
+        advice=_MAY_HAVE_DROPPED.format("the connector's metric NumberOfErroneousEvents"),
     ),
     Expectation(
         "conversion_failures", "event.converting.failure.handling.mode", ("fail",), "warn", W,
@@ -148,9 +156,12 @@ def _expectations(view: View) -> Iterator[Finding]:
         value = view.get(wanted.key) or wanted.default
         if value.lower() in {good.lower() for good in wanted.good}:
             continue
+        if wanted.code in _OF_STREAMING and not view.streams:
+            continue
+
         unset = f"{wanted.key} is not set, and its default ({value})" if value else f"{wanted.key} (not set)"
         shown = f"{wanted.key}={value}" if view.get(wanted.key) else unset
-        remedy = f"set {wanted.key}={wanted.good[0]}"
+        remedy = f"set {wanted.key}={wanted.good[0]}{wanted.advice}"
         if (wanted.key, value.lower()) not in renamed_rules.VALUES:
             cause = f"{shown} {wanted.cause}"
             yield mistake(wanted.code, wanted.severity, cause, remedy, wanted.source, assumes=(wanted.key,))
@@ -260,6 +271,26 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
     elif strategy.lower() != "no_validation":
         cause = f"offset.mismatch.strategy={strategy} recreates a lost slot without an error"
         yield mistake("offset_mismatch_strategy", W, cause, remedy, assumes=(key,))
+
+
+def _flush_by_driver(view: View) -> Iterator[Finding]:
+    """Warn that the driver may move the slot past the stored offset, unless the connector accepts that."""
+    keys = ("lsn.flush.mode", "offset.mismatch.strategy")
+    mode, strategy = (view.get(key).lower() for key in keys)
+    if (
+        view.streams
+        and mode == "connector_and_driver"
+        and strategy not in ("trust_slot", "trust_greater_lsn")
+    ):
+        cause = (
+            "lsn.flush.mode=connector_and_driver lets the slot get ahead of the stored offset while the "
+            "captured tables are idle. If that happens, the next restart fails"
+        )
+        remedy = (
+            "run outboxctl connectors offsets show. If the offset is not behind the slot, set "
+            "lsn.flush.mode=connector. Otherwise, first wait until the connector has delivered another change"
+        )
+        yield mistake("lsn_flush_mode", W, cause, remedy, assumes=keys, any_format=True)
 
 
 def _limits(view: View) -> Iterator[Finding]:
@@ -434,6 +465,7 @@ RULES: Final = (
     _skipped_operations,
     _snapshot,
     _offset_strategy,
+    _flush_by_driver,
     _limits,
     _record_limits,
     _topic_creation,

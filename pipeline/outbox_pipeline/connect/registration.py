@@ -194,7 +194,7 @@ def objections(
     # A property on which every row failed has produced no format that a consumer could rely on.
     mended: set[str] = set()
     for finding in _only_in(live, wanted):
-        if finding.code in _FAILS_EVERY_ROW and finding.severity is Severity.CRITICAL:
+        if finding.code in _FAILS_EVERY_ROW and _is_grave(finding):
             mended.update(finding.assumes)  # the names of the properties on which the finding rests
     format_keys = changes.format_changes(live.config, wanted.config, tables)
     if keys := [shown_name(key) for key in format_keys if key not in mended]:
@@ -218,7 +218,8 @@ def _faults(finding: Finding) -> set[tuple[object, ...]]:
 def _is_grave(finding: Finding) -> bool:
     """Return whether a finding stops the connector or loses events, be it only after another fault."""
     can_lose = finding.kind is FindingKind.LOSES_EVENTS and finding.code not in _OF_TUNING
-    return can_lose or finding.severity is Severity.CRITICAL
+    can_stop = finding.kind is FindingKind.STOPS and finding.code in _FAILS_EVERY_ROW
+    return can_lose or can_stop or finding.severity is Severity.CRITICAL
 
 
 def contend_for_publication(first: Mapping[str, str], second: Mapping[str, str]) -> bool:

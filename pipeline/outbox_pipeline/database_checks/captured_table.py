@@ -475,6 +475,9 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
     if not live.publication_exists:
         return
 
+    if live.captured and not view.routers:  # an outbox only needs inserts
+        yield from _omitted_operations(live, view)
+
     if absent := _unpublished(live):
         yield _losing(
             "not_published",
@@ -513,6 +516,27 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
             "other subscriber needs it and no heartbeat writes to it"
         )
         yield Finding("not_included", Severity.WARNING, cause, step, _SOURCE, kind=FindingKind.SLOW)
+
+
+def _omitted_operations(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
+    """Warn if the publication omits updates or deletes, although the connector does not skip them."""
+    skipped = [name for name in view.names("skipped.operations") or ("t",) if name != "none"]  # the default
+    omitted = [
+        word for word in ("update", "delete") if word not in live.operations and word[0] not in skipped
+    ]
+    if not omitted:
+        return
+
+    changes = " or ".join(f"{word}s" for word in omitted)
+    cause = f"publication {live.publication} does not publish {changes}, so these changes are not delivered"
+    step = NextStep(
+        "if consumers need these changes, make sure that every published table has a replica identity. Then "
+        f"set publish = '{', '.join((*live.operations, *omitted))}' with ALTER PUBLICATION, and take a "
+        "snapshot. If the changes are omitted on purpose, set "
+        f'skipped.operations="{",".join((*(word[0] for word in omitted), *skipped))}"'
+    )
+    kind = FindingKind.LOSES_EVENTS
+    yield SkippedTables(Finding("not_published", Severity.WARNING, cause, step, _SOURCE, kind=kind), ())
 
 
 def _publishing(live: CapturedTables, absent: Sequence[SourceTable], advice: str) -> NextStep:
@@ -582,14 +606,17 @@ def _unpublished(live: CapturedTables) -> list[SourceTable]:
 
 
 def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
-    """Report unlogged tables that a list includes. One that it does not name may be unlogged on purpose."""
+    """Report unlogged tables that the connector includes. An unnamed one may be unlogged on purpose."""
     entries = view.names("table.include.list")
     wanted = [table for table in live.unlogged if table.holds_rows and live.is_wanted(table)]
     wanted = [table for table in wanted if not live.is_left_out(table)]
-    if not wanted or not (entries or view.get("schema.include.list")):
+    is_filtered = view.autocreate_mode == "filtered" and live.publication is not None
+    if not wanted or not (entries or view.get("schema.include.list") or is_filtered):
         return
 
     cause = f"the connector includes {_names(wanted)}, but changes to unlogged tables are not replicated"
+    if is_filtered:
+        cause += ". With publication.autocreate.mode=filtered, the task will also fail when it next starts"
     step = NextStep(
         "make sure that the table has a primary key, run ALTER TABLE ... SET LOGGED (which rewrites the "
         "table), and take a snapshot. Alternatively, exclude the table from the connector"
@@ -606,6 +633,7 @@ def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
     if live.via_root:
         return
 
+    exclusions = {"table.exclude.list": live.config.get("table.exclude.list", "")}
     by_own_name = [table for table in live.captured if table.root != table.name]
     for root in (table for table in live.tables if table.root == table.name and not table.holds_rows):
         leaves = [table for table in _leaves(live, root) if live.is_sent(table)]
@@ -613,6 +641,10 @@ def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
             continue
 
         lost = [leaf for leaf in leaves if not live.is_wanted(leaf)]
+        if lost and not any(passes_filters(exclusions, leaf.name) for leaf in lost):
+            yield _excluded_partitions(root, lost)
+            continue
+
         effect = "are filtered out" if lost else "go to separate topics"
         step = NextStep("add the partitions to table.include.list, and route them with ByLogicalTableRouter")
         if live.publication and not by_own_name:  # otherwise the change would move records to other topics
@@ -633,6 +665,18 @@ def _partitions(live: CapturedTables) -> Iterator[Finding | SkippedTables]:
             yield _losing("partition_root", cause, step, lost)
         else:
             yield Finding("partition_root", Severity.WARNING, cause, step, _SOURCE)
+
+
+def _excluded_partitions(root: SourceTable, excluded: Sequence[SourceTable]) -> Finding:
+    cause = (
+        f"table.exclude.list matches {_names(excluded)} but not the partitioned table {root.name}. A "
+        "snapshot includes the rows of these partitions, but later changes are not delivered"
+    )
+    step = NextStep(
+        f"if the partitions are excluded on purpose, add {root.name} to table.exclude.list too. Otherwise, "
+        "change the list so that it does not match the partitions, and take a snapshot"
+    )
+    return Finding("partition_root", Severity.WARNING, cause, step, _SOURCE)
 
 
 def heartbeat_tables(live: CapturedTables) -> list[SourceTable]:

@@ -13,6 +13,7 @@ from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers.postgres.captured_tables import (
     HEARTBEAT_QUERY,
+    CapturedTables,
     ConnectorPrivileges,
     FeatureWrite,
 )
@@ -68,32 +69,38 @@ def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: 
         )
 
 
-def hidden_rows(privileges: ConnectorPrivileges) -> Iterator[Finding]:
+def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterator[Finding]:
     """Report the tables whose row-level security keeps rows out of a snapshot, which raises no error."""
     role = privileges.role
     restricted = sorted(privileges.row_security)
     if not restricted:
         return
 
-    hidden = [table for table in restricted if not privileges.row_security[table]]
+    # The statistics can be out of date, so a table that seems to be empty still gets the warning.
+    empty = {table.quoted for table in live.tables if table.holds_rows and not table.may_have_rows}
+    hidden = [table for table in restricted if not privileges.row_security[table] and table not in empty]
     tables = hidden or restricted
     cause = (
-        f"row-level security may hide rows of {some_of(tables)} from role {role}, so the snapshot may be "
-        "incomplete"
+        f"row-level security may hide rows of {some_of(tables)} from role {role}. If it does, the snapshot "
+        "misses these rows without an error. If the role can see every existing row, the snapshot is complete"
     )
     if hidden:
         cause = (
             f"row-level security hides the rows of {some_of(tables)} from role {role}, so the snapshot "
-            "misses them. Either no policy grants the role access, or a policy depends on the "
-            "application's session"
+            "misses them. No policy grants the role access"
         )
 
     advice = (
         "the role name comes from the connector's configuration, so review it first. BYPASSRLS allows the "
         "role to see all rows of every table that it can read. To give access to a single table, create a "
-        "policy for the role instead. If a snapshot was already taken, repeat it afterwards. "
-        f"{_consent(role)}"
+        "policy for the role with USING (true) instead. If a snapshot was already taken, repeat it "
+        f"afterwards. {_consent(role)}"
     )
+    if not hidden:
+        advice = (
+            "count the rows as the connector's role. If none is hidden, this warning clears once the "
+            f"snapshot has finished. Otherwise, give the role access before the snapshot starts: {advice}"
+        )
     yield Finding(
         "row_security",
         Severity.CRITICAL if hidden else Severity.WARNING,

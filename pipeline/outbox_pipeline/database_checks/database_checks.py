@@ -257,7 +257,7 @@ def _role(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
         database.privileges, streams=view.streams, takes_snapshot=takes_snapshot and is_mode_known
     )
     if takes_snapshot and is_mode_known:
-        yield from connector_privileges.hidden_rows(database.privileges)
+        yield from connector_privileges.hidden_rows(database.privileges, database.tables)
     if view.streams:
         yield from connector_privileges.unusable_features(database.privileges, view)
 

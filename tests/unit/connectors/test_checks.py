@@ -215,12 +215,6 @@ def test_a_pattern_that_only_java_reads_is_not_invalid(body: str) -> None:
     assert not [f for f in check(config) if f.severity is not Severity.OK]
 
 
-def test_a_second_table_makes_the_predicate_critical() -> None:
-    change: Change = {ROUTER + "predicate": None, "table.include.list": r"public\.outbox,public\.signal"}
-    found = {f.code: f.severity for f in check(changed(GOOD, change))}
-    assert found["no_predicate"] is Severity.CRITICAL
-
-
 @pytest.mark.parametrize(("excluded", "is_reported"), [("heartbeat", True), ("(heartbeat|signal)", False)])
 def test_a_predicate_that_lets_a_second_table_through(excluded: str, is_reported: bool) -> None:
     change: Change = {
@@ -529,5 +523,5 @@ def test_a_transformation_that_gets_a_tombstone(change: Change, expected: list[S
         "transforms.first.type": "io.debezium.transforms.ExtractNewRecordState",
         "transforms.mask.type": "org.apache.kafka.connect.transforms.MaskField$Value",
     }
-    findings = check(changed(config, change))
+    findings = check(changed(config, change), debezium=V371)
     assert [finding.severity for finding in findings if finding.code == "tombstone_rejected"] == expected

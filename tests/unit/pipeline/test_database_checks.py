@@ -11,27 +11,34 @@ from typing import Any, cast
 import pytest
 from psycopg import errors
 
-from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.heartbeat_query import writes_of
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding, Severity
 from outbox_pipeline.database_checks import captured_table, connector_checks, database_checks
 from outbox_pipeline.database_checks.database_checks import ConnectorState, SourceDatabase
-from outbox_pipeline.database_checks.server import LiveServer
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres.captured_tables import (
     HEARTBEAT_QUERY,
-    CapturedTables,
-    ConnectorPrivileges,
     FeatureWrite,
-    PublishingRights,
     SourceTable,
 )
-from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.watch.output import alerting, overview
 from outbox_pipeline.watch.sources.periodic_checks import INTERVAL_SECONDS, PeriodicChecks
 from outbox_pipeline.watch.sources.sample import Sample
+from support.source_databases import (
+    CONFIG,
+    KEYLESS,
+    LIVE,
+    MODE,
+    NEW,
+    ORDERS,
+    OWNER,
+    PRIVILEGED,
+    UNUSED_SLOT,
+    check,
+    database,
+)
 from support.watch_samples import (
     HEALTHY,
     NAMES,
@@ -45,72 +52,6 @@ from support.watch_samples import (
     with_postgres,
 )
 from support.watched_states import answer_after
-
-MODE = "publication.autocreate.mode"
-CONFIG = {
-    "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
-    "plugin.name": "pgoutput",
-    "database.user": "cdc",
-    "slot.name": SLOT.name,
-    "topic.prefix": "shop",
-    "table.include.list": "public.orders",
-}
-NEW = ConnectorState(is_new=True, has_offset=False)
-LIVE = ConnectorState(has_offset=True)
-UNUSED_SLOT = replace(SLOT, sender=None)
-PRIVILEGED = ConnectorPrivileges("cdc", True, [], [])
-OWNER = PublishingRights(may_publish_all=True, may_create=True, owns_publication=True, owned_tables=[1, 2])
-
-ORDERS = SourceTable(
-    oid=1,
-    name="public.orders",
-    quoted="public.orders",
-    root="public.orders",
-    holds_rows=True,
-    full_identity=False,
-    has_identity=True,
-    has_toasted_values=False,
-    may_have_rows=True,
-    published=True,
-)
-KEYLESS = replace(
-    ORDERS, oid=2, name="public.tags", quoted="public.tags", root="public.tags", has_identity=False
-)
-
-
-def database(
-    *tables: SourceTable,
-    properties: dict[str, str] | None = None,
-    slot: Slot | None = None,
-    publication_exists: bool = True,
-    settings: dict[str, str] | None = None,
-    **fields: Any,
-) -> SourceDatabase:
-    """Return a database with the table `orders`, in which a new connector works unless something is given."""
-    config = CONFIG | (properties or {})
-    values = {"wal_level": "logical", "max_replication_slots": "10", "max_wal_senders": "10"} | (
-        settings or {}
-    )
-    server = LiveServer(
-        in_recovery=False,
-        settings={name: {"value": value} for name, value in values.items()},
-        senders=0,
-        major=18,
-        slots=[slot] if slot else [],
-    )
-
-    members = tuple(
-        replace(table, published=table.published and publication_exists) for table in tables or [ORDERS]
-    )
-    publication = config.get("publication.name", "dbz_publication")
-    captured = CapturedTables(config, members, publication, publication_exists=publication_exists)
-    return replace(
-        SourceDatabase(NAMES.database, View(config), server, captured, PRIVILEGED, OWNER), **fields
-    )
-
-
-def check(source: SourceDatabase, state: ConnectorState) -> connector_checks.ConnectorFindings:
-    return connector_checks.run(source.view.config, source, state)
 
 
 def critical_codes(findings: tuple[Finding, ...]) -> list[str]:

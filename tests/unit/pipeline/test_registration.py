@@ -104,7 +104,7 @@ LIVE = {
     "connector.class": DEBEZIUM_POSTGRES,
     "plugin.name": "pgoutput",
     "database.password": "old",
-    "errors.tolerance": "all",  # critical, but nothing that an update adds
+    "errors.tolerance": "all",  # it can lose events, but is nothing that an update adds
     "table.include.list": "public.orders",
     "transforms": "route,key",
     "transforms.route.type": "org.apache.kafka.connect.transforms.RegexRouter",
@@ -176,6 +176,14 @@ def test_correcting_the_routers_column_is_no_new_format() -> None:
 
     assert objections(checked(broken, table), checked(mended, table)) == ()
     assert len(objections(checked(mended, table), checked(broken, table))) == 2
+
+
+def test_a_setting_that_may_be_harmless_still_needs_consent() -> None:
+    strict = LIVE | {"errors.tolerance": "none"}
+    assert "errors.tolerance=all" in objections(checked(strict), checked(LIVE))[0]
+
+    routed = LIVE | {"transforms": "o", "transforms.o.type": ROUTER}
+    assert "has no predicate" in objections(checked(routed), checked(routed | WITH_ITEMS))[0]
 
 
 def test_a_configuration_is_kept_for_its_owner_alone_and_never_overwrites(tmp_path: Path) -> None:

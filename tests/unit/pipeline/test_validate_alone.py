@@ -22,7 +22,7 @@ CONFIG = {
     "transforms": "outbox",
     "transforms.outbox.type": "io.debezium.transforms.outbox.EventRouter",
     "transforms.outbox.route.by.field": "topic",
-    "errors.tolerance": "all",
+    "slot.drop.on.stop": "true",
 }
 
 
@@ -39,7 +39,7 @@ def test_only_differences_are_left_out(
 ) -> None:
     assert validated(tmp_path, monkeypatch) == ExitCode.CRITICAL
     said = capsys.readouterr()
-    assert "critical, loses events: errors.tolerance=all" in said.err
+    assert "critical, loses events: slot.drop.on.stop=true" in said.err
     assert "differs" not in said.err
     assert "not validated by Kafka Connect" in said.out
     assert validated(tmp_path, monkeypatch, "--all") == ExitCode.CRITICAL

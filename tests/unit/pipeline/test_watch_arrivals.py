@@ -324,15 +324,6 @@ def test_no_table_counts_as_checked_if_a_list_cannot_be_evaluated() -> None:
     assert "changes arrived from" not in cause
 
 
-@pytest.mark.parametrize(
-    ("skipped", "words"), [("t", "; updates and deletes never"), ("d", "; updates never")]
-)
-def test_the_ok_says_what_the_publication_leaves_out(skipped: str, words: str) -> None:
-    tables = live(config={**CONFIG, "skipped.operations": skipped}, operations=("insert",))
-    assert words in verdict(*partial_loss(9, 9, tables)).cause
-    assert not listing_of(replace(tables, config={**CONFIG, "skipped.operations": "u,d"})).left_out
-
-
 def test_the_topic_of_a_name_that_is_not_ascii_is_not_certain() -> None:
     tables = live(table(1, "s.zé"), ITEMS, config={"topic.prefix": "p"})
     answer = verdict(*partial_loss(15, 5, tables))

@@ -42,7 +42,7 @@ def listing_of(live: CapturedTables) -> TableListing:
         others=others,
         lists="\n".join(view.get(key) for key in FILTER_LISTS),
         unknown=f"only the connector can evaluate {unevaluated}" if unevaluated else "",
-        left_out="; ".join(filter(None, (_omitted_operations(live, view), _omitted_tables(live, view)))),
+        left_out=_omitted_tables(live, view),
     )
 
 
@@ -68,21 +68,6 @@ def _omitted_tables(live: CapturedTables, view: View) -> str:
     return (
         f"changes to {some_of(omitted)} never arrive, because publication {live.publication} does not "
         "include them"
-    )
-
-
-def _omitted_operations(live: CapturedTables, view: View) -> str:
-    """Say which operations the publication omits although skipped.operations does not name them."""
-    skipped = view.names("skipped.operations")
-    omitted = [
-        f"{word}s"
-        for operation, word in ((UPDATE, "update"), (DELETE, "delete"))
-        if word not in live.operations and operation not in skipped
-    ]
-    if not omitted:
-        return ""
-    return (
-        f"{' and '.join(omitted)} never arrive, because publication {live.publication} does not publish them"
     )
 
 
