@@ -153,12 +153,12 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
 def _no_predicate(view: View, alias: str) -> Finding:
     """Build the finding for a router without a predicate.
 
-    It is critical if a signal table or a heartbeat table is captured. The configuration does not show whether
-    any other table is an outbox.
+    It is critical if a signal table or a heartbeat table is captured, or another table besides one that is
+    named as an outbox. Otherwise the configuration does not show whether all tables are outboxes.
     """
     entries = view.names("table.include.list")
     outboxes = _named_as_outbox(view)
-    has_others = len(entries) > len(view.tables) or view.get("signal.data.collection")
+    has_others = len(entries) > len(outboxes or view.tables) or view.get("signal.data.collection")
     is_one_table = len(entries) == 1 and is_plain_name(entries[0])
 
     cause = "EventRouter has no predicate: the first row of any other table fails the task"
@@ -168,7 +168,8 @@ def _no_predicate(view: View, alias: str) -> Finding:
         f"transforms.{alias}.predicate=isOutbox"
     )
     if has_others or is_one_table or all("outbox" in entry.lower() for entry in entries):
-        return mistake("no_predicate", C if has_others else W, cause, remedy, assumes=("transforms",))
+        finding = mistake("no_predicate", C if has_others else W, cause, remedy, assumes=("transforms",))
+        return replace(finding, is_precaution=not has_others)
 
     cause = (
         "EventRouter has no predicate, and table.include.list may match several tables. That works if all of "

@@ -87,7 +87,8 @@ def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterat
     if hidden:
         cause = (
             f"row-level security hides the rows of {some_of(tables)} from role {role}, so the snapshot "
-            "misses them. No policy grants the role access"
+            "misses them. Either no policy grants the role access, or a policy depends on the "
+            "application's session"
         )
 
     advice = (

@@ -25,6 +25,7 @@ _DELAYS_OF_THE_START = ("pinned_by_transaction", "slot_lost", "slot_foreign", "s
 # The warnings by which a table or a feature that the configuration asks for does not work.
 _INCOMPLETE = (
     "missing_privilege",
+    "no_predicate",
     "no_such_table",
     "not_published",
     "nothing_captured",

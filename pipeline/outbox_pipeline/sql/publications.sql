@@ -103,7 +103,7 @@ ORDER BY n.nspname, c.relname
 
 -- name: read_connector_privileges
 -- Read whether a role may replicate, and which of these tables and their schemas it may not read. No row: no such role.
--- The condition of a policy is not evaluated, so any condition other than `false` may let the role see rows.
+-- A policy that calls a function, such as current_setting, is taken to depend on the application's session unless it names the role.
 WITH captured AS (
     SELECT c.oid, c.relnamespace, format('%%I.%%I', n.nspname, c.relname) AS quoted, quote_ident(n.nspname) AS schema
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -132,7 +132,10 @@ SELECT
             SELECT
                 (bool_or(polpermissive AND may_pass) AND bool_and(polpermissive OR may_pass)) IS TRUE AS shows_some,
                 (bool_and(polpermissive) AND bool_or(condition = 'true')) IS TRUE AS shows_all
-            FROM pg_policy, pg_get_expr(polqual, polrelid) AS condition, LATERAL (SELECT condition <> 'false' AS may_pass) AS m
+            FROM pg_policy, pg_get_expr(polqual, polrelid) AS condition, LATERAL (
+                SELECT strpos(condition, quote_literal(r.rolname)) > 0
+                    OR condition <> 'false' AND polqual::text !~ 'FUNCEXPR|SQLVALUEFUNCTION' AS may_pass
+            ) AS m
             WHERE polrelid = c.oid AND polcmd IN ('r', '*') AND polqual IS NOT NULL
                 AND EXISTS (SELECT FROM unnest(polroles) AS g WHERE g = 0 OR pg_has_role(r.oid, g, 'USAGE'))
         ) AS p

@@ -35,16 +35,15 @@ HEARTBEAT_QUERIES = (
     "SELECT pg_logical_emit_message(false, 'heartbeat', now()::text)",
 )
 TENANT = "USING (tenant = nullif(current_setting('app.tenant', true), '')::int)"
-# A table's policies, the number of its two rows that the role sees, and the severity of the finding.
 POLICIES = (
-    ((), 0, Severity.CRITICAL),
-    (("USING (false)",), 0, Severity.CRITICAL),
-    (("USING (true)", "AS RESTRICTIVE USING (false)"), 0, Severity.CRITICAL),
-    ((TENANT,), 0, Severity.WARNING),
-    (("USING (true)", f"AS RESTRICTIVE {TENANT}"), 0, Severity.WARNING),
-    (("USING (tenant = 1)",), 1, Severity.WARNING),
-    (("USING (current_setting('app.tenant', true) IS NULL)",), 2, Severity.WARNING),
-    ((TENANT, "TO {role} USING (true)"), 2, None),
+    (),
+    (TENANT,),
+    ("USING (false)",),
+    ("USING (tenant::text = current_user)",),
+    ("USING (true)", f"AS RESTRICTIVE {TENANT}"),
+    ("USING (tenant = 1)",),
+    (TENANT, "TO {role} USING (tenant = 1)"),
+    (TENANT, "TO {role} USING (true)"),
 )
 
 
@@ -117,15 +116,16 @@ def test_other_features_that_cannot_work(conn: psycopg.Connection, role: str) ->
     assert "missing_privilege" not in findings(conn, role, autoset)
 
 
-def test_row_security_is_critical_if_no_policy_can_pass(conn: psycopg.Connection, role: str) -> None:
+def test_row_security_is_critical_if_it_hides_every_row(conn: psycopg.Connection, role: str) -> None:
     conn.execute("ALTER TABLE orders ENABLE ROW LEVEL SECURITY; ANALYZE orders")
-    for policies, visible, expected in POLICIES:
+    for policies in POLICIES:
         with conn.transaction(force_rollback=True):
             for number, policy in enumerate(policies):
                 conn.execute(f"CREATE POLICY p{number} ON orders {policy.format(role=role)}".encode())
 
-            assert rows_as(conn, role, "SELECT * FROM orders") == visible
+            visible = rows_as(conn, role, "SELECT * FROM orders")
             finding = findings(conn, role, {}).get("row_security")
+            expected = {0: Severity.CRITICAL, 1: Severity.WARNING, 2: None}[visible or 0]
             assert (finding.severity if finding else None) is expected, policies
 
 

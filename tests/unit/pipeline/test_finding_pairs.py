@@ -24,6 +24,7 @@ from outbox_pipeline.database_checks.database_checks import ConnectorState, Sour
 from outbox_pipeline.servers.postgres.captured_tables import SourceTable
 from support.source_databases import (
     CONFIG,
+    KEYLESS,
     LIVE,
     MODE,
     NEW,
@@ -305,6 +306,11 @@ CONFIGURATION_PAIRS = [
         (of_other_outbox({}), NOTHING),
     ),
     Pair(
+        "a router gets an ordinary table beside the outbox, or two tables named as outboxes", "no_predicate",
+        (of_other_outbox(listing("public.outbox,public.orders")), CRITICAL),
+        (of_other_outbox(listing("public.outbox,billing.outbox")), NOTHING),
+    ),
+    Pair(
         "a router gets an ordinary table, or a second outbox", "no_predicate",
         (of_other_outbox(listing("public.order_events,public.orders")), WARNING),
         (of_other_outbox(listing("public.order_events,public.payment_events")), WARNING),
@@ -478,12 +484,23 @@ DATABASE_PAIRS = [
         (of_database(database(privileges=None, rights=None)), NOTHING),
     ),
     Pair(
+        "a published table without a key is deleted from, or may only be inserted into",
+        "no_replica_identity",
+        (of_database(database(ORDERS, replace(KEYLESS, was_deleted_from=True), slot=SLOT), LIVE), CRITICAL),
+        (of_database(database(ORDERS, KEYLESS, slot=SLOT), LIVE), WARNING),
+    ),
+    Pair(
+        "the task would publish a table without a key, or finds it published already", "no_replica_identity",
+        (of_database(database(ORDERS, KEYLESS, publication_exists=False)), CRITICAL),
+        (of_database(database(ORDERS, KEYLESS)), WARNING),
+    ),
+    Pair(
         "no SELECT, before or after the snapshot", "unreadable_table",
         (of_database(database(privileges=CANNOT_READ)), CRITICAL),
         (of_database(database(privileges=CANNOT_READ, slot=SLOT), LIVE), NOTHING),
     ),
     Pair(
-        "no policy for the role, or one that cannot be evaluated", "row_security",
+        "no policy for the role, or one that selects some rows", "row_security",
         (of_database(database(privileges=WITHOUT_POLICY)), CRITICAL),
         (of_database(database(privileges=WITH_POLICY)), WARNING),
     ),
