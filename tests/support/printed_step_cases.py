@@ -520,6 +520,14 @@ def handler_blocks(p: OperatedPipeline, follow: Follow) -> None:
 # -- the relay
 
 
+@case("database_problem", RELAYED, person="waits for the migration")
+def migration_locks_the_outbox(p: OperatedPipeline, follow: Follow) -> None:
+    migration = open_transaction(p)
+    migration.execute("LOCK TABLE outbox")
+    follow()
+    migration.rollback()
+
+
 @case("relay_not_running", RELAYED, Mode.RELAY)
 def relay_killed(p: OperatedPipeline, follow: Follow) -> None:
     p.kill("relay")
