@@ -72,8 +72,7 @@ groups:
           summary: "pipeline {{ $labels.pipeline }} may lose its slot or fill the disk in {{ $value | humanizeDuration }}"
           runbook: outboxctl runbook OutboxTimeRunsOutSoon
 
-      # A warning that a server is unreachable may concern only the watch, and one about failover only the future.
-      # These count only while the slot has no reader or confirms nothing.
+      # Warnings about an unreachable server or about failover are ignored unless the slot has also stopped advancing.
       - alert: OutboxDeliveryStopped
         expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"slot_taken|postgres_unreachable|task_failed|connector_frozen|decode_loop|connector_flapping|failover_not_ready|kafka_not_acking|kafka_unreachable|connect_unreachable|connector_down"} unless (outbox_finding{pipeline="shop", key=~".+_unreachable|failover_not_ready"} == 1 unless ignoring (key) outbox_finding{pipeline="shop", key=~"connector_down|kafka_not_acking"} >= 1)) == 1
         for: 5m

@@ -49,8 +49,8 @@ class Expectation:
 
 
 _MAY_HAVE_DROPPED: Final = (
-    ", which changes nothing if no row fails. If rows have been dropped, first correct the cause and send "
-    "them again, because such a row will then stop the connector. To find out, check {}"
+    ". Before you do, check {} for dropped rows. If there are none, the change has no effect. Otherwise, "
+    "correct the cause and send the rows again, because such a row will then stop the connector"
 )
 # These concern only the slot, so they do not apply to a connector that stops after its snapshot.
 _OF_STREAMING: Final = ("slot_drop_on_stop", "lsn_flush_mode", "flush_lsn_source")

@@ -86,7 +86,7 @@ def audit_(
 
     Exits 5 if an event is missing from the topics, or if a hanging Kafka transaction blocks consumers.
     Exits 4 if the delivery of an event could not be verified, or if an event has not been published: it is
-    waiting for the relay, or is a dead letter.
+    waiting for the relay, or is a dead letter. With RabbitMQ, a dead letter is treated as missing.
 
     With --inbox, also reports what the consumer did with each delivered event. Exits 5 if an event is missing
     from the inbox. Exits 4 if an event is a dead letter, has an unknown type or has not been processed yet.

@@ -192,9 +192,9 @@ def register(
     Exits with code 1 if Connect rejects a configuration or a task has failed. Otherwise, exits with code 5 if
     there is a critical problem, even if the configuration was applied or the problem is not new.
 
-    Exits with code 4 if a connector is not delivering records, lacks a required table or privilege, or
-    inherits the offset of a deleted connector. Other warnings, such as a plain-text password, are printed as
-    advice and do not affect the exit code.
+    Exits with code 4 if a connector is not delivering records, lacks a required table or privilege, drops
+    rows that fail, or inherits the offset of a deleted connector. Other warnings, such as a plain-text
+    password, are printed as advice and do not affect the exit code.
     """
     entries = connector_files.read_all(files, name, output.print_progress)
     if unusable := [output.failure(entry) for entry in entries if isinstance(entry, UsageError)]:
@@ -306,7 +306,7 @@ def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float
     if checks.worst(problems) is Severity.CRITICAL:
         line += "; there is a critical problem"
     elif problems:
-        line += "; part of its configuration does not work"
+        line += "; part of its configuration needs attention"
     findings = [*deployment.start_findings, *problems]
     return CommandResult(document, [line], outcome, findings=findings, advice=advice)
 

@@ -28,9 +28,9 @@ from outbox_pipeline.database_checks import (
     wide_publication,
 )
 from outbox_pipeline.database_checks.server import LiveServer
-from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.plan import quoted
-from outbox_pipeline.servers.postgres import captured_tables, positions, slots
+from outbox_pipeline.servers.postgres import captured_tables, lsn, positions, slots
 from outbox_pipeline.servers.postgres.captured_tables import (
     CapturedTables,
     ConnectorPrivileges,
@@ -38,9 +38,12 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 )
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import PLUGIN, PositionCode, SlotAndOffset
-from outbox_pipeline.servers.postgres.shell_commands import NEW_SNAPSHOT, psql
+from outbox_pipeline.servers.postgres.shell_commands import NEW_SNAPSHOT, fail_if, psql
 
 LATE_PUBLICATION: Final = "publication_late"
+_HAS_MOVED: Final = (
+    "NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{}' AND confirmed_flush_lsn = '{}')"
+)
 _DISABLE: Final = 'set publication.autocreate.mode="disabled"'
 _NEED_A_KEY: Final = (
     "First make sure that each table has a primary key or a replica identity. Otherwise, UPDATE and DELETE "
@@ -109,7 +112,9 @@ def read(
     if not (decode and view.streams and _has_known_publication(database)):
         return database
 
-    predates = slots.predates_publication(conn, database.slot, tables.publication or "")
+    predates = slots.predates_publication(
+        conn, database.slot, tables.publication or "", time_limits.PEEK_SAMPLE
+    )
     return replace(database, slot_predates_publication=predates)
 
 
@@ -175,7 +180,9 @@ def _past_publication(database: SourceDatabase, slot: Slot) -> NextStep:
         "skips all changes in the slot. With snapshot.mode=initial, a new snapshot then sends the current "
         "rows, but no deletes. In a mode without a snapshot, send the rows with an incremental snapshot"
     )
+    position = lsn.text(slot.confirmed_lsn or 0)
     commands = (
+        psql(fail_if(_HAS_MOVED.format(slot.name, position), "the slot has moved")),
         "outboxctl connectors stop",
         psql(slots.advance_to_end(slot)),
         "outboxctl connectors offsets reset",

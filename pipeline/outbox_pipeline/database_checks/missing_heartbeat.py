@@ -22,8 +22,8 @@ _HEARTBEAT_QUERY: Final = "INSERT INTO {} VALUES (1, now()) ON CONFLICT (id) DO 
 _INSERTING_HEARTBEAT_QUERY: Final = "DELETE FROM {0} WHERE id = 1; INSERT INTO {0} VALUES (1, now())"
 _LONGEST_NAME: Final = 63  # PostgreSQL truncates a longer identifier
 ON_STANDBY: Final = NextStep(
-    "schedule a job on the primary that writes to a captured table every minute, such as a heartbeat table. "
-    f"Do not set {HEARTBEAT_QUERY}, because the connector cannot write to a standby"
+    "capture a table with heartbeat in its name, and schedule a job on the primary that updates it every "
+    f"minute. Do not set {HEARTBEAT_QUERY}, because the connector cannot write to a standby"
 )
 
 

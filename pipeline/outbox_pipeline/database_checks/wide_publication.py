@@ -19,15 +19,17 @@ from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.database_checks import autocreate, captured_table
 from outbox_pipeline.servers.plan import quoted
 from outbox_pipeline.servers.postgres.captured_tables import CapturedTables
-from outbox_pipeline.servers.postgres.shell_commands import psql
+from outbox_pipeline.servers.postgres.shell_commands import fail_if, psql
 
 CODE: Final = "wide_publication"
 _GUIDE: Final = "docs/how-to/watch-debezium.md (Publish only the captured tables)"
 # Debezium's default publication is often shared, and another reader would silently lose its tables.
-_CHECK_READERS: Final = (
-    "DO $$BEGIN IF (SELECT count(*) FROM pg_replication_slots WHERE database = current_database() "
-    "AND plugin = 'pgoutput') > 1 THEN RAISE 'another slot may use the publication'; END IF; END$$"
+_HAS_OTHER_READER: Final = (
+    "(SELECT count(*) FROM pg_replication_slots WHERE database = current_database() "
+    "AND plugin = 'pgoutput') > 1"
 )
+# A second run would remove the tables that have been added since the first.
+_IS_REPLACED: Final = "NOT EXISTS (SELECT FROM pg_publication WHERE pubname = {} AND puballtables)"
 
 
 def findings(live: CapturedTables, other_slots: Sequence[str]) -> Iterator[Finding]:
@@ -69,7 +71,8 @@ def _replacement(live: CapturedTables, other_slots: Sequence[str]) -> NextStep:
 
     entries = View(live.config).names("table.include.list")
     tables = [table for table in autocreate.listed_tables(live) if table.logged and table.published]
-    if live.on_standby or not (tables and entries and all(map(is_plain_name, entries))):
+    are_known = tables and entries and all(map(is_plain_name, entries))
+    if live.on_standby or not live.all_tables or not are_known:
         return NextStep(
             "replace it with a publication of only the captured tables. New tables must then be added to it "
             f"manually, even if the connector's filters accept them. See {_GUIDE}"
@@ -87,14 +90,18 @@ def _replacement(live: CapturedTables, other_slots: Sequence[str]) -> NextStep:
         options += ", publish_generated_columns = stored"
 
     publication = quoted(live.publication or "")
+    checks = (
+        fail_if(_HAS_OTHER_READER, "another slot may use the publication"),
+        fail_if(_IS_REPLACED.format(sql.quote(live.publication)), "the publication has been replaced"),
+    )
     transaction = (
-        f"{_CHECK_READERS}; LOCK TABLE {names} IN SHARE MODE; DROP PUBLICATION {publication}; "
+        f"{'; '.join(checks)}; LOCK TABLE {names} IN SHARE MODE; DROP PUBLICATION {publication}; "
         f"CREATE PUBLICATION {publication} FOR TABLE {names} WITH ({options})"
     )
     advice = (
-        "if no other reader uses the publication, run this command as its owner. It publishes only the "
-        "tables that the connector captures now. The connector can keep running, and misses no change. If "
-        "the command times out on a lock, run it again. From then on, add a table to the publication before "
-        "you capture it"
+        "if no other reader uses the publication, here or on a standby, run this command as its owner. It "
+        "publishes only the tables that the connector captures now. The connector can keep running, and "
+        "misses no change. If the command times out on a lock, run it again. From then on, add a table to "
+        "the publication before you capture it"
     )
     return NextStep(advice, (psql(captured_table.SHORT_WAIT, transaction),))

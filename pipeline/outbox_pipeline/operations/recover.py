@@ -78,6 +78,7 @@ SETTLE_SECONDS = 150.0
 RELAY_SETTLE_SECONDS = 10.0
 PREVIEW_SECONDS = 10.0
 _UNFINISHED = Gap(RECOVERY_UNFINISHED, "a recovery was unfinished")
+_UNDECODABLE = "publication_missing"  # the verdict for a slot that is older than its publication
 _NOT_RESUMED = "not_resumed"  # the code of a gap
 _RESUMED = (
     "delivery has resumed; events flow while all rows are compared. If you interrupt that comparison, "
@@ -258,6 +259,8 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
     recovery = RecoveryPlan(worst.code, cause, broken=True, steps=steps, broken_shards=(definition,))
     if positions.slot is None or positions.slot.lost:
         return replace(recovery, lost_shards=(definition,))
+    if connector_fault is not None and (connector_fault.code == _UNDECODABLE or _is_undecodable(pipeline)):
+        return recovery  # the slot is not readable, so the recovery records a gap
     # An interrupted recovery has replaced the offset, but the slot has gone on collecting events.
     if config is not None and (connector_fault is not None or _is_unfinished(client.offsets(name))):
         return replace(recovery, readable_shards=(definition,))
@@ -271,13 +274,13 @@ def _connector_fault(
 
     Raises Refused if the repair could lose events. To tell, it may decode the slot and read the topics.
     """
-    conn, publication = pipeline.conn, pipeline.definition.postgres.publication
+    publication = pipeline.definition.postgres.publication
     if status is not None and status.failed:
         fault = Finding("task_failed", Severity.CRITICAL, f"the task has failed: {status.trace_line}")
         risk = cutover.why_slot_has_more(pipeline.conn, pipeline.definition)
-    elif slots.is_undecodable(conn, catalog.read_slot(conn, pipeline.slot), publication):
+    elif _is_undecodable(pipeline):
         cause = f"slot {pipeline.slot} is older than publication {publication} and cannot be decoded"
-        fault, risk = Finding("publication_missing", Severity.CRITICAL, cause), None
+        fault, risk = Finding(_UNDECODABLE, Severity.CRITICAL, cause), None
     elif restart_guard.drops_slot(config):
         fault = Finding("slot_drop_on_stop", Severity.CRITICAL, restart_guard.DROPS_SLOT)
         risk = None
@@ -291,6 +294,11 @@ def _connector_fault(
     return fault
 
 
+def _is_undecodable(shard: Pipeline) -> bool:
+    slot, publication = catalog.read_slot(shard.conn, shard.slot), shard.definition.postgres.publication
+    return slots.is_undecodable(shard.conn, slot, publication, time_limits.PEEK_ALL)
+
+
 def _diagnose_external(shard: Pipeline) -> RecoveryPlan:
     """Plan for an external connector by its slot alone, after waiting up to 15 s for the slot to be read.
 
@@ -302,13 +310,14 @@ def _diagnose_external(shard: Pipeline) -> RecoveryPlan:
     if diagnosis.severity is Severity.OK:
         return RecoveryPlan(diagnosis.code, cause, broken=False, steps=("wait for a canary", _PUBLISH_STEP))
 
+    is_readable = diagnosis.code == recover_external.NOT_READ and not _is_undecodable(shard)
     return RecoveryPlan(
         diagnosis.code,
         cause,
         broken=True,
         steps=tuple(recover_external.steps(shard, diagnosis)),
         broken_shards=(definition,),
-        lost_shards=() if diagnosis.code == recover_external.NOT_READ else (definition,),
+        lost_shards=() if is_readable else (definition,),
     )
 
 

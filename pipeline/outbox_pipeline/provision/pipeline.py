@@ -35,7 +35,7 @@ from outbox_pipeline.provision import (
     shards,
     tables,
 )
-from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, ProvisioningStep, State, blocked
@@ -657,6 +657,7 @@ def _plan_slot(shard: Pipeline) -> ObjectPlan:
     conn, definition = shard.conn, shard.definition
     live = catalog.read_slot(conn, shard.slot)
     # A recovery advances the slot past the changes that cannot be decoded.
-    too_old = not shard.recovering and slots.is_undecodable(conn, live, definition.postgres.publication)
+    publication = definition.postgres.publication
+    too_old = not shard.recovering and slots.is_undecodable(conn, live, publication, time_limits.PEEK_FIRST)
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     return slots.plan(live, definition, rights, too_old=too_old)

@@ -22,8 +22,11 @@ from outbox_pipeline.watch.rules.slot_progress import LET_CONNECT_CREATE
 STANDSTILLS = ("connector_down", "kafka_not_acking", "slot_missing")
 # Those that explain why a task has not started. Debezium opens or creates its slot before it reports RUNNING.
 _DELAYS_OF_THE_START = ("pinned_by_transaction", "slot_lost", "slot_foreign", "slot_taken", *STANDSTILLS)
-# The warnings by which a table or a feature that the configuration asks for does not work.
+# The warnings by which a table or a feature that the configuration asks for does not work, or by which the
+# connector may drop changes unnoticed.
 _INCOMPLETE = (
+    "errors_tolerance",
+    "event_failures",
     "missing_privilege",
     "no_predicate",
     "no_such_table",

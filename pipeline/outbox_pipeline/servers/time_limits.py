@@ -22,7 +22,8 @@ FLEET_LOOKUP: Final = 30.0  # --url gives up on the remaining connectors if none
 NAME_LOOKUP: Final = 1.0  # for the addresses of a host that a connector names
 SLOT_RELEASE: Final = 30.0  # for a slot's reader to release it before the slot is dropped
 SLOT_DETACH: Final = 180.0  # for a stopped connector to shut down its task and release its slot
-PEEK_FIRST: Final = 1.5  # to decode the first changes of a slot; status gives up on a server after 2.5 s
+PEEK_FIRST: Final = 5.0  # to decode the first changes of a slot
+PEEK_SAMPLE: Final = 1.5  # the same in a connector's checks; status gives up on a server after 2.5 s
 PEEK_ALL: Final = 60.0  # to decode all transactions of a slot
 
 # Kafka

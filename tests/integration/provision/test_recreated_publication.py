@@ -9,6 +9,7 @@ import pytest
 
 from fixtures.provision import NewSite, Pipeline
 from fixtures.stack import Stack
+from outbox_connectors.errors import ExitCode
 from support.waiting import until
 
 INSERT = (
@@ -19,13 +20,22 @@ INSERT = (
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
+@pytest.mark.parametrize(("rows", "exit_code"), [("kept", ExitCode.OK), ("deleted", ExitCode.WARNING)])
 def test_a_recovery_gets_past_rows_that_cannot_be_decoded(
-    stack: Stack, postgres_server: Callable[[int], Stack], new_site: NewSite, tmp_path: Path
+    stack: Stack,
+    postgres_server: Callable[[int], Stack],
+    new_site: NewSite,
+    tmp_path: Path,
+    rows: str,
+    exit_code: int,
 ) -> None:
+    """If rows may be deleted, nobody can tell what else the slot held, so a gap must remain."""
     server = postgres_server(17)
     site = new_site(server, stack.environ["OUTBOX_CDC_PASSWORD"])
     pipeline = Pipeline(site, tmp_path).changed(
-        kafka={"client": {"bootstrap.servers": stack.kafka}}, connect={"url": stack.connect_url}
+        kafka={"client": {"bootstrap.servers": stack.kafka}},
+        connect={"url": stack.connect_url},
+        outbox={"rows": rows},
     )
     try:
         assert pipeline.run("apply").code == 0
@@ -38,8 +48,9 @@ def test_a_recovery_gets_past_rows_that_cannot_be_decoded(
             return bool(status["verdict"] == "publication_missing" and "recover" in str(status["next_step"]))
 
         until(is_named, "the verdict")
+        pipeline.sql("DELETE FROM outbox_gap")  # a recovery must not rely on an earlier status
         recovery = pipeline.run("--json", "recover")
-        assert (recovery.code, recovery.document()["published"]) == (0, 1)
+        assert (recovery.code, recovery.document()["published"]) == (exit_code, 1)
     finally:
         with pipeline.client() as client:
             client.delete(site.definition.connect.connector)

@@ -35,7 +35,7 @@ def test_only_a_change_without_a_publication_is_reported(
         def is_late_after(*transactions: str) -> bool | None:
             for transaction in transactions:
                 app.execute(transaction.encode())
-            return slots.predates_publication(conn, catalog.read_slot(conn, pipeline_name), "p")
+            return slots.predates_publication(conn, catalog.read_slot(conn, pipeline_name), "p", 60)
 
         app.execute(f"CREATE TABLE orders (id serial PRIMARY KEY); CREATE TABLE tags (); {CREATE}")
         app.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (pipeline_name,))

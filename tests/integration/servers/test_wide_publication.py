@@ -81,6 +81,7 @@ def test_no_change_of_an_open_transaction_is_lost(
 
     assert sorted(re.findall(rb"row-(\d)", sent)) == [b"1", b"2", b"3", b"4"]
     assert printed_step(database) is None
+    assert not succeeds(database, step.command_line), "it would remove the tables that were added since"
 
 
 def test_tables_that_somebody_may_need_stay_published(database: Database) -> None:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import takewhile
-from typing import Final, Self
+from typing import Final, LiteralString, Self
 
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -93,8 +93,10 @@ def for_standby(step: NextStep) -> NextStep:
     )
     if commands == step.commands:
         return step
-    advice = "This server is a standby, so first set PG_PRIMARY='host=HOST port=PORT' to its primary"
-    return NextStep(f"{step.advice}. {advice}", commands)
+    advice = "set PG_PRIMARY='host=HOST port=PORT' to the primary, because this server is a standby"
+    return NextStep(
+        f"{step.advice}. Before you run the command, {advice}" if step.advice else advice, commands
+    )
 
 
 def write_checks(columns: Mapping[str, str | None]) -> str:
@@ -110,8 +112,15 @@ def write_checks(columns: Mapping[str, str | None]) -> str:
         if column:
             explain += _CHECK_UPDATE.format(table, column)
         explain += _CHECK_DELETE.format(table)
-    block = _WRITE_CHECKS.format(tables=", ".join(columns), explain=explain)
+    return _do(_WRITE_CHECKS.format(tables=", ".join(columns), explain=explain))
 
+
+def fail_if(condition: str, message: LiteralString) -> str:
+    """Return a statement that stops a pasted command if the SQL `condition` is true by then."""
+    return _do(f"BEGIN IF {condition} THEN RAISE '{message}'; END IF; END")
+
+
+def _do(block: str) -> str:
     quote = "$$"
     while quote in block:  # a quoted name can contain any text
         quote = f"{quote[:-1]}x$"

@@ -63,15 +63,17 @@ def find_any(conn: Connection, definition: Definition) -> Slot | None:
     return None
 
 
-def predates_publication(conn: Connection, live: Slot | None, publication: str) -> bool | None:
+def predates_publication(
+    conn: Connection, live: Slot | None, publication: str, seconds: float
+) -> bool | None:
     """Return whether an idle slot holds a change that was made while its publication did not exist.
 
     PostgreSQL 17 and older fail on such a change, and later versions skip it with a warning. The catalogs
     cannot tell this from a publication that was altered, or replaced in one transaction. So if the
-    publication is newer than the slot's position, the slot is decoded for up to time_limits.PEEK_FIRST. That
+    publication is newer than the slot's position, the slot is decoded for up to `seconds`. That
     occupies the slot, but consumes nothing.
 
-    Returns None if the slot could not be decoded, for example because the role lacks REPLICATION. Returns
+    Returns None if the slot could not be decoded, because the role lacks REPLICATION or time ran out. Returns
     False for a slot that is in use, and if the slot or the publication does not exist.
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN or live.database != conn.info.dbname:
@@ -89,9 +91,7 @@ def predates_publication(conn: Connection, live: Slot | None, publication: str) 
     conn.add_notice_handler(note)
     try:
         with conn.transaction():
-            conn.execute(
-                statements.get("set_peek_session"), {"milliseconds": int(time_limits.PEEK_FIRST * 1000)}
-            )
+            conn.execute(statements.get("set_peek_session"), {"milliseconds": int(seconds * 1000)})
             conn.execute(statements.get("peek_slot"), values)
     except psycopg.errors.UndefinedObject:
         return read_slot(conn, live.name) is not None  # a slot that was dropped has the same error code
@@ -104,9 +104,9 @@ def predates_publication(conn: Connection, live: Slot | None, publication: str) 
     return _SKIPPED_PUBLICATION in warnings
 
 
-def is_undecodable(conn: Connection, live: Slot | None, publication: str) -> bool:
+def is_undecodable(conn: Connection, live: Slot | None, publication: str, seconds: float) -> bool:
     """Return whether a slot is known to predate its publication, on a server that fails on such changes."""
-    return postgres.server_major(conn) < 18 and bool(predates_publication(conn, live, publication))
+    return postgres.server_major(conn) < 18 and bool(predates_publication(conn, live, publication, seconds))
 
 
 def plan(live: Slot | None, definition: Definition, rights: Rights, *, too_old: bool = False) -> ObjectPlan:

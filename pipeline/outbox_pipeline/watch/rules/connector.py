@@ -94,8 +94,8 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
     finding = position(facts, PositionCode.SLOT_TAKEN)
     if slot is None or sender is None or finding is None:
         return None
-    if (sender.application or "").startswith("outboxctl"):  # it decodes or advances the slot for a moment
-        return None
+    if (sender.application or "").startswith("outboxctl") and facts.session_seconds < facts.thresholds.stuck:
+        return None  # it decodes or advances the slot for a moment
 
     if finding.severity is Severity.CRITICAL:
         effect = (
@@ -157,7 +157,7 @@ def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
 
 
 def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if a running task restarts over its heartbeat table or publication."""
+    """Return a reason and a step if a running task restarts because of its heartbeat or publication."""
     postgres, publication = facts.postgres, facts.names.publication
     if postgres is None or facts.connect is None or facts.connect.state != "RUNNING":
         return None
@@ -171,7 +171,8 @@ def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
         "is not connected for another reason",
         look_at_connector(
             "check the worker's log. If it reports that the publication does not exist, run status as a "
-            "role with REPLICATION, which can confirm the cause and print the repair"
+            "role with REPLICATION, which can confirm the cause and print the repair. If the role has it, "
+            "the slot was too large to check, and the runbook of publication_missing has the repair"
         ),
     )
 
