@@ -57,6 +57,7 @@ from outbox_pipeline.servers.postgres.shell_commands import psql, write_checks
 
 SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
 _MOST_TABLES: Final = 20  # that are compared with an Event Router
+_MOST_LISTED: Final = 50
 _MOST_CHECKED: Final = 10  # tables in one command; with the checks of more, nobody would read it
 _SOURCE: Final = "measured on Debezium 3.7.1.Final"
 _CORRECT_THE_NAME: Final = (
@@ -90,7 +91,9 @@ _MAY_BE_HARMLESS: Final = (
     "PostgreSQL does not count rejected statements, but logs them"
 )
 _IF_HARMLESS: Final = "If rows are only inserted, the command is safe too, and clears this warning"
-_ABOUT_CHECKS: Final = ". The DO block checks that writes still work. It changes no rows or privileges"
+_ABOUT_CHECKS: Final = (
+    ". The DO block checks that writes still work, and undoes its own GRANT. It changes no rows"
+)
 
 
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
@@ -298,13 +301,21 @@ def replica_identity(live: CapturedTables, broken_by_task: Collection[str] = ())
         yield Finding(
             "no_replica_identity",
             severity,
-            _IDENTITY_PROBLEMS[problem][0].format(tables=_names(tables), effect=effect),
+            _IDENTITY_PROBLEMS[problem][0].format(tables=_names(tables), effect=effect) + _all_of(tables),
             step,
             "PostgreSQL docs, Publication",
             {"tables": [table.name for table in tables]},
             kind=FindingKind.STOPS if live.publication else FindingKind.LOSES_EVENTS,
             is_precaution=severity is Severity.WARNING,
         )
+
+
+def _all_of(tables: Sequence[SourceTable]) -> str:
+    """Return a sentence that lists the tables if `_names` shortens the list. Partitions share one entry."""
+    if len(tables) <= 3:
+        return ""
+    entries = (table.name if table.name == table.root else f"partitions of {table.root}" for table in tables)
+    return f". This applies to {some_of(list(dict.fromkeys(entries)), _MOST_LISTED)}"
 
 
 def _repair_identities(

@@ -391,11 +391,15 @@ def _tables(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding
         yield replace(finding, next_step=step)
 
 
-def _wide_publication(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
-    if _has_known_publication(database) and database.slot is not None:
-        readers = [slot for slot in database.server.slots if slot.database == database.name]
-        others = [slot.name for slot in readers if slot.plugin == PLUGIN and slot != database.slot]
-        yield from wide_publication.findings(database.tables, others)
+def _wide_publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
+    """Offer a narrower publication, but only for the configuration that the connector is running with."""
+    slot = database.slot
+    if slot is None or state.is_new or state.is_updated or not _has_known_publication(database):
+        return
+
+    readers = [other for other in database.server.slots if other.database == database.name]
+    others = [other.name for other in readers if other.plugin == PLUGIN and other != slot]
+    yield from wide_publication.findings(database.tables, slot.active_pid, others)
 
 
 def _not_checked(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:

@@ -23,19 +23,21 @@ from outbox_pipeline.servers.postgres.shell_commands import fail_if, psql
 
 CODE: Final = "wide_publication"
 _GUIDE: Final = "docs/how-to/watch-debezium.md (Publish only the captured tables)"
-# Debezium's default publication is often shared, and another reader would silently lose its tables.
-_HAS_OTHER_READER: Final = (
-    "(SELECT count(*) FROM pg_replication_slots WHERE database = current_database() "
-    "AND plugin = 'pgoutput') > 1"
+# Another reader would silently lose its tables, and so would a connector that captures more by now. A change
+# of its configuration restarts the task, so another process then holds the slot.
+_READERS_DIFFER: Final = (
+    "ARRAY(SELECT coalesce(active_pid, 0) FROM pg_replication_slots WHERE database = current_database() "
+    "AND plugin = 'pgoutput') <> ARRAY[{}]"
 )
 # A second run would remove the tables that have been added since the first.
 _IS_REPLACED: Final = "NOT EXISTS (SELECT FROM pg_publication WHERE pubname = {} AND puballtables)"
 
 
-def findings(live: CapturedTables, other_slots: Sequence[str]) -> Iterator[Finding]:
+def findings(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) -> Iterator[Finding]:
     """Report a publication that gets every new table, once it has an uncaptured one without an identity.
 
-    `other_slots` are the database's other slots that may use the publication.
+    `pid` is the process that holds the connector's slot. `other_slots` are the database's other slots that
+    may use the publication.
     """
     is_wide = live.defined_as is not None and (live.all_tables or live.defined_as.schemas)
     if not is_wide or not understands_filters(live.config):
@@ -48,7 +50,7 @@ def findings(live: CapturedTables, other_slots: Sequence[str]) -> Iterator[Findi
         f"publication {live.publication} includes every new table, even if the connector does not capture "
         f"it. Each such table needs a replica identity, which is missing on {some_of(unwanted)}"
     )
-    step = _replacement(live, other_slots)
+    step = _replacement(live, pid, other_slots)
     yield Finding(CODE, Severity.WARNING, cause, step, kind=FindingKind.STOPS, is_precaution=True)
 
 
@@ -61,7 +63,7 @@ def mentioned_in(finding: Finding) -> Finding:
     return replace(finding, next_step=replace(finding.next_step, advice=advice))
 
 
-def _replacement(live: CapturedTables, other_slots: Sequence[str]) -> NextStep:
+def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) -> NextStep:
     """Return the step that replaces the publication. It has a command only if all its tables are known."""
     if other_slots:
         return NextStep(
@@ -91,7 +93,7 @@ def _replacement(live: CapturedTables, other_slots: Sequence[str]) -> NextStep:
 
     publication = quoted(live.publication or "")
     checks = (
-        fail_if(_HAS_OTHER_READER, "another slot may use the publication"),
+        fail_if(_READERS_DIFFER.format(pid or 0), "a reader has restarted or is new: run doctor again"),
         fail_if(_IS_REPLACED.format(sql.quote(live.publication)), "the publication has been replaced"),
     )
     transaction = (

@@ -79,7 +79,7 @@ def _review_creation(
             break
 
     state = ConnectorState(is_new=True, has_offset=False)
-    checked = _check(plan.config, database, state, debezium, target.pipeline)
+    checked = _check(plan.config, database, state, debezium, target)
     findings = (*checked.of_config, *checked.of_database)
 
     # apply would create the pipeline's own connector with the same configuration.
@@ -100,9 +100,7 @@ def _review_update(
     tables = database.source.tables if database.source else None
     state = database_checks.fetch_state(client, target.name) if tables else ConnectorState()
 
-    checked = _check(
-        config, database, replace(state, is_updated=bool(plan.changes)), debezium, target.pipeline
-    )
+    checked = _check(config, database, replace(state, is_updated=bool(plan.changes)), debezium, target)
     findings = (*checked.of_config, *checked.of_database)
     plan = replace(plan, findings=findings, has_failed=target.status().failed)
     if plan.errors or plan.action == "none":
@@ -115,7 +113,7 @@ def _review_update(
     live_login = source_login.for_config(live, client, target.definition) if is_other_database else login
 
     live_database = _read_database(live_login, live, debezium)
-    of_live = _check(live, live_database, state, debezium, target.pipeline)
+    of_live = _check(live, live_database, state, debezium, target)
     present = () if is_other_database else _critical(of_live.present_problems)
     before = CheckedConfig(live, (*of_live.of_config, *present))
     wanted = CheckedConfig(config, (*checked.of_config, *_critical(checked.of_database)))
@@ -154,12 +152,13 @@ def _check(
     database: _Database,
     state: ConnectorState,
     debezium: Version | None,
-    pipeline: Definition | None,
+    target: Target | None,
 ) -> ConnectorFindings:
     """Run the checks, add the server to their commands, and add notes about what was not checked.
 
-    `pipeline` is the definition if this is one of its connectors, and otherwise None.
+    `target` is None without Kafka Connect. A step that needs Connect is then reduced to its advice.
     """
+    pipeline = target.pipeline if target else None
     checked = connector_checks.run(config, database.source, state, debezium=debezium, pipeline=pipeline)
     notes = tuple(_not_checked(config, database))
     if database.login is None or database.source is None:
@@ -167,7 +166,8 @@ def _check(
 
     if pipeline is None:
         of_login = CommandTarget.of_login(database.login, database.source.name, is_foreign=True)
-        commands = replace(of_login, options=("--connector",), capture=Capture.TABLES)
+        options = ("--connector", *((target.name, "--url", target.client.url) if target else ()))
+        commands = replace(of_login, options=options, capture=Capture.TABLES, external=target is None)
     else:
         commands = CommandTarget.of(pipeline)
 

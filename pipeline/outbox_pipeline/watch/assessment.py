@@ -149,7 +149,8 @@ def verdict_of(facts: Facts) -> Verdict:
         findings.append(_in_order(facts))
 
     present_state = None
-    if findings[0].is_precaution:
+    # A table's writes may be failing unseen, so that precaution is not introduced by an ok.
+    if findings[0].is_precaution and findings[0].code != "database_problem":
         present_state = next(finding for finding in findings if not finding.is_precaution)
         details = (Detail(RIGHT_NOW, present_state.summary), *findings[0].details)
         findings[0] = replace(findings[0], details=details)

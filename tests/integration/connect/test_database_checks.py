@@ -339,14 +339,22 @@ def test_a_new_keyless_table_is_a_warning_with_a_lasting_cure(new_connector: New
     servers.sql(TAGS)
     servers.sql("INSERT INTO tags VALUES (1); CREATE TABLE backup AS SELECT * FROM orders")
     status = servers.run("--connector", servers.name, "status", exits=ExitCode.WARNING).out
-    assert "database_problem: there is no replica identity on public.backup, public.tags" in status
+    assert status.startswith("warning: database_problem: there is no replica identity on public.backup, pub")
 
-    report = connector.look("doctor")
-    assert not critical(report)
-    (cure,) = (
-        finding["next_step"] for finding in report["findings"] if finding["code"] == "wide_publication"
-    )
-    subprocess.run(["bash", "-c", *cure["commands"]], check=True, timeout=PATIENCE_SECONDS)
+    def cure() -> list[str]:
+        report = connector.look("doctor")
+        assert not critical(report)
+        (step,) = (one["next_step"] for one in report["findings"] if one["code"] == "wide_publication")
+        return ["bash", "-c", *step["commands"]]
+
+    # A command from before an update would leave out the table that the update adds.
+    outdated = cure()
+    servers.sql("CREATE TABLE items (n int PRIMARY KEY)")
+    connector.config["table.include.list"] += ",public.items"
+    connector.run("register", "--force")
+    assert subprocess.run(outdated, check=False, timeout=PATIENCE_SECONDS).returncode != 0
+    until(connector.is_streaming, "streaming")
+    subprocess.run(cure(), check=True, timeout=PATIENCE_SECONDS)
 
     servers.sql("CREATE TABLE later (n int)")
     connector.update_every_table()
@@ -602,7 +610,10 @@ def test_a_slot_that_is_older_than_its_publication(new_connector: NewConnector) 
     until(lambda: connector.look("status")["verdict"] == "publication_missing", "the verdict")
     assert "publication dbz_publication did not exist" in str(critical(connector.look("doctor")))
 
-    commands = connector.look("status")["next_step"]["commands"]
+    # `register` prints the same repair as `status`.
+    (finding,) = critical(connector.register("--dry-run", exits=ExitCode.CRITICAL))
+    commands = finding["next_step"]["commands"]
+    assert len(commands) == len(connector.look("status")["next_step"]["commands"])
     script = "\n".join(command.replace("offsets reset", "offsets reset --yes") for command in commands)
     environ = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     subprocess.run(["bash", "-ec", script], check=True, timeout=PATIENCE_SECONDS, env=environ)

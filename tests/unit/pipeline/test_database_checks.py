@@ -181,7 +181,9 @@ def partition(number: int, **changes: Any) -> SourceTable:
 def test_a_new_keyless_table_is_named_among_many_older_ones() -> None:
     older = [replace(KEYLESS, oid=oid, name=f"public.a{oid}", root=f"public.a{oid}") for oid in range(3, 9)]
     source = database(*older, replace(KEYLESS, oid=50), *map(partition, range(30)), ORDERS, slot=SLOT)
-    assert "public.tags" in verdict(watched(source)).finding.summary
+    finding = verdict(watched(source)).finding
+    assert "public.tags" in finding.summary
+    assert finding.cause.endswith("public.a3, partitions of public.log")
 
 
 @pytest.mark.parametrize(("was_updated", "severity"), [(True, Severity.CRITICAL), (False, Severity.WARNING)])

@@ -343,7 +343,7 @@ def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
     kafka = facts.kafka
     assert kafka is not None
     behind = sum(unread.records for (name, _), unread in kafka.unread(group.group).items() if name == topic)
-    return _group(facts, group, behind)
+    return _group(facts, replace(group, lag_seconds=None) if topic in group.unassigned else group, behind)
 
 
 def padded(text: str, width: int) -> str:

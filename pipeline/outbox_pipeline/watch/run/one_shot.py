@@ -103,8 +103,7 @@ def look(
 
 
 def _is_untroubled(assessment: Assessment) -> bool:
-    verdict = assessment.verdict
-    return (verdict.present_state or verdict.finding).severity is Severity.OK
+    return assessment.verdict.severity is Severity.OK or assessment.verdict.is_precaution
 
 
 def _is_undecided(assessment: Assessment) -> bool:
