@@ -60,9 +60,14 @@ def test_a_slot_is_lost_after_kafka_has_expired_records(expiring_stack: Stack, t
         expired = p.write()
         until(lambda: not p.missing(expired), "the delivery")
         until(lambda: p.missing(expired) == expired, "Kafka's retention")
+        began = time.monotonic()
         life_faults.slot_dropped(p)
         recovered = p.run("--json", "recover", exits=ExitCode.WARNING).document()
-        assert (recovered["published"], sorted(recovered["audit"]["unknown"])) == (8, sorted(expired))
+        unknown = set(recovered["audit"]["unknown"])
+        assert (recovered["published"] + len(unknown), unknown >= set(expired)) == (12, True)
+        # On a busy machine, the four newer orders can outlive the retention too, and are then unknown.
+        is_late = time.monotonic() - began >= p.retention_seconds
+        assert recovered["published"] in ((4, 8) if is_late else (8,))
         p.run("prune", exits=None)
         assert set(expired) <= {event_id for (event_id,) in p.sql("SELECT id::text FROM {table}")}
 
