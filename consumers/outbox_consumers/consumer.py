@@ -110,9 +110,9 @@ class Consumer:
     Events are deduplicated by `name`: an event that was handled once is a duplicate for every consumer of
     that name, even in another consumer group. Run at most one process per partition.
 
-    The name therefore identifies the consumer. If you change it, run `outboxctl inbox rename`. A new name
-    does not start if another name in the inbox handles one of the same event types from the same topic,
-    until that command or `distinct_from` says how the two are related.
+    The name therefore identifies the consumer. A consumer does not start to handle an event type from a
+    topic that another name in the inbox has handled, until `outboxctl inbox rename` or `distinct_from` says
+    how the two are related. Run that command if you rename, split or merge consumers, or move a handler.
 
     Connections:
 
@@ -326,11 +326,10 @@ class Consumer:
     def distinct_from(self, *names: str) -> None:
         """Declare other consumers of this inbox that intentionally handle the same events.
 
-        Without this declaration, a new consumer raises RenamedConsumer at its first start if another one
-        handles one of the same event types from the same topic. Only one of the two needs to declare the
-        other.
+        Without this declaration, a consumer raises RenamedConsumer when it first starts with an event type
+        and a topic that another one has handled.
 
-        Do not use it for a consumer that was renamed or split off: it would apply old events again.
+        Do not use it for handlers that were moved from the other consumer: they would apply old events again.
         """
         if not all(isinstance(name, str) for name in names):
             raise UsageError("distinct_from takes names", remedy='write distinct_from("billing", "mail")')

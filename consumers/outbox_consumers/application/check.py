@@ -118,15 +118,15 @@ def rehearse(
     return rehearsal
 
 
-def examine_name(app: Application, conn: psycopg.Connection[Any], reference: str) -> None:
-    """Raise the RenamedConsumer that would stop `app` at its start, if any."""
+def examine_name(app: Application, conn: psycopg.Connection[Any], reference: str) -> str | None:
+    """Raise the RenamedConsumer that would stop `app` at its start, or return the warning it would log."""
     receiver = receiver_of(app)
     if receiver is None:
-        return
+        return None
 
     name = replace(receiver._consumer_name(app.table), reference=lambda: reference)
     with open_topics(receiver) as topics:
-        name.examine(conn, topics.topic_ids)
+        return name.examine(conn, topics.topic_ids)
 
 
 def last_offsets(offsets: Mapping[Partition, range], count: int) -> dict[Partition, range]:

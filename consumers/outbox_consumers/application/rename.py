@@ -1,33 +1,47 @@
-"""Give a consumer everything that it had under its former name.
+"""Give a consumer everything that another name has: its former name, or a consumer that is merged into it.
 
-The inbox's tables change in one transaction, and the new group gets its offsets just before the commit. After
-an interruption, everything therefore still belongs to the former name, and the renaming can be repeated.
+The inbox's tables change in one transaction, and the consumer's group gets its offsets just before the
+commit. After an interruption, everything therefore still belongs to the former name, and the renaming can be
+repeated.
 
-The new name may have rows already, because it was started by mistake or because jobs were put under it. An
-event that both names have claimed then keeps its state under the former name, unless the new one applied it.
+An event that both names have claimed keeps its state under the former name, unless the new one applied it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
-from typing import Any
+from typing import Any, Final, TypeAlias
 
 import psycopg
 from psycopg.rows import class_row
+from psycopg.types.json import Jsonb
 
 from outbox_connectors.errors import Failed, Refused, nearest
 from outbox_consumers import durable, sql
 from outbox_consumers.application import Application
+from outbox_consumers.application.positions import read_lowest_positions, set_offsets
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
+from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.inbox import row_security
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.consumer_name import StoredGroup, closest_names, current_name, read_groups
-from outbox_consumers.loop.consumer_topics import open_consumer_topics
-from outbox_consumers.loop.group_member import Partition
-from outbox_consumers.loop.handled_events import HandledEvents, TopicAndType
+from outbox_consumers.loop.consumer_name import (
+    MERGED_SUFFIX,
+    ConsumerName,
+    StoredGroup,
+    common_events,
+    encoded,
+    read_groups,
+    stored_split_off,
+)
+from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType, pairs_include
+from outbox_consumers.loop.unknown_types import stored_name
+
+# The parameters `topics` and `types` of a statement, which select dead letters, parked events and jobs.
+RowSelection: TypeAlias = Mapping[str, list[str] | None]
+
+_ALL_ROWS: Final[RowSelection] = {"topics": None, "types": None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +64,10 @@ class RenamePlan:
     former_groups: Sequence[StoredGroup]
     replaced_group: StoredGroup | None  # gives its offsets to the application's group, whose id is another
     doubt: str  # why the names may belong to two different consumers; empty if nothing suggests that
-    left_out: Collection[TopicAndType]  # handled by the former name, and not by the new one
-    undoes_split: bool  # the former name was split off from the new one
-    other_halves: Sequence[str]  # have taken over events that the new name handles, so it cannot start yet
+    taken_over: Collection[TopicAndType] = ()  # handled by the former name, and now first by the new one
+    left_out: Collection[TopicAndType] = ()  # handled by the former name, and not by the new one
+    common: Collection[TopicAndType] = ()  # both names have been handling these
+    is_level: bool = True  # both names have finished the same events of `common`
 
     @property
     def is_empty(self) -> bool:
@@ -62,43 +77,42 @@ class RenamePlan:
 def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan:
     """Plan to give `app` what `former_name` has. Changes nothing; the plan is empty if that was done before.
 
-    Raises Failed if the inbox does not know `former_name`, and InboxUnusable unless the session's role may
-    write the rows of both names.
+    Raises Failed if the inbox does not know `former_name`, Refused if `app` could not run its jobs, and
+    InboxUnusable unless the session's role may write the rows of both names.
     """
     groups = read_all_groups(app, conn, former_name)
     former = [group for group in groups if group.consumer == former_name]
     own = [group for group in groups if group.consumer == app.name]
     was_renamed = any(former_name in group.former_names for group in own)
-
-    names = {former_name}.union(*(group.former_names for group in former))
-    undoes_split = any(names & group.split_off.keys() for group in own)
+    rows = count_rows(app, conn, former_name)
 
     receiver = receiver_of(app)
-    replaced_group = None
-    doubt = "" if was_renamed else f"the inbox cannot compare what {former_name} and {app.name} handle"
-    left_out: set[TopicAndType] = set()
-    other_halves: set[str] = set()
-    if receiver is not None and former:
-        name = receiver._consumer_name(app.table)
-        with open_topics(receiver) as topics:
-            readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
-        replaced_group = _find_replaced_group(receiver, readers)
-        left_out = _find_left_out(name.handled, readers)
+    if receiver is None or not former:
+        doubt = "" if was_renamed else f"the inbox cannot compare what {former_name} and {app.name} handle"
+        plan = RenamePlan(former_name, rows, former, None, doubt)
+        if plan.is_empty and not was_renamed:
+            raise unknown_name(app, former_name, groups)
+        return plan
 
-        if own:
-            doubt = "" if undoes_split else f"both {former_name} and {app.name} have already run"
-        else:
-            doubt = _find_doubt(app.name, former_name, name.find_overlaps(groups, topics.topic_ids))
+    name = receiver._consumer_name(app.table)
+    with open_topics(receiver) as topics:
+        readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
+    overlaps = name.find_overlaps(groups, topics.topic_ids)
+    taken_over = overlaps.get(former_name, set())
+    count_taken_over(app, conn, former_name, select_rows(conn, taken_over, own))  # rejects stranded jobs
 
-        for group in (*former, *own):
-            other_halves.update(current_name(half, groups) for half in name.find_taken_over(group.split_off))
-
-    rows = count_rows(app, conn, former_name)
-    halves = sorted(other_halves - {former_name, app.name})
-    plan = RenamePlan(former_name, rows, former, replaced_group, doubt, left_out, undoes_split, halves)
-    if plan.is_empty and not was_renamed:
-        raise unknown_name(app, former_name, groups)
-    return plan
+    common = common_events(own, former)
+    return RenamePlan(
+        former_name,
+        rows,
+        former,
+        _find_replaced_group(receiver, readers),
+        _find_doubt(name, former_name, overlaps, has_run=bool(own)),
+        taken_over,
+        {pair for group in readers for pair in group.current_events if not name.handled.includes(*pair)},
+        common,
+        not common or _is_level(receiver, conn, own, former, common),
+    )
 
 
 def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
@@ -107,12 +121,17 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
     Raises Refused, and leaves the inbox as it was, if a process runs under either name.
     """
     statements = sql.of(app.table)
-    names = name_parameters(app, plan.former_name)
+    names = name_parameters(app, plan.former_name) | dict(_ALL_ROWS)
     cursor = cursor_of(conn)
+    receiver = receiver_of(app)
 
     with conn.transaction():
         own = lock_groups(app, conn, plan.former_name, plan.former_groups)
+        forget_skipped_types(app, conn, own, plan.former_groups)
+        forget_skipped_types(app, conn, plan.former_groups, own)
         _move_groups(app, conn, plan, own)
+        if own and receiver is not None:
+            record_taken_over(receiver, conn, plan.taken_over)
 
         # Of an event that both names have claimed, only the rows of one may remain.
         for step in ("rename_drop_superseded", "rename_drop_repeated", "rename_drop_claims"):
@@ -124,9 +143,9 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
             cursor.execute(statements["rename_workers"], names)
 
         refuse_running(app, conn, plan.former_name, plan.former_groups)
-        receiver = receiver_of(app)
-        if receiver is not None and plan.replaced_group is not None:
-            _copy_offsets(receiver, plan.replaced_group, own)
+        if receiver is not None:
+            positions = read_lowest_positions(receiver, plan.former_groups)
+            set_offsets(receiver, positions, own)
 
 
 def read_all_groups(app: Application, conn: psycopg.Connection[Any], former_name: str) -> list[StoredGroup]:
@@ -145,7 +164,7 @@ def unknown_name(app: Application, former_name: str, groups: Sequence[StoredGrou
     )
 
 
-def name_parameters(app: Application, former_name: str) -> dict[str, str]:
+def name_parameters(app: Application, former_name: str) -> dict[str, object]:
     """Return the two names as the parameters of a statement."""
     return {
         "old": former_name,
@@ -155,16 +174,37 @@ def name_parameters(app: Application, former_name: str) -> dict[str, str]:
     }
 
 
-def count_rows(
-    app: Application,
-    conn: psycopg.Connection[Any],
-    former_name: str,
-    *,
-    topics: list[str] | None = None,
-    types: list[str] | None = None,
+def select_rows(
+    conn: psycopg.Connection[Any], pairs: Collection[TopicAndType], own: Sequence[StoredGroup] = ()
+) -> RowSelection:
+    """Select the rows of these events, and the jobs that `put` has added for types that are new to `own`."""
+    known_types = {event_type for group in own for event_type in group.handlers}
+    put = {("", event_type) for _, event_type in pairs if event_type not in known_types}  # have no topic
+    selected = sorted({*pairs, *put})
+    return {
+        "topics": [topic for topic, _ in selected],
+        "types": [storable(event_type, conn) for _, event_type in selected],
+    }
+
+
+def count_taken_over(
+    app: Application, conn: psycopg.Connection[Any], former_name: str, selection: RowSelection
 ) -> FormerRows:
-    """Count the former name's rows. `topics` and `types` restrict all counts but those of ids."""
-    values = {**name_parameters(app, former_name), "topics": topics, "types": types}
+    """Count the rows that `app` takes over. Raises Refused if these include jobs that it cannot run."""
+    rows = count_rows(app, conn, former_name, selection)
+    if rows.jobs and isinstance(app, Consumer):
+        raise Refused(
+            f"{former_name} has unfinished jobs of these types, and {app.name} has no workers to run them",
+            remedy=f"let {former_name} finish them, retry or discard the dead ones, and run this again",
+        )
+    return rows
+
+
+def count_rows(
+    app: Application, conn: psycopg.Connection[Any], former_name: str, selection: RowSelection = _ALL_ROWS
+) -> FormerRows:
+    """Count the former name's rows. `selection` restricts all counts but those of ids."""
+    values = {**name_parameters(app, former_name), **selection}
     cursor = psycopg.Cursor(conn, row_factory=class_row(FormerRows))
     with conn.transaction():
         conn.execute(sql.get("rename_lift_time_limits"))
@@ -209,11 +249,57 @@ def refuse_running(
                 topics.refuse_members(group_id)
 
 
-def read_positions(receiver: Consumer, group: StoredGroup) -> dict[Partition, int]:
-    """Return where a group would continue in those of the consumer's topics that it has read."""
-    with open_consumer_topics(receiver._settings | {"group.id": group.group_id}, receiver.topics) as topics:
-        positions = topics.read_positions(group.starts)
-    return {partition: offset for partition, offset in positions.items() if partition[0] in group.starts}
+def forget_skipped_types(
+    app: Application,
+    conn: psycopg.Connection[Any],
+    groups: Sequence[StoredGroup],
+    handlers: Sequence[StoredGroup],
+    among: Collection[TopicAndType] | None = None,
+) -> None:
+    """Forget that `groups` have skipped the types that `handlers` were applying from all their topics."""
+    applied = {pair for group in handlers for pair in group.current_events if among is None or pair in among}
+    for group in groups:
+        types = {kind for _, kind in applied if all((topic, kind) in applied for topic in group.starts)}
+        values = {"consumer": group.consumer, "types": [stored_name(kind.encode()) for kind in types]}
+        cursor_of(conn).execute(sql.of(app.table)["unknown_types_remove"], values)
+
+
+def record_taken_over(
+    receiver: Consumer, conn: psycopg.Connection[Any], taken_over: Collection[TopicAndType]
+) -> None:
+    """Record that the consumer now handles these events, even if it had split them off earlier."""
+    types = {event_type for _, event_type in taken_over} - {ALL_TYPES}
+    awaited = {event_type: {"awaited": True} for event_type in encoded(types)}
+    values = {"new": receiver.name, "group": group_of(receiver), "handlers": Jsonb(awaited)}
+    cursor_of(conn).execute(sql.of(receiver.table)["rename_await_handlers"], values)
+
+    split_off = read_split_off(receiver, conn, receiver.name)
+    for name, part in split_off.items():
+        split_off[name] = {pair for pair in part if not pairs_include(taken_over, *pair)}
+    write_split_off(receiver, conn, receiver.name, split_off)
+
+
+def read_split_off(
+    receiver: Consumer, conn: psycopg.Connection[Any], consumer: str
+) -> dict[str, set[TopicAndType]]:
+    """Return what other names have taken over from any group of a consumer."""
+    split_off: dict[str, set[TopicAndType]] = {}
+    for group in read_groups(conn, receiver.table):
+        if group.consumer == consumer:
+            for name, part in group.split_off.items():
+                split_off.setdefault(name, set()).update(part)
+    return split_off
+
+
+def write_split_off(
+    receiver: Consumer,
+    conn: psycopg.Connection[Any],
+    consumer: str,
+    split_off: Mapping[str, Collection[TopicAndType]],
+) -> None:
+    """Store what other names have taken over from a consumer, in all its groups."""
+    values = {"consumer": consumer, "new": receiver.name, "split_off": stored_split_off(split_off)}
+    cursor_of(conn).execute(sql.of(receiver.table)["rename_set_split_off"], values)
 
 
 def _has_workers(app: Application, conn: psycopg.Connection[Any]) -> bool:
@@ -234,25 +320,41 @@ def _find_replaced_group(receiver: Consumer, readers: Sequence[StoredGroup]) -> 
     return readers[0]
 
 
-def _find_doubt(name: str, former_name: str, overlaps: Mapping[str, set[TopicAndType]]) -> str:
-    """Return the reason to doubt that a new name was `former_name`, or an empty string."""
+def _find_doubt(
+    name: ConsumerName, former_name: str, overlaps: Mapping[str, set[TopicAndType]], *, has_run: bool
+) -> str:
+    """Return the reason to doubt that a consumer replaces `former_name`, or an empty string."""
     if former_name not in overlaps:
-        return f"{name} handles none of the events of {former_name}, or is declared distinct from it"
+        if has_run:
+            return f"both have already run, and {name.name} gets no further event type from {former_name}"
+        return f"{name.name} handles none of the events of {former_name}"
+    if former_name in name.distinct_from:
+        return f"{name.name} is declared distinct from {former_name}"
 
-    closest = closest_names(overlaps)
-    if former_name not in closest:
-        return f"{name} has more event types in common with {', '.join(closest)} than with {former_name}"
+    closer = [other for other in overlaps if overlaps[former_name] < overlaps[other]]
+    if closer := sorted(set(closer).difference(name.distinct_from)):
+        return f"{name.name} has more event types in common with {', '.join(closer)} than with {former_name}"
     return ""
 
 
-def _find_left_out(handled: HandledEvents, readers: Sequence[StoredGroup]) -> set[TopicAndType]:
-    """Return what the groups handled at their last start and the new code does not, as after a split."""
-    left_out = set()
-    for group in readers:
-        for pair in product(filter(group.is_reader_of, group.starts), group.handlers):
-            if not handled.includes(*pair) and not group.has_split_off(*pair):
-                left_out.add(pair)
-    return left_out
+def _is_level(
+    receiver: Consumer,
+    conn: psycopg.Connection[Any],
+    own: Sequence[StoredGroup],
+    former: Sequence[StoredGroup],
+    common: Collection[TopicAndType],
+) -> bool:
+    """Return whether both names have read the topics of these events equally far, and have finished them."""
+    for name in (receiver.name, former[0].consumer):
+        rows = count_rows(receiver, conn, name, select_rows(conn, common, own))
+        if rows.dead_letters or rows.parked or rows.jobs:
+            return False
+
+    ours, theirs = (read_lowest_positions(receiver, groups) for groups in (own, former))
+    topics = {topic for topic, _ in common}
+    return all(
+        offset == theirs.get(partition) for partition, offset in ours.items() if partition[0] in topics
+    )
 
 
 def _move_groups(
@@ -262,6 +364,8 @@ def _move_groups(
     all_names = {plan.former_name, app.name}
     for group in (*plan.former_groups, *own):
         all_names.update(group.former_names)
+    if own:
+        all_names.add(plan.former_name + MERGED_SUFFIX)
 
     receiver = receiver_of(app)
     replaced = plan.replaced_group
@@ -275,19 +379,3 @@ def _move_groups(
     }
     for step in ("rename_drop_groups", "rename_groups"):
         cursor_of(conn).execute(sql.of(app.table)[step], values)
-
-
-def _copy_offsets(receiver: Consumer, replaced: StoredGroup, own: Sequence[StoredGroup]) -> None:
-    """Let the consumer's group continue where the replaced one would, or at its own offset if that is lower.
-
-    Both groups have offsets when a split is undone, and each may be behind with its own event types.
-    """
-    positions = read_positions(receiver, replaced)
-    with open_topics(receiver) as topics:
-        for group in own:
-            if (group.cluster_id, group.group_id) == (replaced.cluster_id, topics.group):
-                for partition, offset in read_positions(receiver, group).items():
-                    if partition in positions:
-                        readable = max(offset, topics.offsets[partition].start)
-                        positions[partition] = min(positions[partition], readable)
-        topics.commit(positions, "nothing was changed")

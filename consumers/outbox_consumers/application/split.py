@@ -1,10 +1,11 @@
-"""Give a new consumer some of the event types of an existing one, which keeps its name and the other types.
+"""Give a consumer some of the events of another one, which keeps its name and its other events.
 
-The inbox does not know the type of an applied event, so the new name gets a copy of all ids. Dead letters,
-parked events and jobs move to the name that handles them. As in a renaming, the tables change in one
-transaction, and the new group gets its offsets just before the commit. An interrupted split can be repeated.
+The inbox does not know the type of an applied event, so the consumer gets a copy of all ids, except those of
+events that it has yet to apply with the handlers that it had before. Dead letters, parked events and jobs
+move to the name that handles them. As in a renaming, the tables change in one transaction, and the group gets
+its offsets just before the commit. An interrupted split can be repeated.
 
-The halves cannot simply share one name, because parked events, jobs and unknown types are stored by name.
+The two cannot simply share one name, because parked events, jobs and unknown types are stored by name.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+from uuid import UUID
 
 import psycopg
 from psycopg.types.json import Jsonb
@@ -19,12 +21,14 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_consumers import sql
 from outbox_consumers.application import Application, rename
+from outbox_consumers.application.positions import read_events, read_lowest_positions, set_offsets
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
-from outbox_consumers.failures.dead_letter import storable
-from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.consumer_name import StoredGroup, encoded
-from outbox_consumers.loop.handled_events import HandledEvents, TopicAndType
+from outbox_consumers.event import Event
+from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
+from outbox_consumers.loop.consumer_name import StoredGroup, encoded, first_handled
+from outbox_consumers.loop.group_member import Partition, partition_of
+from outbox_consumers.loop.handled_events import TopicAndType, pairs_include
 from outbox_consumers.loop.offsets import first_offset
 
 
@@ -37,14 +41,14 @@ class SplitPlan:
     former_groups: Sequence[StoredGroup]
     taken_over: Collection[TopicAndType]
     starts: Mapping[str, Any]  # where the former name began to read the new name's topics
-    offsets_from: StoredGroup | None  # None: the new name reads from `starts`, and skips the copied ids
+    offsets_from: StoredGroup | None  # None: its offsets may be too far, so the topics are read again
 
 
 def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str) -> SplitPlan | None:
     """Plan to give `app` its part of `former_name`. Changes nothing; returns None if that was done before.
 
-    Raises UsageError or Failed if the two cannot be the halves of one consumer, Refused if `app` has already
-    run, has the group of `former_name` or could not run its jobs, and InboxUnusable as `plan_rename` does.
+    Raises UsageError or Failed if `app` can take over nothing, Refused if it has already handled these
+    events, has the group of `former_name` or could not run its jobs, and InboxUnusable as `plan_rename` does.
     """
     receiver = _receiver_to_split(app)
     groups = rename.read_all_groups(app, conn, former_name)
@@ -52,32 +56,25 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
     own = [group for group in groups if group.consumer == app.name]
     if not former:
         raise rename.unknown_name(app, former_name, groups)
-    if own and any(app.name in group.split_off for group in former):
-        return None
-    _refuse_unsuitable(receiver, former, own)
+    _refuse_unsuitable(receiver, former)
 
     with open_topics(receiver) as topics:
         readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
     handled = receiver._consumer_name(app.table).handled_in(topics.topic_ids)
-    taken_over = {pair for group in former for pair in group.shared_with(handled)}
+    shared = {pair for group in former for pair in group.shared_with(handled)}
+    taken_over = first_handled(shared, own)
     if not taken_over:
-        raise Failed(
-            f"{former_name} does not handle any event type of {app.name} from the same topic",
-            remedy=f"check --from; if {app.name} takes over nothing, start it without this command",
-        )
+        if own and any(app.name in group.split_off for group in former):
+            return None
+        raise _nothing_to_take_over(app.name, former_name, shared)
 
     starts = {}
-    for topic in topics.topic_ids:
+    for topic, _ in taken_over:
         if beginnings := [group.starts[topic] for group in readers if topic in group.starts]:
             starts[topic] = min(beginnings)
 
-    has_usable_offsets = len(readers) == 1 and not _may_have_skipped(readers[0], handled)
-    rows = rename.count_rows(app, conn, former_name, **_selection(conn, taken_over))
-    if rows.jobs and isinstance(app, Consumer):
-        raise Refused(
-            f"{former_name} has unfinished jobs of these types, and {app.name} has no workers to run them",
-            remedy=f"let {former_name} finish them, retry or discard the dead ones, and run this again",
-        )
+    has_usable_offsets = len(readers) == 1 and not _may_have_skipped(readers[0], taken_over)
+    rows = rename.count_taken_over(app, conn, former_name, rename.select_rows(conn, taken_over, own))
     return SplitPlan(
         former_name, rows, former, taken_over, starts, readers[0] if has_usable_offsets else None
     )
@@ -90,20 +87,28 @@ def split(app: Application, conn: psycopg.Connection[Any], plan: SplitPlan) -> N
     """
     receiver = _receiver_to_split(app)
     statements = sql.of(app.table)
-    values = rename.name_parameters(app, plan.former_name) | _selection(conn, plan.taken_over)
 
-    with open_topics(receiver) as topics, conn.transaction():
+    with conn.transaction():
         own = rename.lock_groups(app, conn, plan.former_name, plan.former_groups)
-        _refuse_unsuitable(receiver, plan.former_groups, own)
-        _add_group(receiver, conn, plan, topics.listing.cluster_id)
+        if first_handled(plan.taken_over, own) != set(plan.taken_over):
+            raise Refused(f"{app.name} was started meanwhile", remedy="run this again")
 
-        # A job may have been put under both names. Only that of the former name is kept.
+        positions = _find_positions(receiver, conn, plan, own)
+        rename.forget_skipped_types(app, conn, own, plan.former_groups, among=plan.taken_over)
+        _record_split(receiver, conn, plan)
+
+        # An event may have a row under both names. Only that of the former name is kept.
+        values = {
+            **rename.name_parameters(app, plan.former_name),
+            **rename.select_rows(conn, plan.taken_over, own),
+            "unread": _find_unread_ids(receiver, plan, own),
+        }
         cursor_of(conn).execute(statements["rename_drop_repeated"], values)
         for step in ("rename_sort_again", "rename_split_rows", "rename_split_claims", "rename_copy_window"):
             cursor_of(conn).execute(statements[step], values)
 
         rename.refuse_running(app, conn, plan.former_name, plan.former_groups)
-        _set_offsets(receiver, plan)
+        set_offsets(receiver, positions, own)
 
 
 def _receiver_to_split(app: Application) -> Consumer:
@@ -115,58 +120,96 @@ def _receiver_to_split(app: Application) -> Consumer:
     return receiver
 
 
-def _refuse_unsuitable(receiver: Consumer, former: Sequence[StoredGroup], own: Sequence[StoredGroup]) -> None:
+def _refuse_unsuitable(receiver: Consumer, former: Sequence[StoredGroup]) -> None:
     former_name = former[0].consumer
     if any(group.sends_webhooks for group in former):
         raise UsageError(f"{former_name} sends webhooks and cannot be split", remedy="check --from")
-    if own:
-        raise Refused(
-            f"{receiver.name} has already run, and the ids of {former_name} could make it skip events",
-            remedy=f"if it was started by mistake, merge it back by renaming {receiver.name} to "
-            f"{former_name} with the code from before the split, and then run this again",
-        )
     if group_of(receiver) in {group.group_id for group in former}:
         raise Refused(
-            f"both halves would be in group {group_of(receiver)}, and each would miss the other's partitions",
+            f"both would be in group {group_of(receiver)}, and each would miss the other's partitions",
             remedy=f'give {receiver.name} another "group.id" in kafka={{...}}',
         )
 
 
-def _may_have_skipped(group: StoredGroup, handled: HandledEvents) -> bool:
+def _nothing_to_take_over(name: str, former_name: str, shared: Collection[TopicAndType]) -> Failed | Refused:
+    if shared:
+        return Refused(
+            f"{name} has already run with these handlers, and the ids of {former_name} could make it skip "
+            "events",
+            remedy=f"if that was a mistake, merge {name} into {former_name} with code that has the handlers "
+            "of both, and then run this again",
+        )
+    return Failed(
+        f"{former_name} does not handle any event type of {name} from the same topic",
+        remedy=f"check --from; if {name} takes over nothing, start it without this command",
+    )
+
+
+def _may_have_skipped(group: StoredGroup, events: Collection[TopicAndType]) -> bool:
     """Return whether a group has run without one of these handlers, so that its offsets may be too far."""
-    return any(name in group.removed_types or name.encode() in group.unknown_types for name in handled.types)
+    return any(name in group.removed_types or name.encode() in group.unknown_types for _, name in events)
 
 
-def _selection(conn: psycopg.Connection[Any], taken_over: Collection[TopicAndType]) -> dict[str, list[str]]:
-    """Return the topics and types of the rows that move. A job that `put` has added has an empty topic."""
-    return {
-        "topics": ["", *{topic for topic, _ in taken_over}],
-        "types": list({storable(event_type, conn) for _, event_type in taken_over}),
-    }
-
-
-def _add_group(receiver: Consumer, conn: psycopg.Connection[Any], plan: SplitPlan, cluster_id: str) -> None:
-    key = {"consumer": receiver.name, "cluster": cluster_id, "group": group_of(receiver)}
-    part = {
-        "topics": encoded({topic for topic, _ in plan.taken_over}),
-        "types": encoded({event_type for _, event_type in plan.taken_over}),
-    }
-    names = rename.name_parameters(receiver, plan.former_name)
-    values = {**key, **names, "part": Jsonb(part), "starts": Jsonb(plan.starts)}
-    cursor_of(conn).execute(sql.of(receiver.table)["rename_split_groups"], values)
-    receiver._consumer_name(receiver.table).record_handlers(conn, key)
-
-
-def _set_offsets(receiver: Consumer, plan: SplitPlan) -> None:
+def _record_split(receiver: Consumer, conn: psycopg.Connection[Any], plan: SplitPlan) -> None:
+    """Record in the groups of both names which events the consumer has taken over."""
     with open_topics(receiver) as topics:
-        if plan.offsets_from is not None:
-            positions = rename.read_positions(receiver, plan.offsets_from)
-        else:
-            positions = {}
-            for (topic, partition), held in topics.offsets.items():
-                if topic in plan.starts:
-                    began = first_offset(plan.starts[topic], topics.topic_ids[topic], partition)
-                    positions[topic, partition] = max(began, held.start)
+        values = {
+            **rename.name_parameters(receiver, plan.former_name),
+            "cluster": topics.listing.cluster_id,
+            "group": group_of(receiver),
+            "starts": Jsonb(plan.starts),
+            "subscription": encoded({topic for topic, _ in plan.taken_over}),
+        }
+    cursor_of(conn).execute(sql.of(receiver.table)["rename_add_group"], values)
+    rename.record_taken_over(receiver, conn, plan.taken_over)
 
-        if positions:
-            topics.commit(positions, "nothing was changed")
+    split_off = rename.read_split_off(receiver, conn, plan.former_name)
+    split_off.setdefault(receiver.name, set()).update(plan.taken_over)
+    rename.write_split_off(receiver, conn, plan.former_name, split_off)
+
+
+def _find_positions(
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: SplitPlan, own: Sequence[StoredGroup]
+) -> dict[Partition, int]:
+    """Return the offset in each partition from which the events that are taken over must be read."""
+    if plan.offsets_from is not None:
+        positions = read_lowest_positions(receiver, [plan.offsets_from])
+        return {partition: offset for partition, offset in positions.items() if partition[0] in plan.starts}
+
+    with open_topics(receiver) as topics:
+        starts = {
+            (topic, number): max(
+                first_offset(plan.starts[topic], topics.topic_ids[topic], number), held.start
+            )
+            for (topic, number), held in topics.offsets.items()
+            if topic in plan.starts
+        }
+
+    # In a topic that the consumer already reads, going back further than necessary would also make it apply
+    # events from before its own start. So these topics are searched for the first event that is missing.
+    searched = {key: start for key, start in starts.items() if any(key[0] in group.starts for group in own)}
+    positions = starts | {partition: topics.offsets[partition].stop for partition in searched}
+    former_inbox = Inbox(plan.former_name, receiver.table)
+    for batch in read_events(receiver, searched):
+        events = [event for event in batch if _is_taken_over(event, plan)]
+        applied = former_inbox.find_handled(OwnStatements(conn), events) if events else set()
+        for event in events:
+            if event._packed_id not in applied:
+                partition = partition_of(event.message)
+                positions[partition] = min(positions[partition], event.message.offset() or 0)
+    return positions
+
+
+def _find_unread_ids(receiver: Consumer, plan: SplitPlan, own: Sequence[StoredGroup]) -> list[UUID]:
+    """Return the ids of the events that the consumer has yet to apply with the handlers that it had before.
+
+    The former name may have applied the same events, with another effect.
+    """
+    batches = read_events(receiver, read_lowest_positions(receiver, own))
+    events = (event for batch in batches for event in batch if not _is_taken_over(event, plan))
+    return [UUID(bytes=event._packed_id) for event in events]
+
+
+def _is_taken_over(event: Event, plan: SplitPlan) -> bool:
+    event_type = (event.raw_type or b"").decode(errors="replace")
+    return pairs_include(plan.taken_over, event.message.topic() or "", event_type)

@@ -1,9 +1,9 @@
-"""Keep a consumer that was renamed or split from applying old events again.
+"""Keep a consumer that was renamed, split or merged from applying old events again.
 
-The inbox records events by name, so every event is new to a new name. Therefore a new name does not start if
-another name in the same inbox handles one of the same event types from the same topic, until somebody has
-said how the two are related. The table `<inbox>_group` records what each name handles. Both the start and
-`outboxctl check` call `ConsumerName.examine`.
+The inbox records events by name, so an event that one name has applied is new to every other name. Therefore
+a consumer does not start to handle an event type from a topic that another name in the same inbox has
+handled, until somebody has said how the two are related. The table `<inbox>_group` records what each name has
+handled. Both the start and `outboxctl check` call `ConsumerName.examine`.
 """
 
 from __future__ import annotations
@@ -11,20 +11,31 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any
+from itertools import product
+from typing import Any, Final
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 import psycopg
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
 
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import ShellVariable, command
 from outbox_consumers import sql
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox.claims import cursor_of, inbox_incomplete
 from outbox_consumers.loop.application_command import application_argument, with_django_settings
-from outbox_consumers.loop.handled_events import ALL_TYPES, HandledEvents, TopicAndType, describe_events
+from outbox_consumers.loop.handled_events import (
+    ALL_TYPES,
+    HandledEvents,
+    TopicAndType,
+    describe_events,
+    pairs_include,
+)
 
+# Follows a former name that was merged into another consumer. `distinct_from` does not let such a name start
+# again, because its old code may already contain that declaration.
+MERGED_SUFFIX: Final = " (merged)"
 # Functions that return the consumers which a project lists together. The Django app adds one.
 CONSUMER_LISTS: set[Callable[[], Sequence[ConsumerName]]] = set()
 
@@ -40,7 +51,8 @@ class StoredGroup:
     topics: frozenset[str]  # the names and regular expressions of the last start; empty if not recorded
     handlers: frozenset[str]  # the event types of the last start
     removed_types: frozenset[str]  # had a handler at one start and none at a later one
-    split_off: Mapping[str, HandledEvents]  # by the name that took them over
+    awaited_types: frozenset[str]  # were taken over from another name, and no start has followed yet
+    split_off: Mapping[str, frozenset[TopicAndType]]  # by the name that took them over
     sends_webhooks: bool
     distinct_from: Sequence[str]
     former_names: Sequence[str]
@@ -57,20 +69,34 @@ class StoredGroup:
         subscribed = HandledEvents(self.topics, self.handlers)
         return topic in self.starts and (not self.topics or subscribed.has_topic(topic))
 
+    @property
+    def current_events(self) -> set[TopicAndType]:
+        """The topics and types that the group handled at its last start, and has not split off since."""
+        pairs = product(filter(self.is_reader_of, self.starts), self.handlers)
+        return {pair for pair in pairs if not self._has_split_off(*pair)}
+
+    def has_handled(self, topic: str, event_type: str) -> bool:
+        """Return whether the group has ever handled these events, and has not split them off."""
+        return self._ever_handled.includes(topic, event_type) and not self._has_split_off(topic, event_type)
+
     def shared_with(self, handled: HandledEvents) -> set[TopicAndType]:
-        """Return the topics and types of `handled` that the group has ever handled, and has not split off.
+        """Return the topics and types of `handled` that the group has ever handled, and has not split off."""
+        return {pair for pair in handled.shared_with(self._ever_handled) if not self._has_split_off(*pair)}
 
-        Removed handlers are included, because the half of a split that keeps the name may be deployed first.
-        If no handlers are recorded, the group may have handled any type.
-        """
+    @property
+    def _ever_handled(self) -> HandledEvents:
+        # Removed handlers are included, because the consumer that loses a handler may be deployed first.
+        # If no handlers are recorded, the group may have handled any type.
         types = (self.handlers or frozenset({ALL_TYPES})) | self.removed_types
-        ever_handled = HandledEvents(self.topics.union(self.starts), types)
-        return {pair for pair in handled.shared_with(ever_handled) if not self.has_split_off(*pair)}
+        return HandledEvents(self.topics.union(self.starts), types)
 
-    def has_split_off(self, topic: str, event_type: str) -> bool:
+    def _has_split_off(self, topic: str, event_type: str) -> bool:
         """Return whether another name has taken these events over, and this one does not apply them too."""
-        parts = [part for name, part in self.split_off.items() if name not in self.distinct_from]
-        return any(part.includes(topic, event_type) for part in parts)
+        still_handles = event_type in self.handlers and self.is_reader_of(topic)
+        return any(
+            pairs_include(part, topic, event_type) and not (still_handles and name in self.distinct_from)
+            for name, part in self.split_off.items()
+        )
 
 
 def read_groups(conn: psycopg.Connection[Any], table: str) -> list[StoredGroup]:
@@ -78,7 +104,7 @@ def read_groups(conn: psycopg.Connection[Any], table: str) -> list[StoredGroup]:
     groups = []
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     for row in cursor.execute(sql.of(table)["read_groups"], {"webhooks": sql.WEBHOOKS_CONSUMER}):
-        for column in ("topics", "handlers", "removed_types"):
+        for column in ("topics", "handlers", "removed_types", "awaited_types"):
             row[column] = _decoded(row[column])
         row["split_off"] = _read_split_off(row["split_off"])
         row["unknown_types"] = {
@@ -102,12 +128,26 @@ def _decoded(stored: object) -> frozenset[str]:
     )
 
 
-def _read_split_off(stored: Mapping[str, Any]) -> dict[str, HandledEvents]:
-    return {
-        name: HandledEvents(_decoded(part.get("topics")), _decoded(part.get("types")))
-        for name, part in stored.items()
-        if isinstance(part, dict)
-    }
+def stored_split_off(split_off: Mapping[str, Collection[TopicAndType]]) -> Jsonb:
+    """Return the value of the column `split_off`."""
+    return Jsonb(
+        {
+            name: [{"topics": encoded([topic]), "types": encoded([kind])} for topic, kind in sorted(part)]
+            for name, part in split_off.items()
+            if part
+        }
+    )
+
+
+def _read_split_off(stored: Mapping[str, Any]) -> dict[str, frozenset[TopicAndType]]:
+    split_off = {}
+    for name, parts in stored.items():
+        pairs: set[TopicAndType] = set()
+        for part in parts if isinstance(parts, list) else [parts]:  # an earlier version stored only one
+            if isinstance(part, dict):
+                pairs.update(product(_decoded(part.get("topics")), _decoded(part.get("types"))))
+        split_off[name] = frozenset(pairs)
+    return split_off
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,82 +165,86 @@ class ConsumerName:
         """Return `handled`, with the names of the existing topics that its regular expressions match."""
         return replace(self.handled, topics=self.handled.topics.union(topics))
 
-    def lock_new_names(self, conn: psycopg.Connection[Any]) -> None:
-        """Wait for other consumers that start for the first time. The lock lasts for the transaction."""
-        cursor_of(conn).execute(sql.get("lock_new_names"), {"inbox": sql.table(self.table).as_string(None)})
+    def admit(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> str | None:
+        """Call `examine` for a start that will call `record_handlers` in the same transaction.
 
-    def examine(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> None:
-        """Raise RenamedConsumer unless the consumer may start. Writes nothing.
+        Of two consumers that begin to handle the same events at the same moment, the second must see the
+        first. They therefore take a lock, which lasts for the transaction. Other starts do not wait for it.
+        """
+        own = self._own(self._read_groups(conn))
+        if first_handled(product(self.handled.topics, self.handled.types), own):
+            inbox = sql.table(self.table).as_string(None)
+            cursor_of(conn).execute(sql.get("lock_new_handlers"), {"inbox": inbox})
+        return self.examine(conn, topics)
+
+    def examine(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> str | None:
+        """Raise RenamedConsumer unless the consumer may start, and return a caution, if any. Writes nothing.
 
         `topics` are the existing topics that it reads. Raises InboxUnusable if a table lacks a column.
         """
-        try:
-            self.refuse_outdated_code(conn)
-            groups = read_groups(conn, self.table)
-        except psycopg.errors.UndefinedColumn as error:
-            raise inbox_incomplete(self.table, error) from None
+        groups = self._read_groups(conn)
+        self.refuse_outdated_code(conn)
+        self._require_awaited_handlers(self._own(groups))
 
-        if any(group.consumer == self.name for group in groups):
-            return
-
-        if overlaps := self.find_overlaps(groups, topics):
-            closest = closest_names(overlaps)
-            shared = set().union(*(overlaps[name] for name in closest))
+        overlaps = self.find_overlaps(groups, topics)
+        if undeclared := self._without_declared(overlaps, groups):
+            closest = closest_names(undeclared)
+            alike = [name for name in closest if undeclared[name] & undeclared[closest[0]]]
+            shared = set().union(*(undeclared[name] for name in alike))
             raise RenamedConsumer(
-                f"the new consumer {self.name} handles {describe_events(shared)}, "
-                f"like {', '.join(closest)}, and could apply these events twice",
-                remedy=self._describe_choices(closest, sorted(overlaps)),
+                f"{self.name} handles {describe_events(shared)} for the first time, "
+                f"like {', '.join(alike)}, and could apply these events twice",
+                remedy=self._describe_choices(alike, sorted(undeclared)),
             )
 
+        # A declaration that was made for other events says nothing about these: they may have been moved.
+        for name, shared in overlaps.items():
+            if any(name in group.distinct_from for group in self._own(groups)):
+                return (
+                    f"{self.name} handles {describe_events(shared)} for the first time, like {name}. That is "
+                    f"correct if both are meant to apply these events. If they were moved from {name}, they "
+                    f"are applied twice unless you first run `{self._take_over_command(name, groups)}`"
+                )
+        return None
+
     def find_overlaps(
-        self, groups: Iterable[StoredGroup], topics: Collection[str]
+        self, groups: Sequence[StoredGroup], topics: Collection[str]
     ) -> dict[str, set[TopicAndType]]:
-        """Return what the consumer has in common with each name that is not known to be distinct."""
-        handled = self.handled_in(topics)
+        """Return, by name, what other consumers have handled and this one handles for the first time."""
+        handled, own = self.handled_in(topics), self._own(groups)
         overlaps: dict[str, set[TopicAndType]] = {}
         for group in groups:
-            # Either consumer may declare it, because in a new database either may start first.
-            if group.consumer in self.distinct_from or self.name in group.distinct_from:
-                continue
-            if shared := group.shared_with(handled):
+            if shared := first_handled(group.shared_with(handled), own):
                 overlaps.setdefault(group.consumer, set()).update(shared)
-
-        if not overlaps:
-            return {}
-
-        # Consumers that are listed together are distinct in what the code of both handles. If the other one
-        # has lost a handler that this one has, the two are the halves of a split.
-        for other in self._listed_together():
-            if other.name in overlaps:
-                overlaps[other.name] = {
-                    pair for pair in overlaps[other.name] if not other.handled.includes(*pair)
-                }
-        return {name: shared for name, shared in overlaps.items() if shared}
+        return overlaps
 
     def refuse_outdated_code(self, conn: psycopg.Connection[Any]) -> None:
         """Raise RenamedConsumer if `outboxctl inbox rename` has given this code's events to another name."""
-        values = {"consumer": self.name, "distinct_from": list(self.distinct_from)}
+        values = {
+            "consumer": self.name,
+            "merged": self.name + MERGED_SUFFIX,
+            "distinct_from": list(self.distinct_from),
+        }
         ((later, split_off),) = cursor_of(conn).execute(sql.of(self.table)["find_successors"], values)
         if later is not None:
             raise RenamedConsumer(
-                f"the consumer {self.name} was renamed to {later}, and would apply events a second time",
-                remedy=f"deploy it as {later}, or go back by stopping {later} and running "
-                f"`{self._rename_command([later])}`",
+                f"the consumer {self.name} was renamed to {later} or merged into it, "
+                "and would apply events a second time",
+                remedy=f"deploy {later} instead, or go back by stopping {later} and running "
+                f"`{self._take_over_command(later, self._read_groups(conn))}`",
             )
 
-        for name, shared in self.find_taken_over(_read_split_off(split_off or {})).items():
-            other_half = current_name(name, read_groups(conn, self.table))
-            raise RenamedConsumer(
-                f"{self.name} still handles {describe_events(shared)}, which {other_half} has taken over, "
-                "so both would apply these events",
-                remedy=f"deploy {self.name} without these handlers, or undo the split by stopping both "
-                f"and running `{self._rename_command([other_half])}`",
-            )
-
-    def find_taken_over(self, split_off: Mapping[str, HandledEvents]) -> dict[str, set[TopicAndType]]:
-        """Return the events that the code still handles although they were split off, by their new name."""
-        shared = {name: self.handled.shared_with(part) for name, part in split_off.items()}
-        return {name: pairs for name, pairs in shared.items() if pairs and name not in self.distinct_from}
+        for name, part in _read_split_off(split_off or {}).items():
+            shared = set().union(*(self.handled.shared_with(HandledEvents.of(pair)) for pair in part))
+            if shared and name not in self.distinct_from:
+                groups = self._read_groups(conn)
+                successor = current_name(name, groups)
+                raise RenamedConsumer(
+                    f"{self.name} still handles {describe_events(shared)}, which {successor} has taken over, "
+                    "so both would apply these events",
+                    remedy=f"deploy {self.name} without these handlers, or go back by stopping both "
+                    f"and running `{self._take_over_command(successor, groups)}`",
+                )
 
     def record_handlers(self, conn: psycopg.Connection[Any], group_key: Mapping[str, str]) -> None:
         """Store the topics and event types in the row of the consumer's group. Does not commit."""
@@ -213,24 +257,96 @@ class ConsumerName:
         }
         cursor_of(conn).execute(sql.of(self.table)["record_handlers"], {**group_key, **values})
 
+    def _read_groups(self, conn: psycopg.Connection[Any]) -> list[StoredGroup]:
+        try:
+            return read_groups(conn, self.table)
+        except psycopg.errors.UndefinedColumn as error:
+            raise inbox_incomplete(self.table, error) from None
+
+    def _own(self, groups: Iterable[StoredGroup]) -> list[StoredGroup]:
+        return [group for group in groups if group.consumer == self.name]
+
+    def _require_awaited_handlers(self, own: Iterable[StoredGroup]) -> None:
+        """Raise RenamedConsumer for the code from before a merge or a move, which would skip the events."""
+        for group in own:
+            given_away = {event_type for part in group.split_off.values() for _, event_type in part}
+            missing = group.awaited_types - given_away - self.handled.types
+            if missing and ALL_TYPES not in self.handled.types:
+                raise RenamedConsumer(
+                    f"{self.name} has taken over {some_of(sorted(missing))}, "
+                    "but this code has no handler for these events and would skip them",
+                    remedy="deploy the code with which `outboxctl inbox rename` was run",
+                )
+
+    def _without_declared(
+        self, overlaps: Mapping[str, set[TopicAndType]], groups: Sequence[StoredGroup]
+    ) -> dict[str, set[TopicAndType]]:
+        """Leave out the events that both consumers are known to apply on purpose."""
+        declared = {*self.distinct_from, *(g.consumer for g in groups if self._is_declared_by(g, groups))}
+        remaining = {name: shared for name, shared in overlaps.items() if name not in declared}
+        if not remaining:
+            return {}
+
+        # Consumers that are listed together are distinct in what the code of both handles. If the other one
+        # has lost a handler that this one has, that handler was moved.
+        for other in self._listed_together():
+            if other.name in remaining:
+                remaining[other.name] = {
+                    pair for pair in remaining[other.name] if not other.handled.includes(*pair)
+                }
+        return {name: shared for name, shared in remaining.items() if shared}
+
+    def _is_declared_by(self, other: StoredGroup, groups: Sequence[StoredGroup]) -> bool:
+        """Return whether the `distinct_from` of another consumer's last start covers this one's new events.
+
+        It covers the first events that the two have in common, because either may start first. It does not
+        cover later ones: the other consumer's code may have been merged into this one since.
+        """
+        if self.name not in other.distinct_from:
+            return False
+        return other.sends_webhooks or not common_events(self._own(groups), [other])
+
     def _listed_together(self) -> list[ConsumerName]:
         lists = [read_list() for read_list in CONSUMER_LISTS]
         return [other for listed in lists if self.name in {one.name for one in listed} for other in listed]
 
     def _describe_choices(self, closest: Sequence[str], others: Sequence[str]) -> str:
-        choices = [f"if it was renamed, stop both names and run `{self._rename_command(closest)}`"]
+        other = closest[0] if len(closest) == 1 else "one of them"
+        choices = [f"if it replaces {other}, stop both and run `{self._rename_command(closest)}`"]
         if not self.sends_webhooks:
-            choices.append("if it was split off, add --split to that command")
+            choices.append(f"if {other} keeps other handlers, add --split to that command")
 
         variable = (self.reference() or "app").rpartition(":")[2]
         declaration = f"{variable}.distinct_from({', '.join(map(repr, others))})"
-        choices.append(f"if it is a second consumer, add {declaration} to its code")
+        choices.append(f"if both are meant to apply these events, add {declaration} to its code")
         return "; ".join(choices)
 
-    def _rename_command(self, others: Sequence[str]) -> str:
+    def _take_over_command(self, other: str, groups: Sequence[StoredGroup]) -> str:
+        """Return the command that gives this code its events, with --split if `other` has to continue."""
+        theirs = [group for group in groups if group.consumer == other]
+        continues = (
+            any(not self.handled.includes(*pair) for group in theirs for pair in group.current_events)
+            or any(self.name + MERGED_SUFFIX in group.former_names for group in theirs)
+            or common_events(self._own(groups), theirs)
+        )
+        return self._rename_command([other], split=bool(continues))
+
+    def _rename_command(self, others: Sequence[str], *, split: bool = False) -> str:
         former = others[0] if len(others) == 1 else ShellVariable("FORMER_NAME", "what it was called")
         application = application_argument(self.reference())
-        return with_django_settings(command("outboxctl inbox rename {} --from {}", application, former))
+        rename = command("outboxctl inbox rename {} --from {}", application, former)
+        return with_django_settings(f"{rename} --split" if split else rename)
+
+
+def first_handled(pairs: Iterable[TopicAndType], groups: Sequence[StoredGroup]) -> set[TopicAndType]:
+    """Return those topics and types that none of the groups has handled."""
+    return {pair for pair in pairs if not any(group.has_handled(*pair) for group in groups)}
+
+
+def common_events(some: Iterable[StoredGroup], others: Sequence[StoredGroup]) -> set[TopicAndType]:
+    """Return the topics and types that groups on both sides handled at their last start."""
+    theirs = {pair for group in others for pair in group.current_events}
+    return {pair for group in some for pair in group.current_events if pair in theirs}
 
 
 def closest_names(overlaps: Mapping[str, set[TopicAndType]]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import product
 from typing import Final, TypeAlias
@@ -24,6 +24,10 @@ class HandledEvents:
 
     topics: frozenset[str]
     types: frozenset[str]
+
+    @classmethod
+    def of(cls, pair: TopicAndType) -> HandledEvents:
+        return cls(frozenset(pair[:1]), frozenset(pair[1:]))
 
     def includes(self, topic: str, event_type: str) -> bool:
         return self._has_type(event_type) and self.has_topic(topic)
@@ -47,6 +51,11 @@ class HandledEvents:
 
     def _has_type(self, event_type: str) -> bool:
         return event_type in self.types or ALL_TYPES in self.types
+
+
+def pairs_include(pairs: Iterable[TopicAndType], topic: str, event_type: str) -> bool:
+    """Return whether one of the pairs stands for these events, by name or by a regular expression."""
+    return any(HandledEvents.of(pair).includes(topic, event_type) for pair in pairs)
 
 
 def describe_events(pairs: Collection[TopicAndType]) -> str:

@@ -84,9 +84,8 @@ class Offsets:
 
         with self.bookkeeping.transaction() as transaction:
             conn = transaction.cursor.connection
-            if known is None:  # of two new names that start at the same moment, the second must see the first
-                self.name.lock_new_names(conn)
-            self.name.examine(conn, topics)
+            if caution := self.name.admit(conn, topics):
+                log.warning("%s", caution)
             if new or known is None:
                 self._store_starts(starts)
             self.name.record_handlers(conn, self._key)

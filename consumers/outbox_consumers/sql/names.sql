@@ -1,4 +1,4 @@
--- The names of consumers: which events each handles, and renaming or splitting one.
+-- The names of consumers: which events each handles, and renaming, splitting or merging them.
 
 -- name: find_successors
 -- Find what a consumer is called now if it was renamed, and what it has split off.
@@ -6,19 +6,21 @@
 SELECT
     (
         SELECT consumer FROM {group}
-        WHERE %(consumer)s = ANY(former_names) AND consumer <> ALL(%(distinct_from)s::text[])
+        WHERE %(consumer)s = ANY(former_names)
+          AND (consumer <> ALL(%(distinct_from)s::text[]) OR %(merged)s = ANY(former_names))
           AND NOT EXISTS (SELECT FROM {group} WHERE consumer = %(consumer)s AND handlers <> jsonb_build_object())
         LIMIT 1
     ),
     (SELECT jsonb_object_agg(key, value) FROM {group}, jsonb_each(split_off) WHERE consumer = %(consumer)s)
 
--- name: lock_new_names
--- Let one consumer group at a time add its row, until the transaction ends.
+-- name: lock_new_handlers
+-- Let one consumer group at a time record events that it has not handled before, until the transaction ends.
 SELECT pg_advisory_xact_lock(hashtextextended(to_regclass(%(inbox)s)::oid::text, 7239016556))
 
 -- name: read_groups
 -- List the groups of all consumers. Other roles write them too, so malformed rows are left out.
 SELECT consumer, cluster_id, group_id, starts, topics, handlers, removed_types, split_off, distinct_from, former_names,
+       jsonb_path_query_array(handlers, '$.keyvalue() ? (@.value.awaited == true).key', silent => true) AS awaited_types,
        handlers -> '*' ->> 'path' IS NOT DISTINCT FROM %(webhooks)s AS sends_webhooks, unknown_types, ignored_types,
        CASE WHEN rewind_to BETWEEN '1969-01-01' AND '9999-01-01' THEN extract(epoch FROM rewind_to)::float8 END AS lost_since
 FROM {group}
@@ -39,7 +41,7 @@ WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(grou
 
 -- name: rename_count
 -- Count what the inbox has under the old name. Reads the whole inbox.
--- For a split, only the dead letters, parked events and jobs of these types and topics are counted.
+-- If topics and types are given, only the dead letters, parked events and unfinished jobs of these pairs are counted.
 WITH unfinished AS (
     SELECT kind, consumer
     FROM (
@@ -48,7 +50,7 @@ WITH unfinished AS (
         SELECT 'job', consumer, topic, event_type FROM {job} WHERE state <> 'done' OR %(types)s::text[] IS NULL
     ) AS stored
     WHERE consumer IN (%(old)s, %(old_parked)s)
-      AND (%(types)s::text[] IS NULL OR (event_type = ANY(%(types)s::text[]) AND topic = ANY(%(topics)s::text[])))
+      AND (%(types)s::text[] IS NULL OR (topic, event_type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[])))
 )
 SELECT
     (SELECT count(*) FROM {inbox} WHERE consumer = %(old)s) AS ids,
@@ -59,6 +61,18 @@ SELECT
         SELECT count(*) FROM {inbox} AS former JOIN {inbox} AS later USING (event_id)
         WHERE former.consumer = %(old)s AND later.consumer = %(new)s
     ) AS under_both_names
+
+-- name: rename_add_group
+-- Add the group of a name that takes over some events, or add their topics to its row.
+INSERT INTO {group} AS known (consumer, cluster_id, group_id, starts, topics, rewind_to)
+SELECT %(new)s, %(cluster)s, %(group)s, %(starts)s, %(subscription)s::text[], min(rewind_to) FROM {group} WHERE consumer = %(old)s
+ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE
+SET starts = EXCLUDED.starts || known.starts, topics = known.topics || EXCLUDED.topics,
+    rewind_to = LEAST(known.rewind_to, EXCLUDED.rewind_to)
+
+-- name: rename_await_handlers
+-- Record the event types that a group has taken over. The next start replaces these entries.
+UPDATE {group} SET handlers = handlers || %(handlers)s WHERE consumer = %(new)s AND group_id = %(group)s
 
 -- name: rename_copy_window
 -- Give the new name the old name's limit of expired ids. The journal cannot be changed, so the entry is copied.
@@ -86,6 +100,7 @@ WITH dropped AS (
 )
 UPDATE {group} AS kept
 SET starts = dropped.starts || kept.starts, handlers = dropped.handlers || kept.handlers,
+    topics = dropped.topics || kept.topics, distinct_from = dropped.distinct_from || kept.distinct_from,
     removed_types = dropped.removed_types || kept.removed_types, split_off = dropped.split_off || kept.split_off,
     unknown_types = dropped.unknown_types || kept.unknown_types, rewind_to = LEAST(dropped.rewind_to, kept.rewind_to)
 FROM dropped
@@ -93,12 +108,15 @@ WHERE kept.consumer = %(old)s AND kept.cluster_id = dropped.cluster_id AND kept.
 
 -- name: rename_drop_repeated
 -- Delete the new name's dead letters, parked events and jobs of events that the old name has claimed.
+-- If topics and types are given, only those of these pairs are deleted.
 WITH letters AS (
     DELETE FROM {dead_letter} AS letter USING {inbox} AS former
     WHERE letter.consumer = %(new)s AND former.consumer = %(old)s AND former.event_id = letter.event_id
+      AND (%(types)s::text[] IS NULL OR (topic, event_type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[])))
 )
 DELETE FROM {job} AS job USING {inbox} AS former
 WHERE job.consumer IN (%(new)s, %(new_parked)s) AND former.consumer = %(old)s AND former.event_id = job.event_id
+  AND (%(types)s::text[] IS NULL OR (topic, event_type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[])))
 
 -- name: rename_drop_superseded
 -- Delete whatever the old name has of events that the new name has applied.
@@ -151,6 +169,12 @@ WITH letters AS (
 )
 UPDATE {inbox} SET consumer = %(new)s WHERE consumer = %(old)s
 
+-- name: rename_set_split_off
+-- Record what other names have taken over from a consumer. These names are in use, so they are no former names.
+UPDATE {group}
+SET split_off = %(split_off)s, former_names = array_remove(former_names, %(new)s::text)
+WHERE consumer = %(consumer)s
+
 -- name: rename_sort_again
 -- Have the queues of both names sorted again: one may have lost its head, and two may become one.
 UPDATE {job} SET state = 'new', worker = NULL
@@ -158,47 +182,40 @@ WHERE consumer IN (%(old)s, %(old_parked)s, %(new)s, %(new_parked)s)
   AND queue IS NOT NULL AND state IN ('waiting', 'ready', 'later', 'leased')
 
 -- name: rename_split_claims
--- Copy the old name's ids to the new name. The id of an unfinished event only belongs to the name that has the event.
+-- Copy the old name's ids to the new name, except those of events that the new name has yet to apply with its own handlers.
+-- The id of an unfinished event only belongs to the name that has the event.
 WITH unfinished AS (
-    SELECT event_id, consumer FROM {dead_letter} WHERE consumer IN (%(old)s, %(new)s)
+    SELECT event_id, consumer, topic, event_type FROM {dead_letter} WHERE consumer IN (%(old)s, %(new)s)
     UNION ALL
-    SELECT event_id, consumer FROM {job}
+    SELECT event_id, consumer, topic, event_type FROM {job}
     WHERE consumer IN (%(old)s, %(old_parked)s, %(new)s, %(new_parked)s) AND state <> 'done'
 ), moved AS (
     DELETE FROM {inbox}
-    WHERE consumer = %(old)s AND event_id IN (SELECT event_id FROM unfinished WHERE consumer IN (%(new)s, %(new_parked)s))
+    WHERE consumer = %(old)s AND event_id IN (
+        SELECT event_id FROM unfinished
+        WHERE consumer IN (%(new)s, %(new_parked)s) AND (topic, event_type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[]))
+    )
 )
 INSERT INTO {inbox} (event_id, consumer, received_at, discarded_at)
 SELECT event_id, %(new)s, received_at, discarded_at
 FROM {inbox} AS claim
 WHERE consumer = %(old)s
   AND NOT EXISTS (SELECT FROM unfinished WHERE event_id = claim.event_id AND consumer IN (%(old)s, %(old_parked)s))
+  AND NOT EXISTS (SELECT FROM unnest(%(unread)s::uuid[]) AS unread (event_id) WHERE unread.event_id = claim.event_id)
 ON CONFLICT DO NOTHING
 
--- name: rename_split_groups
--- Add the group of the new name, and record in the old name's groups what it has taken over.
-WITH former AS (
-    UPDATE {group}
-    SET split_off = split_off || jsonb_build_object(%(new)s::text, %(part)s::jsonb),
-        former_names = array_remove(former_names, %(new)s::text)
-    WHERE consumer = %(old)s
-    RETURNING rewind_to
-)
-INSERT INTO {group} (consumer, cluster_id, group_id, starts, rewind_to)
-SELECT %(new)s, %(cluster)s, %(group)s, %(starts)s, min(rewind_to) FROM former
-
 -- name: rename_split_rows
--- Give the new name the old name's dead letters, parked events and unfinished jobs of these types and topics.
+-- Give the new name the old name's dead letters, parked events and unfinished jobs of these pairs of topic and type.
 -- A job that a dead worker has leased is released, because that worker stays with the old name.
 WITH letters AS (
     UPDATE {dead_letter} SET consumer = %(new)s
-    WHERE consumer = %(old)s AND event_type = ANY(%(types)s::text[]) AND topic = ANY(%(topics)s::text[])
+    WHERE consumer = %(old)s AND (topic, event_type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[]))
 )
 UPDATE {job}
 SET consumer = CASE WHEN consumer = %(old)s THEN %(new)s ELSE %(new_parked)s END,
     state = CASE state WHEN 'leased' THEN 'ready' ELSE state END, worker = NULL
 WHERE consumer IN (%(old)s, %(old_parked)s) AND state <> 'done'
-  AND event_type = ANY(%(types)s::text[]) AND topic = ANY(%(topics)s::text[])
+  AND (topic, event_type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[]))
 
 -- name: rename_workers
 -- Give the old name's dead workers to the new name, whose workers take their jobs back.

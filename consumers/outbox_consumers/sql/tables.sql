@@ -47,6 +47,7 @@ END $index$
 -- `unknown_types` has each type that the group has skipped without ignoring it, with the lowest timestamp of such a record.
 -- `ignored_types` has those that the consumer ignored at its last start, for an audit that does not have its code.
 -- `handlers` has a key for each event type of the last start, and `topics` has the subscription of that start.
+-- `outboxctl inbox rename` adds what a group takes over to both, and marks these types as awaited.
 -- `removed_types` has the types that had a handler at one start and none at a later one.
 -- `split_off` has the topics and types that other names have taken over, by name.
 CREATE TABLE IF NOT EXISTS {group} (

@@ -77,7 +77,7 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
             has_inbox = not schema.find_missing_tables(conn, [app.table])
             in_pipeline = _pipeline_topics(app, invocation.definition_for_logins)
             rehearsal = rehearse(app, conn if has_inbox else None, last, in_pipeline)
-            name = _name_finding(app, conn, reference) if has_inbox else None
+            name, caution = _examine_name(app, conn, reference) if has_inbox else (None, None)
             rewind = _needed_rewind(app, conn, reference) if has_inbox else None
 
     findings = _findings(rehearsal)
@@ -105,6 +105,8 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
         "warnings": warnings,
     }
     notes = [output.warning_line(text) for text in warnings]
+    if caution:  # it changes no exit code, because a second handler on purpose looks the same
+        notes.append(output.warning_line(as_invoked(caution)))
     if rehearsal.denied_topics:
         denied = ", ".join(rehearsal.denied_topics)
         notes.append(output.hint(f"not searched for handled types, because Kafka denies READ: {denied}"))
@@ -135,13 +137,14 @@ def _pipeline_topics(app: Application, definition: Definition | None) -> Callabl
     return lambda topic: topic.startswith(prefixes)
 
 
-def _name_finding(app: Application, conn: Connection, reference: str) -> dict[str, Any] | None:
-    """Return the entry about the consumer's name, or None if it may start."""
+def _examine_name(
+    app: Application, conn: Connection, reference: str
+) -> tuple[dict[str, Any] | None, str | None]:
+    """Return the entry about a consumer that would not start, and the warning of one that would."""
     try:
-        examine_name(app, conn, reference)
+        return None, examine_name(app, conn, reference)
     except RenamedConsumer as refusal:
-        return {"forecast": "renamed", "message": as_invoked(f"it would not start: {refusal}")}
-    return None
+        return {"forecast": "renamed", "message": as_invoked(f"it would not start: {refusal}")}, None
 
 
 def _needed_rewind(app: Application, conn: Connection, reference: str) -> str | None:

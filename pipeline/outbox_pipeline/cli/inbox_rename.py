@@ -1,4 +1,4 @@
-"""`outboxctl inbox rename`: give a consumer what it had under its former name, or a part of it."""
+"""`outboxctl inbox rename`: give a consumer what another name has, or a part of it."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ import click
 
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.text.formatting import count
-from outbox_connectors.shared.text.shell import command
+from outbox_connectors.shared.text.shell import as_invoked
 from outbox_consumers.application import Application
+from outbox_consumers.application.check import examine_name
 from outbox_consumers.application.rename import FormerRows, RenamePlan, plan_rename, refuse_running, rename
 from outbox_consumers.application.split import SplitPlan, plan_split, split
 from outbox_consumers.application.topics import group_of, receiver_of
-from outbox_consumers.loop.application_command import with_django_settings
+from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.loop.consumer_name import StoredGroup
 from outbox_consumers.loop.handled_events import describe_events
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
@@ -30,7 +31,7 @@ _UNCHANGED: Final = "nothing was changed"
 
 @click.command("rename")
 @click.argument("reference", metavar="MODULE:APP")
-@click.option("--from", "former_name", required=True, metavar="NAME", help="The consumer's former name.")
+@click.option("--from", "former_name", required=True, metavar="NAME", help="The name to take over from.")
 @click.option("--split", "is_split", is_flag=True, help="Take over only the events that MODULE:APP handles.")
 @yes_option
 @dry_run_option()
@@ -38,14 +39,14 @@ _UNCHANGED: Final = "nothing was changed"
 def rename_(
     invocation: Invocation, reference: str, former_name: str, is_split: bool, yes: bool, dry_run: bool
 ) -> CommandResult:
-    """Let a renamed consumer resume where it stopped.
+    """Let a consumer resume where another name stopped.
 
-    MODULE:APP is the consumer with its new name. The event ids, dead letters, parked events, jobs and offsets
-    are transferred from the former name to the new name. After that, a consumer with the former name can no
-    longer start. Asks for confirmation if the names may belong to two different consumers.
+    MODULE:APP is a consumer that was renamed, or into which another one was merged. It gets the event ids,
+    dead letters, parked events, jobs and offsets of the former name. After that, a consumer with the former
+    name can no longer start. Asks for confirmation if the names may belong to two different consumers.
 
-    With --split, the old consumer continues to handle the event types that MODULE:APP does not handle. It
-    keeps the dead letters, parked events and jobs of those types.
+    With --split, MODULE:APP takes over only the event types and topics that it handles for the first time.
+    The other consumer continues with the rest, and keeps their dead letters, parked events and jobs.
 
     Stop both consumers first, unless you use --dry-run. If the command is interrupted, run it again.
     """
@@ -58,7 +59,7 @@ def rename_(
 
     with consumer_database.open_inbox_session(app.dsn.value, "inbox rename", app.table) as conn:
         if is_split:
-            return _split(invocation, app, conn, former_name, dry_run=dry_run)
+            return _split(invocation, reference, app, conn, former_name, dry_run=dry_run)
         return _rename(invocation, reference, app, conn, former_name, yes=yes, dry_run=dry_run)
 
 
@@ -83,14 +84,12 @@ def _rename(
         return CommandResult(document, _dry_run_lines(app, conn, plan))
 
     refuse_running(app, conn, former_name, plan.former_groups)
-    if plan.doubt or plan.left_out:
-        invocation.confirm(f"Are {former_name} and {app.name} the same consumer?", "this renaming", yes=yes)
+    if plan.doubt or plan.left_out or not plan.is_level:
+        invocation.confirm(f"Replace {former_name} with {app.name}?", "this renaming", yes=yes)
     output.print_progress("moving the rows, in one transaction")
     rename(app, conn, plan)
 
-    undo = [command("outboxctl inbox rename {} --from {}", reference, half) for half in plan.other_halves]
-    step = " and ".join(f"`{with_django_settings(one)}`" for one in undo)
-    next_step = f"to undo the split as well, run {step}" if undo else "start the consumer"
+    next_step = _find_obstacle(app, conn, reference) or "start the consumer"
     lines: list[str | Line] = [f"{former_name} is now {app.name}: {next_step}"]
     if plan.replaced_group is not None:
         former_group = plan.replaced_group.group_id
@@ -101,11 +100,17 @@ def _rename(
 
 
 def _split(
-    invocation: Invocation, app: Application, conn: Connection, former_name: str, *, dry_run: bool
+    invocation: Invocation,
+    reference: str,
+    app: Application,
+    conn: Connection,
+    former_name: str,
+    *,
+    dry_run: bool,
 ) -> CommandResult:
     plan = plan_split(app, conn, former_name)
     if plan is None:
-        done = f"{app.name} has already been split off from {former_name}"
+        done = f"{app.name} has already taken over these events from {former_name}"
         return CommandResult(_document(app, former_name, _NO_ROWS, None), [done, _UNCHANGED])
 
     document = _document(app, former_name, plan.rows, plan.offsets_from)
@@ -117,11 +122,22 @@ def _split(
     output.print_progress("copying and moving the rows, in one transaction")
     split(app, conn, plan)
 
+    next_step = _find_obstacle(app, conn, reference) or "start both with their new code"
     lines: list[str | Line] = [
-        f"{app.name} is split off from {former_name}: start both with their new code",
-        output.hint(f"if outbox.yaml has watch.groups, add {_group(app)} there"),
+        f"{app.name} has taken over these events from {former_name}: {next_step}",
+        output.hint(f"if outbox.yaml has watch.groups, make sure that it lists {_group(app)}"),
     ]
     return CommandResult(document | {"applied": True}, lines)
+
+
+def _find_obstacle(app: Application, conn: Connection, reference: str) -> str | None:
+    """Return why the consumer still cannot start, for example because it takes events from a third name."""
+    try:
+        with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
+            examine_name(app, conn, reference)
+    except RenamedConsumer as refusal:
+        return as_invoked(f"it will not start yet, because {refusal}")
+    return None
 
 
 def _group(app: Application) -> str | None:
@@ -150,20 +166,21 @@ def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
     yield f"  {count(plan.rows.ids, 'event id')}"
     yield from _moved_lines(app, plan.rows, plan.replaced_group)
 
-    if plan.rows.under_both_names and not plan.undoes_split:
+    if plan.common:
         yield output.warning_line(
-            f"both names have received {count(plan.rows.under_both_names, 'event')}; "
-            "renaming does not undo an effect that was applied twice"
+            f"both names handle {describe_events(plan.common)}; "
+            "if one was started by mistake, renaming does not undo an effect that was applied twice"
+        )
+    if not plan.is_level:
+        yield output.warning_line(
+            "some of these events may have been applied by only one of the two, and will not be handled "
+            "again. If the two handlers have different effects, first stop the writers, let both consumers "
+            "catch up, and resolve their dead letters and parked events"
         )
     if plan.left_out:
         yield output.warning_line(
             f"{app.name} does not handle {describe_events(plan.left_out)}; "
             f"if {plan.former_name} is to continue with these events, add --split"
-        )
-    if plan.other_halves:
-        yield output.warning_line(
-            f"this code will not start yet, because it handles events that were split off to "
-            f"{', '.join(plan.other_halves)}; remove these handlers, or undo the split afterwards"
         )
     if plan.doubt:
         yield output.warning_line(

@@ -85,7 +85,7 @@ def test_rename_a_consumer(service: Service, on_app: ApplicationCommands) -> Non
     service.run([invoicing], "OrderPlaced")
 
 
-def test_split_a_consumer(
+def test_split_merge_and_move(
     service: Service, on_app: ApplicationCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types = ("OrderPlaced", "OrderPaid")
@@ -96,8 +96,7 @@ def test_split_a_consumer(
     module = ModuleType("payments")
     vars(module)["app"] = payments
     monkeypatch.setitem(sys.modules, "payments", module)
-    split, undo = blocks("Split a consumer", "sh")
-    for line in split.commands():
+    for line in blocks("Split a consumer", "sh")[0].commands():
         service.send(*types)
         on_app(billing, line)
     service.run([billing, payments], *types)
@@ -105,8 +104,17 @@ def test_split_a_consumer(
 
     with pytest.raises(RenamedConsumer):
         whole.run()
-    on_app(whole, undo.commands()[0])
-    service.run([whole], *types)
+    merged = service.load(blocks("Merge two consumers", "python")[0].text)
+    on_app(merged, blocks("Merge two consumers", "sh")[0].commands()[0])
+    service.run([merged], *types)
+
+    move, undo = (block.commands()[0] for block in blocks("Move a handler or a topic", "sh"))
+    on_app(merged, undo)
+    service.run([billing, payments], *types)
+
+    remaining = service.consumer("payments", "OrderRefunded")
+    on_app(merged, move)
+    service.run([merged, remaining], *types, "OrderRefunded")
 
 
 @pytest.mark.parametrize("page", ["change-events-and-consumers", "consume"])

@@ -242,17 +242,16 @@ def test_the_rule_needs_neither_events_nor_topics(bench: Bench) -> None:
     start_once(bench, bench.applying("billing"))
     start_once(bench, bench.applying("shipping", topics=future_topics))
 
-    with pytest.raises(RenamedConsumer, match=f"Placed from {bench.topic}, like billing,"):
+    with pytest.raises(RenamedConsumer, match=f"Placed from {bench.topic} for the first time, like billing,"):
         bench.applying("invoicing").run()
     with pytest.raises(RenamedConsumer, match="like shipping,"):
         bench.applying("delivery", topics=future_topics).run()
 
-    # A consumer of other types starts. From then on, it is not stopped whatever it handles.
     mail = bench.app("mail")
     mail.handler("Viewed")(write_effect)
     start_once(bench, mail)
-    bench.send_many(1)
-    consume(bench.applying("mail"), 1)
+    with pytest.raises(RenamedConsumer, match="like billing,"):
+        bench.applying("mail").run()
 
 
 def test_only_one_of_two_new_names_starts(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -363,7 +362,7 @@ def test_what_both_names_have_received_is_merged(bench: Bench, on_app: Applicati
     consume(named(bench, "invoicing", rejects=1, parks=3, distinct_from=["billing"]), 5)
 
     new = named(bench, "invoicing")
-    assert "both names have received 4 events" in on_app(new, RENAME, 2)
+    assert "both names handle Placed" in on_app(new, RENAME, 2)
     on_app(new, f"{RENAME} --yes")
     finish(bench, new)
     bench.applied_in_order()

@@ -78,7 +78,7 @@ def finish(bench: Bench, *apps: Consumer) -> None:
 
 
 def printed_split(message: str) -> str:
-    (step,) = re.findall("`(.*?)`; if it was split off, add --split", message)
+    (step,) = re.findall("`(.*?)`; if shop keeps other handlers, add --split", message)
     return f"{step} --split"
 
 
@@ -110,7 +110,7 @@ def test_failed_events_go_to_the_half_that_handles_them(bench: Bench, on_app: Ap
     assert "add --split" in on_app(payments, SPLIT.removesuffix(" --split"), 2)
     done = on_app.document(payments, printed_split(on_app(payments, CHECK, 5)))
     assert (done["dead_letters"], done["parked"]) == (1, 2)
-    assert "already been split off" in on_app(payments, SPLIT)
+    assert "already taken over" in on_app(payments, SPLIT)
 
     failed = (
         "SELECT consumer, event_type FROM inbox_dead_letter UNION SELECT consumer, event_type FROM inbox_job"
