@@ -29,7 +29,7 @@ def receive() -> tuple[str, int]:
     event_id = verify(request.headers, request.get_data(), SECRETS)
     event = request.get_json()
     with psycopg.connect(DSN) as conn:
-        if event["type"] == "OrderPlaced" and claim(conn, "billing", [event_id]):
+        if event["type"] == "OrderPlaced" and claim(conn, "billing-webhook", [event_id]):
             conn.execute(
                 "INSERT INTO invoice (event_id, order_id, total) VALUES (%s, %s, %s)",
                 (event_id, event["key"], event["data"]["total"]),

@@ -40,6 +40,7 @@ from outbox_consumers.identity import IdentityRules, is_placeholder, packed_uuid
 from outbox_consumers.inbox.missing_await import refuses_truth_test
 from outbox_consumers.inbox.own_pipelines import own_pipeline
 from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale
+from outbox_consumers.inbox.shared_name import warn_of_shared_name
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
 
@@ -97,6 +98,9 @@ def claim(
     Keep the `consumer` name stable. Under a different name, every id is treated as new, and `claim` cannot
     detect the change. Do not derive the name from something that may be renamed, such as a module or a host.
 
+    Do not use the name of a `Consumer` that hands the events to you, because its ids are duplicates here. If
+    an id is skipped under the name of a `Consumer` with handlers, each process logs one warning.
+
     `conn` is a psycopg 3, psycopg2 or Django connection, or a SQLAlchemy Session or Connection. A Session is
     flushed first.
 
@@ -122,7 +126,8 @@ def claim(
     placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id of another type, and
     InboxUnusable if the inbox table is missing.
     """
-    return run(join_transaction(conn, "claim()"), claim_steps(consumer, ids, table, stale, record, scope))
+    transaction = join_transaction(conn, "claim()")
+    return run(transaction, claim_steps(consumer, ids, table, stale, record, scope, check_name=True))
 
 
 @overload
@@ -164,7 +169,8 @@ async def claim_async(
     be treated as a new event.
     """
     transaction = await join_transaction_async(conn, "claim_async()")
-    return await run_async(transaction, claim_steps(consumer, ids, table, stale, record, scope))
+    steps = claim_steps(consumer, ids, table, stale, record, scope, check_name=True)
+    return await run_async(transaction, steps)
 
 
 @contextmanager
@@ -175,7 +181,7 @@ def hold_claims(
 
     Like `claim`, it waits for another transaction's claim, raises Stopped for a stale id, and never commits.
     """
-    fresh = claim(conn, consumer, ids, table=table)
+    fresh: set[Any] = set(run(join_transaction(conn, "claim()"), claim_steps(consumer, ids, table, "stop")))
     try:
         yield set(fresh)
     except BaseException:
@@ -213,10 +219,13 @@ def claim_steps(
     stale: OnStale,
     record: RecordLayout | str | None = None,
     scope: str = "",
+    *,
+    check_name: bool = False,
 ) -> Steps[set[Any] | list[Event]]:
     """Yield the statements of `claim`, and return its result.
 
     `run` or `run_async` executes each statement and sends its rows back, so all drivers share this code.
+    With `check_name`, skipping an id under the name of a `Consumer` logs a warning.
     """
     if stale not in get_args(OnStale):
         raise UsageError(f"stale={stale!r} is not a valid policy", remedy="use stop, process or skip")
@@ -245,6 +254,9 @@ def claim_steps(
         if sqlstate_of(error) in _MISSING:
             raise inbox_missing(table) from None
         raise
+
+    if check_name and len(fresh) < len(wanted):
+        yield from warn_of_shared_name(consumer, table)
 
     new = [item for packed, item in wanted.items() if packed in fresh]
     return set(new) if record is None else new

@@ -20,6 +20,10 @@ ORDER BY event_id
 -- As claim_new, for one event. It is sent with the COMMIT, as text.
 INSERT INTO {inbox} (event_id, consumer) VALUES (%(id)s::uuid, %(consumer)s)
 
+-- name: find_handlers
+-- Return a row if a consumer of this name had handlers at its last start.
+SELECT 1 FROM {group} WHERE consumer = %(consumer)s AND handlers <> jsonb_build_object() LIMIT 1
+
 -- name: look_up
 -- As seen_events, with an additional row of NULL if any key of this consumer has parked events.
 -- An event is parked and claimed in one transaction, so the snapshot of this statement shows both or neither.
@@ -35,6 +39,13 @@ SELECT NULL WHERE COALESCE(
      ORDER BY queue LIMIT 1),
     (SELECT queue FROM {job} WHERE consumer = %(parked)s AND state IN ('new', 'waiting') ORDER BY queue LIMIT 1)
 ) IS NOT NULL
+
+-- name: prepare_find_handlers
+-- Return a row if the columns of find_handlers exist and this role may read them. Also limit its wait for a lock.
+SELECT set_config('lock_timeout', '50ms', true)
+FROM pg_attribute
+WHERE attrelid = to_regclass(%(table)s) AND attname IN ('consumer', 'handlers')
+HAVING count(*) FILTER (WHERE has_column_privilege(attrelid, attnum, 'SELECT')) = 2
 
 -- name: read_receipt_times
 -- Read when each consumer has received the first and the last of its ids in a sample.

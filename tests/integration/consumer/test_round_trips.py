@@ -303,12 +303,13 @@ def test_calls_in_the_transaction_of_an_application(wire: Wire, kind: str, each:
                 app.call, outbox, "add", {}, aggregate_type="order", aggregate_id=1, event_type="E"
             ),
             "claim": lambda: app.call(outbox_consumers, "claim", "billing", [uuid7(), uuid7()]),
+            "claim a duplicate": partial(app.call, outbox_consumers, "claim", "billing", uuid7()),
             "put": partial(app.call, durable, "put", "Work", key="one"),
             "put_many": partial(app.call, durable, "put_many", [Job("Work")] * 3),
             "put with an id": lambda: app.call(durable, "put", "Work", id=uuid7()),
         }
         statements = {name: wire.of(call) / each for name, call in calls.items()}
-    assert statements == {"add": 1, "claim": 1, "put": 1, "put_many": 1, "put with an id": 2}
+    assert statements == dict.fromkeys(calls, 1) | {"put with an id": 2}
 
 
 def test_putting_a_job_outside_a_transaction(wire: Wire) -> None:
