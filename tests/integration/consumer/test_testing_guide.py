@@ -136,6 +136,91 @@ def placed(conn, event):
         "",
     ),
 }
+VIEWS = """
+from contextlib import suppress
+from django.db import connection, transaction
+from django.http import HttpResponse
+from django.urls import path
+from outbox_consumers import Consumer
+from outbox_pipeline import outbox
+
+app = Consumer("billing", kafka={"bootstrap.servers": "x"}, topics=["shop.event.order"], sessions=connection)
+calls = []
+
+@transaction.atomic
+def add(event_type, total, aggregate="order"):
+    outbox.add(connection, {"total": total}, event_type=event_type, aggregate_type=aggregate, aggregate_id=1)
+
+@transaction.atomic
+def place_order(request, total):
+    add("OrderViewed", total)
+    add("OrderPlaced", total)
+    add("OrderPlaced", 90, "other")
+    with suppress(LookupError), transaction.atomic():
+        add("OrderPlaced", 91)
+        raise LookupError
+    return HttpResponse()
+
+urlpatterns = [path("<int:total>", place_order), path("", lambda request: HttpResponse())]
+
+@app.handler("OrderPlaced")
+def placed(connection, event):
+    calls.append(event.data["total"])
+    add("OrderBilled", 100 // event.data["total"])
+
+@app.handler("OrderBilled")
+def billed(connection, event):
+    connection.cursor().execute("INSERT INTO invoice VALUES (%s)", [event.data["total"]])
+
+def invoices():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT total FROM invoice ORDER BY 1")
+        return [total for (total,) in cursor]
+"""
+VIEW_TESTS = {
+    "pytest": """
+import pytest
+from shop import add, calls, invoices
+
+def test_each_event_once(db, client):
+    calls.clear()
+    client.post("/5")
+    assert invoices() == [20]
+    client.post("/4")
+    assert (invoices(), calls) == ([20, 25], [5, 4])
+
+def test_a_failing_handler(db, client):
+    with pytest.raises(ZeroDivisionError):
+        client.post("/0")
+    client.post("/5")
+    assert invoices() == [20]
+
+def test_without_a_request(db, deliver_events):
+    add("OrderPlaced", 5)
+    deliver_events()
+    assert invoices() == [20]
+
+def test_without_a_database(client):
+    assert client.get("/").status_code == 200
+
+def test_with_commits(transactional_db, client):
+    client.post("/5")
+    assert invoices() == [20]
+""",
+    "TestCase": """
+import contextlib
+from django.test import TestCase
+from shop import invoices
+
+class OrderTests(TestCase):
+    def setUp(self):
+        self.enterContext(deliver_events())
+
+    def test_an_order_is_billed(self):
+        self.client.post("/5")
+        assert invoices() == [20]
+""",
+}
 
 
 def migrate(database: Database, payload: Payload = Payload.JSONB) -> None:
@@ -147,26 +232,54 @@ def migrate(database: Database, payload: Payload = Payload.JSONB) -> None:
         conn.execute("CREATE TABLE invoice (total int PRIMARY KEY)")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("heading", PROJECTS)
-def test_the_examples_pass_and_commit_nothing(database: Database, tmp_path: Path, heading: str) -> None:
-    migrate(database)
-    shop, conftest = PROJECTS[heading]
-    example = pages.blocks(pages.read("how-to/testing").split(f"## {heading}\n")[1])[0].text
-    for name, text in {"shop": COMMON + shop, "conftest": conftest, "test_shop": example}.items():
-        (tmp_path / f"{name}.py").write_text(text)
+def example_under(heading: str) -> str:
+    return pages.blocks(pages.read("how-to/testing").split(f"## {heading}\n")[1])[0].text
+
+
+def run_pytest(database: Database, folder: Path, modules: dict[str, str]) -> str:
+    """Write the modules and run their tests, which must pass. Return the output."""
+    for name, text in modules.items():
+        (folder / f"{name}.py").write_text(text)
     at = conninfo_to_dict(database.conninfo)
     names = {"PGHOST": "host", "PGPORT": "port", "PGUSER": "user", "PGPASSWORD": "password"}
     environ = {name: str(at[key]) for name, key in (names | {"PGDATABASE": "dbname"}).items()}
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--tb=short"],
-        cwd=tmp_path,
+        cwd=folder,
         env={name: value for name, value in os.environ.items() if not name.startswith("PYTEST")} | environ,
         capture_output=True,
         text=True,
         timeout=PATIENCE_SECONDS,
     )
-    assert (done.returncode, "1 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runner", VIEW_TESTS)
+def test_the_fixture_runs_the_handlers_after_each_request(
+    database: Database, tmp_path: Path, runner: str
+) -> None:
+    migrate(database)
+    fixture = example_under("Run the handlers after each request")
+    conftest = PROJECTS["Django"][1] + "settings.ROOT_URLCONF, settings.SECRET_KEY = 'shop', 'secret'\n"
+    tests = VIEW_TESTS[runner]
+    if runner == "pytest":
+        conftest += fixture
+    else:
+        tests += fixture.replace("@pytest.fixture(autouse=True)", "@contextlib.contextmanager")
+
+    output = run_pytest(database, tmp_path, {"shop": VIEWS, "conftest": conftest, "test_shop": tests})
+    assert f"{tests.count('def test_')} passed" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("heading", PROJECTS)
+def test_the_examples_pass_and_commit_nothing(database: Database, tmp_path: Path, heading: str) -> None:
+    migrate(database)
+    shop, conftest = PROJECTS[heading]
+    files = {"shop": COMMON + shop, "conftest": conftest, "test_shop": example_under(heading)}
+    assert "1 passed" in run_pytest(database, tmp_path, files)
     with database.connect() as conn:
         left = "SELECT FROM invoice UNION ALL SELECT FROM inbox UNION ALL SELECT FROM outbox"
         assert conn.execute(left.encode()).fetchall() == []
