@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +16,13 @@ import pytest
 
 from fixtures.consumer import Bench, create_topic, make_bench, running, write_effect
 from fixtures.provision import NewSite
-from fixtures.stack import Stack
+from fixtures.stack import Database, Stack
 from fixtures.webhooks import REFERENCE, SECRET
 from outbox_consumers import Consumer, DurableInbox, Event, Reject
 from outbox_consumers.application.account import sees_all_entries
 from outbox_consumers.inbox import job_tables, row_security, schema
 from outbox_consumers.webhooks import Endpoints, Webhooks, webhook_tables
+from support.kept_sessions import query
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
@@ -134,6 +137,32 @@ def test_a_renamed_type_is_reported_until_its_events_are_read_again(shop: Shop) 
     assert gauge(app, "outbox_consumer_unknown_types") == [0]
     assert "applied 3" in shop.audit(app, 0)
     shop.bench.applied_once()
+
+
+@pytest.mark.parametrize("same_group", [True, False])
+def test_events_that_staging_has_taken_are_reported_until_the_rewind(
+    shop: Shop, new_database: Callable[[Stack], Database], same_group: bool
+) -> None:
+    production = shop.bench
+    staging = replace(production, database=new_database(production.server))
+    with staging.database.connect() as conn:
+        schema.apply(conn, schema.steps())
+    laptop = staging.app(kafka={} if same_group else {"group.id": f"{staging.topic}.staging"})
+    laptop.handler("Placed")(lambda conn, event: None)
+
+    for app in production.applying(), laptop, production.applying():
+        shop.write("Placed", "Placed")
+        with running(app):
+            until(partial(query, app.dsn.value, "SELECT FROM inbox WHERE event_id = %s", production.sent[-1]))
+
+    if same_group:
+        report = shop.audit(app, 5)
+        assert "missing: 2 events (read without effect)" in report
+        shop.follow(app, report)
+        with running(production.applying()) as app:
+            until(lambda: app.counters.processed == 2)
+    assert "applied 6" in shop.audit(app, 0)
+    production.applied_once()
 
 
 def test_check_passes_a_late_handler_and_gives_the_rewind_that_it_needs(shop: Shop) -> None:
