@@ -6,14 +6,85 @@ skips the events that it thereby reads again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+from uuid import UUID
+
+import psycopg
 
 from outbox_consumers.application.topics import event_reader, group_of, open_topics
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.event import Event
+from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.loop.consumer_name import StoredGroup
 from outbox_consumers.loop.consumer_topics import open_consumer_topics
-from outbox_consumers.loop.group_member import Partition
+from outbox_consumers.loop.group_member import Partition, partition_of
+from outbox_consumers.loop.handled_events import TopicAndType, pairs_include
+from outbox_consumers.loop.offsets import first_offset
+
+
+def find_positions(
+    receiver: Consumer,
+    conn: psycopg.Connection[Any],
+    former: Sequence[StoredGroup],
+    own: Sequence[StoredGroup],
+    events: Collection[TopicAndType],
+    *,
+    from_start: bool,
+) -> dict[Partition, int]:
+    """Return the offset in each partition from which the former name has not applied all of `events`.
+
+    With `from_start`, the former name's offsets are not trusted, because it may have skipped such events.
+    """
+    with open_topics(receiver) as topics:
+        readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
+    held = topics.offsets
+    if from_start:
+        starts = earliest_starts(readers)
+        positions = {
+            (topic, number): max(first_offset(starts[topic], topics.topic_ids[topic], number), offsets.start)
+            for (topic, number), offsets in held.items()
+            if topic in starts
+        }
+    else:
+        positions = read_lowest_positions(receiver, readers)
+
+    # In a topic that the consumer already reads, going back further than necessary could make it apply events
+    # from before its own start, so the first missing event is looked up. An offset that has expired is kept,
+    # so that the consumer reports the loss.
+    searched = {
+        partition: offset
+        for partition, offset in positions.items()
+        if any(partition[0] in group.starts for group in own) and offset >= held[partition].start
+    }
+    positions |= {partition: held[partition].stop for partition in searched}
+    former_inbox = Inbox(former[0].consumer, receiver.table)
+    for batch in _read_events(receiver, searched):
+        wanted = [event for event in batch if _is_one_of(event, events)]
+        applied = former_inbox.find_handled(OwnStatements(conn), wanted) if wanted else set()
+        for event in wanted:
+            if event._packed_id not in applied:
+                partition = partition_of(event.message)
+                positions[partition] = min(positions[partition], event.message.offset() or 0)
+    return positions
+
+
+def find_unread_ids(
+    receiver: Consumer, own: Sequence[StoredGroup], excluded: Collection[TopicAndType]
+) -> list[UUID]:
+    """Return the ids of the events that the consumer's groups have yet to apply, except `excluded` ones.
+
+    The former name may have applied the same events with another effect, so its ids must not count for them.
+    """
+    batches = _read_events(receiver, read_lowest_positions(receiver, own))
+    events = (event for batch in batches for event in batch if not _is_one_of(event, excluded))
+    return [UUID(bytes=event._packed_id) for event in events]
+
+
+def earliest_starts(groups: Sequence[StoredGroup]) -> dict[str, Any]:
+    """Return where the first of some groups began in each topic, in the form of `StoredGroup.starts`."""
+    topics = {topic for group in groups for topic in group.starts}
+    return {topic: min(group.starts[topic] for group in groups if topic in group.starts) for topic in topics}
 
 
 def read_lowest_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> dict[Partition, int]:
@@ -53,8 +124,11 @@ def set_offsets(receiver: Consumer, positions: Mapping[Partition, int], own: Seq
             topics.commit(lowest, "nothing was changed")
 
 
-def read_events(receiver: Consumer, starts: Mapping[Partition, int]) -> Iterator[list[Event]]:
+def _read_events(receiver: Consumer, starts: Mapping[Partition, int]) -> Iterator[list[Event]]:
     """Yield the events that the consumer would handle from these offsets on, in batches."""
+    if not starts:
+        return
+
     with open_topics(receiver) as topics:
         wanted = {
             partition: range(max(start, topics.offsets[partition].start), topics.offsets[partition].stop)
@@ -63,3 +137,8 @@ def read_events(receiver: Consumer, starts: Mapping[Partition, int]) -> Iterator
         reader = event_reader(receiver, topics)
         for records in topics.read(wanted):
             yield reader.read(records).events
+
+
+def _is_one_of(event: Event, pairs: Collection[TopicAndType]) -> bool:
+    event_type = (event.raw_type or b"").decode(errors="replace")
+    return pairs_include(pairs, event.message.topic() or "", event_type)

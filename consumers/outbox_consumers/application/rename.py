@@ -20,7 +20,12 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.errors import Failed, Refused, nearest
 from outbox_consumers import durable, sql
 from outbox_consumers.application import Application
-from outbox_consumers.application.positions import read_lowest_positions, set_offsets
+from outbox_consumers.application.positions import (
+    find_positions,
+    find_unread_ids,
+    read_lowest_positions,
+    set_offsets,
+)
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.failures.dead_letter import storable
@@ -68,6 +73,7 @@ class RenamePlan:
     left_out: Collection[TopicAndType] = ()  # handled by the former name, and not by the new one
     common: Collection[TopicAndType] = ()  # both names have been handling these
     is_level: bool = True  # both names have finished the same events of `common`
+    reads_again: bool = False  # a merged consumer has run without a handler that is taken over
 
     @property
     def is_empty(self) -> bool:
@@ -106,12 +112,13 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
         former_name,
         rows,
         former,
-        _find_replaced_group(receiver, readers),
+        None if own and len(readers) > 1 else _find_replaced_group(receiver, readers),
         _find_doubt(name, former_name, overlaps, has_run=bool(own)),
         taken_over,
         {pair for group in readers for pair in group.current_events if not name.handled.includes(*pair)},
         common,
         not common or _is_level(receiver, conn, own, former, common),
+        bool(own) and any(kind not in group.handlers for group in readers for _, kind in taken_over),
     )
 
 
@@ -127,11 +134,19 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
 
     with conn.transaction():
         own = lock_groups(app, conn, plan.former_name, plan.former_groups)
-        forget_skipped_types(app, conn, own, plan.former_groups)
-        forget_skipped_types(app, conn, plan.former_groups, own)
+        positions = {}
+        if receiver is not None and plan.former_groups:
+            events = {*plan.taken_over, *plan.common}
+            positions = find_positions(
+                receiver, conn, plan.former_groups, own, events, from_start=plan.reads_again
+            )
+            if own:
+                _prepare_merge(receiver, conn, plan, own)
+
         _move_groups(app, conn, plan, own)
         if own and receiver is not None:
-            record_taken_over(receiver, conn, plan.taken_over)
+            kept = {pair for group in own for pair in group.current_events}
+            record_taken_over(receiver, conn, plan.taken_over, kept)
 
         # Of an event that both names have claimed, only the rows of one may remain.
         for step in ("rename_drop_superseded", "rename_drop_repeated", "rename_drop_claims"):
@@ -144,7 +159,6 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
 
         refuse_running(app, conn, plan.former_name, plan.former_groups)
         if receiver is not None:
-            positions = read_lowest_positions(receiver, plan.former_groups)
             set_offsets(receiver, positions, own)
 
 
@@ -265,9 +279,12 @@ def forget_skipped_types(
 
 
 def record_taken_over(
-    receiver: Consumer, conn: psycopg.Connection[Any], taken_over: Collection[TopicAndType]
+    receiver: Consumer,
+    conn: psycopg.Connection[Any],
+    taken_over: Collection[TopicAndType],
+    kept: Collection[TopicAndType] = (),
 ) -> None:
-    """Record that the consumer now handles these events, even if it had split them off earlier."""
+    """Record that the consumer now handles these events. Neither they nor `kept` ones are split off."""
     types = {event_type for _, event_type in taken_over} - {ALL_TYPES}
     awaited = {event_type: {"awaited": True} for event_type in encoded(types)}
     values = {"new": receiver.name, "group": group_of(receiver), "handlers": Jsonb(awaited)}
@@ -275,7 +292,7 @@ def record_taken_over(
 
     split_off = read_split_off(receiver, conn, receiver.name)
     for name, part in split_off.items():
-        split_off[name] = {pair for pair in part if not pairs_include(taken_over, *pair)}
+        split_off[name] = {pair for pair in part if not pairs_include({*taken_over, *kept}, *pair)}
     write_split_off(receiver, conn, receiver.name, split_off)
 
 
@@ -355,6 +372,22 @@ def _is_level(
     return all(
         offset == theirs.get(partition) for partition, offset in ours.items() if partition[0] in topics
     )
+
+
+def _prepare_merge(
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
+) -> None:
+    """Remove what either name has recorded about the events for which the other one is responsible."""
+    forget_skipped_types(receiver, conn, own, plan.former_groups)
+    forget_skipped_types(receiver, conn, plan.former_groups, own)
+
+    events = {*plan.taken_over, *plan.common}
+    values = {
+        **name_parameters(receiver, plan.former_name),
+        **select_rows(conn, events),
+        "unread": find_unread_ids(receiver, own, events),
+    }
+    cursor_of(conn).execute(sql.of(receiver.table)["rename_drop_others"], values)
 
 
 def _move_groups(

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
-from uuid import UUID
 
 import psycopg
 from psycopg.types.json import Jsonb
@@ -21,15 +20,17 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_consumers import sql
 from outbox_consumers.application import Application, rename
-from outbox_consumers.application.positions import read_events, read_lowest_positions, set_offsets
+from outbox_consumers.application.positions import (
+    earliest_starts,
+    find_positions,
+    find_unread_ids,
+    set_offsets,
+)
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
-from outbox_consumers.event import Event
-from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
+from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.consumer_name import StoredGroup, encoded, first_handled
-from outbox_consumers.loop.group_member import Partition, partition_of
-from outbox_consumers.loop.handled_events import TopicAndType, pairs_include
-from outbox_consumers.loop.offsets import first_offset
+from outbox_consumers.loop.handled_events import TopicAndType
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,19 +61,15 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
 
     with open_topics(receiver) as topics:
         readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
-    handled = receiver._consumer_name(app.table).handled_in(topics.topic_ids)
-    shared = {pair for group in former for pair in group.shared_with(handled)}
-    taken_over = first_handled(shared, own)
+    name = receiver._consumer_name(app.table)
+    taken_over = name.find_overlaps(groups, topics.topic_ids).get(former_name, set())
     if not taken_over:
         if own and any(app.name in group.split_off for group in former):
             return None
-        raise _nothing_to_take_over(app.name, former_name, shared)
+        handled = name.handled_in(topics.topic_ids)
+        raise _nothing_to_take_over(app.name, former_name, any(g.shared_with(handled) for g in former))
 
-    starts = {}
-    for topic, _ in taken_over:
-        if beginnings := [group.starts[topic] for group in readers if topic in group.starts]:
-            starts[topic] = min(beginnings)
-
+    starts = {topic: start for topic, start in earliest_starts(readers).items() if topic in topics.topic_ids}
     has_usable_offsets = len(readers) == 1 and not _may_have_skipped(readers[0], taken_over)
     rows = rename.count_taken_over(app, conn, former_name, rename.select_rows(conn, taken_over, own))
     return SplitPlan(
@@ -93,7 +90,9 @@ def split(app: Application, conn: psycopg.Connection[Any], plan: SplitPlan) -> N
         if first_handled(plan.taken_over, own) != set(plan.taken_over):
             raise Refused(f"{app.name} was started meanwhile", remedy="run this again")
 
-        positions = _find_positions(receiver, conn, plan, own)
+        positions = find_positions(
+            receiver, conn, plan.former_groups, own, plan.taken_over, from_start=plan.offsets_from is None
+        )
         rename.forget_skipped_types(app, conn, own, plan.former_groups, among=plan.taken_over)
         _record_split(receiver, conn, plan)
 
@@ -101,7 +100,7 @@ def split(app: Application, conn: psycopg.Connection[Any], plan: SplitPlan) -> N
         values = {
             **rename.name_parameters(app, plan.former_name),
             **rename.select_rows(conn, plan.taken_over, own),
-            "unread": _find_unread_ids(receiver, plan, own),
+            "unread": find_unread_ids(receiver, own, plan.taken_over),
         }
         cursor_of(conn).execute(statements["rename_drop_repeated"], values)
         for step in ("rename_sort_again", "rename_split_rows", "rename_split_claims", "rename_copy_window"):
@@ -131,8 +130,8 @@ def _refuse_unsuitable(receiver: Consumer, former: Sequence[StoredGroup]) -> Non
         )
 
 
-def _nothing_to_take_over(name: str, former_name: str, shared: Collection[TopicAndType]) -> Failed | Refused:
-    if shared:
+def _nothing_to_take_over(name: str, former_name: str, has_handled: bool) -> Failed | Refused:
+    if has_handled:
         return Refused(
             f"{name} has already run with these handlers, and the ids of {former_name} could make it skip "
             "events",
@@ -158,7 +157,7 @@ def _record_split(receiver: Consumer, conn: psycopg.Connection[Any], plan: Split
             "cluster": topics.listing.cluster_id,
             "group": group_of(receiver),
             "starts": Jsonb(plan.starts),
-            "subscription": encoded({topic for topic, _ in plan.taken_over}),
+            "subscription": encoded({topic for topic, _ in plan.taken_over}.union(plan.starts)),
         }
     cursor_of(conn).execute(sql.of(receiver.table)["rename_add_group"], values)
     rename.record_taken_over(receiver, conn, plan.taken_over)
@@ -166,50 +165,3 @@ def _record_split(receiver: Consumer, conn: psycopg.Connection[Any], plan: Split
     split_off = rename.read_split_off(receiver, conn, plan.former_name)
     split_off.setdefault(receiver.name, set()).update(plan.taken_over)
     rename.write_split_off(receiver, conn, plan.former_name, split_off)
-
-
-def _find_positions(
-    receiver: Consumer, conn: psycopg.Connection[Any], plan: SplitPlan, own: Sequence[StoredGroup]
-) -> dict[Partition, int]:
-    """Return the offset in each partition from which the events that are taken over must be read."""
-    if plan.offsets_from is not None:
-        positions = read_lowest_positions(receiver, [plan.offsets_from])
-        return {partition: offset for partition, offset in positions.items() if partition[0] in plan.starts}
-
-    with open_topics(receiver) as topics:
-        starts = {
-            (topic, number): max(
-                first_offset(plan.starts[topic], topics.topic_ids[topic], number), held.start
-            )
-            for (topic, number), held in topics.offsets.items()
-            if topic in plan.starts
-        }
-
-    # In a topic that the consumer already reads, going back further than necessary would also make it apply
-    # events from before its own start. So these topics are searched for the first event that is missing.
-    searched = {key: start for key, start in starts.items() if any(key[0] in group.starts for group in own)}
-    positions = starts | {partition: topics.offsets[partition].stop for partition in searched}
-    former_inbox = Inbox(plan.former_name, receiver.table)
-    for batch in read_events(receiver, searched):
-        events = [event for event in batch if _is_taken_over(event, plan)]
-        applied = former_inbox.find_handled(OwnStatements(conn), events) if events else set()
-        for event in events:
-            if event._packed_id not in applied:
-                partition = partition_of(event.message)
-                positions[partition] = min(positions[partition], event.message.offset() or 0)
-    return positions
-
-
-def _find_unread_ids(receiver: Consumer, plan: SplitPlan, own: Sequence[StoredGroup]) -> list[UUID]:
-    """Return the ids of the events that the consumer has yet to apply with the handlers that it had before.
-
-    The former name may have applied the same events, with another effect.
-    """
-    batches = read_events(receiver, read_lowest_positions(receiver, own))
-    events = (event for batch in batches for event in batch if not _is_taken_over(event, plan))
-    return [UUID(bytes=event._packed_id) for event in events]
-
-
-def _is_taken_over(event: Event, plan: SplitPlan) -> bool:
-    event_type = (event.raw_type or b"").decode(errors="replace")
-    return pairs_include(plan.taken_over, event.message.topic() or "", event_type)

@@ -83,6 +83,17 @@ class StoredGroup:
         """Return the topics and types of `handled` that the group has ever handled, and has not split off."""
         return {pair for pair in handled.shared_with(self._ever_handled) if not self._has_split_off(*pair)}
 
+    def settled_types(self, others: Sequence[StoredGroup]) -> set[str]:
+        """Return the event types for which it is already decided how this name and `others` are related.
+
+        Either both have handled the type from one topic, or this name has given its handler to the other.
+        """
+        common = {pair for other in others for pair in other.shared_with(self._ever_handled)}
+        given = {pair[1] for other in others for pair in self.split_off.get(other.consumer, ())}
+        received = {pair[1] for other in others for pair in other.split_off.get(self.consumer, ())}
+        both_have_handled = {pair[1] for pair in common if self.has_handled(*pair)}
+        return (both_have_handled - received) | (given - self.handlers)
+
     @property
     def _ever_handled(self) -> HandledEvents:
         # Removed handlers are included, because the consumer that loses a handler may be deployed first.
@@ -197,25 +208,24 @@ class ConsumerName:
                 remedy=self._describe_choices(alike, sorted(undeclared)),
             )
 
-        # A declaration that was made for other events says nothing about these: they may have been moved.
-        for name, shared in overlaps.items():
-            if any(name in group.distinct_from for group in self._own(groups)):
-                return (
-                    f"{self.name} handles {describe_events(shared)} for the first time, like {name}. That is "
-                    f"correct if both are meant to apply these events. If they were moved from {name}, they "
-                    f"are applied twice unless you first run `{self._take_over_command(name, groups)}`"
-                )
-        return None
+        cautions = (self._find_caution(name, shared, groups) for name, shared in overlaps.items())
+        return next(filter(None, cautions), None)
 
     def find_overlaps(
         self, groups: Sequence[StoredGroup], topics: Collection[str]
     ) -> dict[str, set[TopicAndType]]:
-        """Return, by name, what other consumers have handled and this one handles for the first time."""
+        """Return, by name, what other consumers have handled and this one handles for the first time.
+
+        The inbox does not know which types a topic holds. A type that is settled between two names is
+        therefore left out, or each further topic would bring it up again.
+        """
         handled, own = self.handled_in(topics), self._own(groups)
         overlaps: dict[str, set[TopicAndType]] = {}
         for group in groups:
-            if shared := first_handled(group.shared_with(handled), own):
-                overlaps.setdefault(group.consumer, set()).update(shared)
+            if first := first_handled(group.shared_with(handled), own):
+                settled = group.settled_types(own)
+                if shared := {pair for pair in first if pair[1] not in settled}:
+                    overlaps.setdefault(group.consumer, set()).update(shared)
         return overlaps
 
     def refuse_outdated_code(self, conn: psycopg.Connection[Any]) -> None:
@@ -238,7 +248,7 @@ class ConsumerName:
             shared = set().union(*(self.handled.shared_with(HandledEvents.of(pair)) for pair in part))
             if shared and name not in self.distinct_from:
                 groups = self._read_groups(conn)
-                successor = current_name(name, groups)
+                successor = _find_successor(name, min(shared), groups)
                 raise RenamedConsumer(
                     f"{self.name} still handles {describe_events(shared)}, which {successor} has taken over, "
                     "so both would apply these events",
@@ -278,6 +288,27 @@ class ConsumerName:
                     remedy="deploy the code with which `outboxctl inbox rename` was run",
                 )
 
+    def _find_caution(
+        self, other: str, shared: Collection[TopicAndType], groups: Sequence[StoredGroup]
+    ) -> str | None:
+        """Return a warning about events that this consumer is allowed to handle, like `other`."""
+        theirs = [group for group in groups if group.consumer == other]
+        if self.sends_webhooks or any(group.sends_webhooks for group in theirs):
+            return None
+
+        start = f"{self.name} handles {describe_events(shared)} for the first time, like {other}."
+        cautions = []
+        if any(other in group.distinct_from for group in self._own(groups)):  # declared for other events
+            cautions.append(
+                f"That is correct if both are meant to apply these events. If they were moved from {other}, "
+                f"they are applied twice unless you first run `{self._take_over_command(other, groups)}`."
+            )
+        if any(self.name in group.split_off for group in theirs):
+            cautions.append(
+                f"It skips the events that {other} had applied when `outboxctl inbox rename` copied its ids."
+            )
+        return " ".join([start, *cautions]) if cautions else None
+
     def _without_declared(
         self, overlaps: Mapping[str, set[TopicAndType]], groups: Sequence[StoredGroup]
     ) -> dict[str, set[TopicAndType]]:
@@ -304,7 +335,7 @@ class ConsumerName:
         """
         if self.name not in other.distinct_from:
             return False
-        return other.sends_webhooks or not common_events(self._own(groups), [other])
+        return other.sends_webhooks or not other.settled_types(self._own(groups))
 
     def _listed_together(self) -> list[ConsumerName]:
         lists = [read_list() for read_list in CONSUMER_LISTS]
@@ -356,6 +387,13 @@ def closest_names(overlaps: Mapping[str, set[TopicAndType]]) -> list[str]:
     )
 
 
-def current_name(name: str, groups: Iterable[StoredGroup]) -> str:
-    """Return what a consumer is called now."""
-    return min((group.consumer for group in groups if name in group.former_names), default=name)
+def _find_successor(name: str, events: TopicAndType, groups: Sequence[StoredGroup]) -> str:
+    """Return the consumer that now has some events which `name` once took over."""
+    for _ in groups:  # limits the search, because stored rows could form a cycle
+        name = min((group.consumer for group in groups if name in group.former_names), default=name)
+        parts = [part for group in groups if group.consumer == name for part in group.split_off.items()]
+        later = [taker for taker, part in parts if pairs_include(part, *events)]
+        if not later:
+            break
+        name = later[0]
+    return name

@@ -99,12 +99,37 @@ WITH dropped AS (
     RETURNING later.*, former.group_id AS former_group
 )
 UPDATE {group} AS kept
-SET starts = dropped.starts || kept.starts, handlers = dropped.handlers || kept.handlers,
+SET starts = (
+        -- Of two values for one key, the last is kept, which is the earlier start.
+        SELECT COALESCE(jsonb_object_agg(key, value ORDER BY value DESC), jsonb_build_object())
+        FROM (SELECT * FROM jsonb_each(dropped.starts) UNION ALL SELECT * FROM jsonb_each(kept.starts)) AS both_starts
+    ),
+    handlers = dropped.handlers || kept.handlers,
     topics = dropped.topics || kept.topics, distinct_from = dropped.distinct_from || kept.distinct_from,
     removed_types = dropped.removed_types || kept.removed_types, split_off = dropped.split_off || kept.split_off,
     unknown_types = dropped.unknown_types || kept.unknown_types, rewind_to = LEAST(dropped.rewind_to, kept.rewind_to)
 FROM dropped
 WHERE kept.consumer = %(old)s AND kept.cluster_id = dropped.cluster_id AND kept.group_id = dropped.former_group
+
+-- name: rename_drop_others
+-- Delete whatever the old name has of events that the new name has yet to apply with handlers that only it has.
+-- The topics and types are those that the old name is responsible for.
+WITH pending AS (
+    SELECT unnest(%(unread)s::uuid[]) AS event_id
+    UNION
+    SELECT event_id
+    FROM (
+        SELECT event_id, topic, event_type FROM {dead_letter} WHERE consumer = %(new)s
+        UNION ALL
+        SELECT event_id, topic, event_type FROM {job} WHERE consumer IN (%(new)s, %(new_parked)s) AND state <> 'done'
+    ) AS unfinished
+    WHERE (topic, event_type) NOT IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[]))
+), letters AS (
+    DELETE FROM {dead_letter} WHERE consumer = %(old)s AND event_id IN (TABLE pending)
+), jobs AS (
+    DELETE FROM {job} WHERE consumer IN (%(old)s, %(old_parked)s) AND event_id IN (TABLE pending)
+)
+DELETE FROM {inbox} WHERE consumer = %(old)s AND event_id IN (TABLE pending)
 
 -- name: rename_drop_repeated
 -- Delete the new name's dead letters, parked events and jobs of events that the old name has claimed.

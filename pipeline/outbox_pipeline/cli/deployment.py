@@ -95,6 +95,9 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
     if name:
         exit_codes.append(ExitCode.CRITICAL)
 
+    if caution:  # it changes no exit code, because a second handler on purpose looks the same
+        warnings.append(as_invoked(caution))
+
     document = {
         "consumer": app.name,
         "records": rehearsal.records,
@@ -105,8 +108,6 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
         "warnings": warnings,
     }
     notes = [output.warning_line(text) for text in warnings]
-    if caution:  # it changes no exit code, because a second handler on purpose looks the same
-        notes.append(output.warning_line(as_invoked(caution)))
     if rehearsal.denied_topics:
         denied = ", ".join(rehearsal.denied_topics)
         notes.append(output.hint(f"not searched for handled types, because Kafka denies READ: {denied}"))

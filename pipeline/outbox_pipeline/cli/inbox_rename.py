@@ -177,6 +177,8 @@ def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
             "again. If the two handlers have different effects, first stop the writers, let both consumers "
             "catch up, and resolve their dead letters and parked events"
         )
+    if plan.reads_again:
+        yield _reading_again_line(app, plan.former_name)
     if plan.left_out:
         yield output.warning_line(
             f"{app.name} does not handle {describe_events(plan.left_out)}; "
@@ -195,10 +197,14 @@ def _split_lines(app: Application, plan: SplitPlan) -> Lines:
     yield from _moved_lines(app, plan.rows, plan.offsets_from)
 
     if plan.offsets_from is None:
-        yield output.warning_line(
-            f"{plan.former_name} may have passed some of these events without a handler, so {app.name} "
-            "will read the topics again, and apply every such event that has not been applied"
-        )
+        yield _reading_again_line(app, plan.former_name)
+
+
+def _reading_again_line(app: Application, former_name: str) -> Line:
+    return output.warning_line(
+        f"{former_name} may have passed some of these events without a handler, so {app.name} "
+        "will read the topics again, and apply every such event that has not been applied"
+    )
 
 
 def _moved_lines(app: Application, rows: FormerRows, offsets_from: StoredGroup | None) -> Lines:

@@ -21,7 +21,13 @@ from support.secret_files import from_file
 from support.waiting import until
 
 CHECK: Final = "check billing:app"
-TOPICS: Final = {"Placed": "order", "Paid": "order", "Shipped": "order", "Received": "payment"}
+TOPICS: Final = {
+    "Placed": "order",
+    "Paid": "order",
+    "Shipped": "order",
+    "Received": "payment",
+    "Refunded": "payment",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +118,12 @@ class Shop:
             until(lambda: expected <= self.effects().keys())
         assert self.effects() == Counter(expected)
 
+    def take_over_step(self, code: Code) -> str:
+        """Return the command that `check` prints. Code with a declaration gets a warning, not a rejection."""
+        if not code.distinct_from:
+            return self.rejection(code)
+        return printed_step(self.command.document(self.build(code), CHECK)["warnings"][0])
+
     def rejection(self, code: Code) -> str:
         """Prove that `check` predicts that this code does not start, and return the printed command."""
         message = self.command.document(self.build(code), CHECK, 5)["name"]["message"]
@@ -159,6 +171,12 @@ CHANGES: Final = {
         [Code("billing", "Placed Paid Received Shipped")],
         RENAME * 2,
     ),
+    "merge after a handler was removed": Change(
+        [BILLING, Code("payments", "Paid Shipped")],
+        [Code("billing", "Placed Paid Shipped")],
+        RENAME,
+        between=[[BILLING, PAYMENTS]],
+    ),
     "move a handler": Change(
         [BILLING, Code("payments", "Paid Shipped")], [Code("billing", "Placed Shipped"), PAYMENTS], SPLIT
     ),
@@ -174,6 +192,11 @@ CHANGES: Final = {
         [Code("billing", "Placed Shipped Received"), MAIL],
         SPLIT,
     ),
+    "move a topic's handler to a consumer that has a type in common": Change(
+        [Code("billing", "Placed Received Refunded"), MAIL],
+        [replace(MAIL, handlers="Placed:mail Received"), Code("billing", "Placed Refunded")],
+        SPLIT,
+    ),
     "unchanged": Change([BILLING, MAIL], [BILLING, MAIL]),
     "rolling deployment": Change(
         [BILLING, MAIL], [WIDER_BILLING, MAIL], between=[[WIDER_BILLING, BILLING], [BILLING]]
@@ -185,6 +208,9 @@ CHANGES: Final = {
         upgrade="UPDATE inbox_group SET distinct_from = '{}'",
     ),
     "a handler that nobody has had": Change([BILLING, PAYMENTS], [WIDER_BILLING, PAYMENTS]),
+    "a handler that nobody has had, on the topic of a consumer with a type in common": Change(
+        [BILLING, WIDER_MAIL], [Code("billing", "Placed Refunded"), WIDER_MAIL]
+    ),
 }
 
 
@@ -209,7 +235,7 @@ def test_no_change_repeats_or_skips_an_event(shop: Shop, name: str, ahead: int) 
 
     taker = change.after[0]
     for options in change.commands:
-        shop.command(shop.build(taker), f"{shop.rejection(taker)} {options}")
+        shop.command(shop.build(taker), f"{shop.take_over_step(taker)} {options}")
     for code in change.after:
         assert "for the first time" not in shop.command(shop.build(code), CHECK)
 
@@ -269,11 +295,50 @@ def test_two_effects_of_one_type_are_merged_only_when_level(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_a_consumer_that_was_declared_distinct_is_warned_of_a_move(shop: Shop) -> None:
-    shop.run(WIDER_BILLING, MAIL)
-    wider = replace(MAIL, handlers="Placed:mail Received")
-    shop.command(shop.build(wider), printed_step(shop.command(shop.build(wider), CHECK)))
-    shop.finish(wider, BILLING)
+def test_a_merge_keeps_events_that_the_other_name_once_applied_for_another_effect(shop: Shop) -> None:
+    mail = Code("mail", "Placed:mail Received", ["billing"])
+    shop.run(mail)
+    shop.failing.update(event_id for event_id, _ in shop.sent)
+    shop.run(BILLING)
+    shop.run(mail)
+    mails = shop.expected([MAIL])
+    shop.run(replace(mail, handlers="Received"))
+
+    shop.command(shop.build(WIDER_BILLING), shop.rejection(WIDER_BILLING))
+    assert {key for key in shop.effects() if key[1] == "Placed:mail"} == mails
+    shop.bench.run("DELETE FROM effect WHERE consumer = 'Placed:mail'")
+    shop.finish(WIDER_BILLING)
+
+
+@pytest.mark.slow
+def test_a_merge_does_not_go_back_in_a_topic_that_the_other_name_has_dropped(shop: Shop) -> None:
+    mail, payments = Code("mail", "Shipped", start="latest"), Code("payments", "Received")
+    shop.run(Code("payments", "Paid Received"))
+    shop.run(payments)
+    before_the_start = shop.expected([mail])
+    shop.run(mail, payments)
+
+    merged = replace(mail, handlers="Shipped Received")
+    shop.command(shop.build(merged), shop.rejection(merged))
+    shop.bench.run("DELETE FROM effect WHERE consumer = 'Paid'")
+    shop.finish(merged, without=before_the_start)
+
+    ((starts,),) = shop.bench.query("SELECT starts -> %s::text -> 1 FROM inbox_group", shop.bench.topic)
+    assert starts == [0, 0, 0], "the audit would pass over the other name's early events"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["back", "merge"])
+def test_a_handler_that_moves_twice(shop: Shop, then: str) -> None:
+    first, third = Code("billing", "Placed Shipped"), Code("ledger", "Received Shipped")
+    shop.run(first, PAYMENTS, Code("ledger", "Received"))
+    for taker in (Code("payments", "Paid Shipped"), third):
+        shop.command(shop.build(taker), f"{shop.rejection(taker)} --split")
+        shop.run(BILLING, taker)
+
+    last = first if then == "back" else Code("ledger", "Placed Received Shipped")
+    shop.command(shop.build(last), shop.rejection(last))
+    shop.finish(last, PAYMENTS, *([Code("ledger", "Received")] if then == "back" else []))
 
 
 @pytest.mark.slow
@@ -284,6 +349,18 @@ def test_a_second_handler_on_purpose_needs_one_declaration(shop: Shop) -> None:
     declaring = replace(WIDER_BILLING, distinct_from=["mail"])
     assert "for the first time" not in shop.command(shop.build(declaring), CHECK)
     shop.finish(declaring, WIDER_MAIL)
+
+
+@pytest.mark.slow
+def test_a_topic_that_is_added_after_a_move_needs_no_command(shop: Shop) -> None:
+    taker, payments = Code("billing", "Placed Paid"), Code("payments", "Received")
+    shop.run(BILLING, Code("payments", "Paid Received"))
+    shop.command(shop.build(taker), f"{shop.rejection(taker)} --split")
+    shop.run(taker, payments)
+    shop.finish(Code("billing", "Placed Paid Refunded"), payments)
+
+    second = Code("billing", "Placed Paid Refunded Received:again", ["payments"])
+    assert "copied its ids" in shop.command(shop.build(second), CHECK)
 
 
 @pytest.mark.slow
