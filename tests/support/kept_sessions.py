@@ -30,7 +30,7 @@ def kept_session(conninfo: str) -> Iterator[psycopg.Connection[Any]]:
 def query(conninfo: str, statement: str, *values: object) -> list[tuple[Any, ...]]:
     """Run one statement in a kept session and return its rows."""
     with kept_session(conninfo) as conn:
-        return conn.execute(statement.encode(), values or None).fetchall()
+        return conn.execute(statement, values or None).fetchall()
 
 
 def close_sessions(conninfo: str | None = None) -> None:

@@ -104,7 +104,7 @@ def rehearse(
     rehearsal = Rehearsal()
     dead_ids: set[bytes] = set()
     if conn is not None:
-        discarded = conn.execute(sql.of(app.table)["read_discarded_ids"], {"consumer": app.name})
+        discarded = conn.execute(sql.of(app.table)["read_discarded_ids"].decode(), {"consumer": app.name})
         dead_ids = {packed_id for (packed_id,) in discarded}
         for row in _read_dead_letters(app, conn):
             event = dead_letter.event_of(row, app._layout)

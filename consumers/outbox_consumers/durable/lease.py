@@ -26,7 +26,7 @@ from outbox_consumers.handlers.database import Database
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.watchdog import TimeLimitExceeded, Watchdog
 from outbox_consumers.inbox import job_tables
-from outbox_consumers.inbox.claims import OwnStatements
+from outbox_consumers.inbox.claims import OwnStatements, cursor_of
 from outbox_consumers.processes.fleet import EXIT_OVERDUE
 
 log = logging.getLogger("outbox_consumers")
@@ -264,7 +264,7 @@ class LeaseRenewal:
         begun = self._clock()
         if worker is not None:
             values = {"worker": worker, "lease": self._lease.seconds}
-            alive = conn.execute(self._sql["durable_heartbeat"], values).rowcount == 1
+            alive = cursor_of(conn).execute(self._sql["durable_heartbeat"], values).rowcount == 1
             # The worker may have registered again meanwhile, and the answer is then about its old lease.
             if worker == self._worker:
                 if alive:
@@ -275,12 +275,12 @@ class LeaseRenewal:
 
     def _count_dead_jobs(self, conn: psycopg.Connection[Any]) -> None:
         values = {"consumer": self._consumer}
-        ((self.dead_jobs,),) = conn.execute(self._sql["durable_count_dead"], values, prepare=False)
+        ((self.dead_jobs,),) = cursor_of(conn).execute(self._sql["durable_count_dead"], values, prepare=False)
 
     def _rescue_jobs(self, conn: psycopg.Connection[Any]) -> None:
         values = {"consumer": self._consumer}
-        dead = conn.execute(self._sql["durable_remove_expired_workers"], values).fetchall()
-        rescued = conn.execute(self._sql["durable_take_back"], values, prepare=False).rowcount
+        dead = cursor_of(conn).execute(self._sql["durable_remove_expired_workers"], values).fetchall()
+        rescued = cursor_of(conn).execute(self._sql["durable_take_back"], values, prepare=False).rowcount
 
         for name, ended in dead:
             log.warning(

@@ -397,7 +397,7 @@ class OwnStatements:
             return self.execute(query, values)
 
         with own_pipeline(conn.pgconn), conn.pipeline():
-            conn.execute(sql.get("set_index_plans"), prepare=True)
+            cursor_of(conn).execute(sql.get("set_index_plans"), prepare=True)
             self.cursor.execute(query, values, prepare=True, binary=True)
         return self.cursor.fetchall()
 

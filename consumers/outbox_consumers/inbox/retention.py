@@ -219,7 +219,7 @@ def renew_claims(conn: psycopg.Connection[Any], table: str, consumer: str) -> No
 
     This sets their time of receipt to now, unless it is less than 12 hours ago. Parked events count as jobs.
     """
-    conn.execute(sql.of(table)["renew_claims"], {"consumer": consumer})
+    conn.execute(sql.of(table)["renew_claims"].decode(), {"consumer": consumer})
 
 
 def _identifier(table: str, partition: Partition) -> composing.Identifier:
@@ -247,16 +247,17 @@ def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, to
     that day are stale for the plan's consumers. Does nothing if another session has dropped the day.
     """
     assert partition.day is not None
+    name = _identifier(table, partition)
     try:
         with conn.transaction():  # first, or a new claim could be missed
-            conn.execute(sql.compose("lock_inbox_day", table, partition=_identifier(table, partition)))
+            conn.execute(sql.compose("lock_inbox_day", table, partition=name).decode())
     except psycopg.errors.UndefinedTable:
         return
 
     kept = _read_kept(conn, table, partition, todo, None)
-    conn.execute(sql.of(table)["lock_inbox"])
-    conn.execute(sql.compose("drop_inbox_day", table, partition=_identifier(table, partition)))
-    conn.execute(sql.of(table)["restore_claims"], kept)
+    conn.execute(sql.of(table)["lock_inbox"].decode())
+    conn.execute(sql.compose("drop_inbox_day", table, partition=name).decode())
+    conn.execute(sql.of(table)["restore_claims"].decode(), kept)
 
     for consumer in todo.consumers:
         _record_dropped(conn, table, consumer, _ids_of(partition.day)[1], partition.name)
@@ -270,7 +271,7 @@ def _record_dropped(
     Claims read this limit so that they do not mistake a redelivered old event for a new one.
     """
     note = {"action": "dropped", "before": limit, "detail": detail, "consumer": consumer}
-    conn.execute(sql.of(table)["add_journal"], note)
+    conn.execute(sql.of(table)["add_journal"].decode(), note)
 
 
 def prune(
@@ -353,7 +354,7 @@ def forget(
     what = f"{len(ids)} ids" if ids else f"from {since or 'the beginning'} to {until or 'now'}"
     detail = f"{forgotten} events of {consumer} ({what}): {reason}"
     note = {"action": "forgotten", "before": None, "detail": detail, "consumer": consumer}
-    conn.execute(sql.of(table)["add_journal"], note)
+    conn.execute(sql.of(table)["add_journal"].decode(), note)
     return int(forgotten)
 
 

@@ -190,11 +190,11 @@ def build_indexes(
             continue
 
         if valid:  # the row is (False,): the index exists, but is invalid
-            conn.execute(sql.compose("drop_invalid_index", table, index=index))
+            conn.execute(sql.compose("drop_invalid_index", table, index=index).decode())
         on_progress(f"index {step.name}: building it, which may wait for open transactions")
         concurrent = step.statement.replace("INDEX IF NOT", "INDEX CONCURRENTLY IF NOT", 1)
         with suppress(errors.UndefinedTable):  # `apply` creates the table and its index together
-            conn.execute(concurrent.encode())
+            conn.execute(concurrent)
 
 
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
@@ -205,7 +205,7 @@ def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
     try:
         with conn.transaction():
             for step in todo:
-                conn.execute(step.statement.encode())
+                conn.execute(step.statement)
     except (errors.WrongObjectType, errors.InvalidObjectDefinition) as error:
         raise InboxUnusable(
             str(error).splitlines()[0],

@@ -43,6 +43,8 @@ def of(inbox: str) -> Mapping[str, bytes]:
     """Return the statements on the tables of an inbox, by name. Each is composed when it is first used.
 
     In a handler they name the inbox's schema, so do not keep the result for a handler to use later.
+    Never pass bytes to `conn.execute`: OpenTelemetry's SQL commenter corrupts them. Decode them, or use a
+    plain `psycopg.Cursor`.
     """
     return _statements_on(with_schema(inbox))
 

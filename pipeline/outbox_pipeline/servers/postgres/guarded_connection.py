@@ -103,6 +103,13 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         self._checked_at: dict[str, float] = {}
         note_answer()  # to the login
 
+    @classmethod
+    def connect(cls, *args: Any, **kwargs: Any) -> Self:
+        """Connect, and keep our cursor class even if a tool such as OpenTelemetry passes another one."""
+        conn = super().connect(*args, **kwargs)
+        conn.cursor_factory = _Cursor
+        return conn
+
     def check_statement(self, query: Any, *, has_parameters: bool) -> Any:
         """Check a statement's tables, and return it as str or bytes, ready to be sent.
 
