@@ -23,7 +23,12 @@ from outbox_consumers.handlers import other_connections
 from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
 from outbox_consumers.handlers.middleware import Attempt, MiddlewareStack
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.transaction import FoundAsynchronous, HandlerTransaction, NewTransaction
+from outbox_consumers.handlers.transaction import (
+    ConnectionBusy,
+    FoundAsynchronous,
+    HandlerTransaction,
+    NewTransaction,
+)
 from outbox_consumers.handlers.watchdog import RunningAttempt, Watchdog
 
 # Runs this library's statements in a handler's transaction.
@@ -82,7 +87,10 @@ class Attempts:
 
         if call.asynchronous:
             attempt = _catch_error(self._run_watched(arguments))
-            if error := await asyncio.create_task(attempt, name="outbox handler", context=context):
+            error = await asyncio.create_task(attempt, name="outbox handler", context=context)
+            if isinstance(error, ConnectionBusy):
+                await self.make(call, route, events, mark_done)
+            elif error is not None:
                 raise error
         elif route.asynchronous:
             self._executor.run_in_loop(lambda task: self.make(task, route, events, mark_done), call)

@@ -4,6 +4,9 @@ Each attempt has a new object, which sends its statements over the libpq connect
 one. psycopg passes all its I/O through the method `wait`. That is where the object borrows the connection and
 begins the transaction, and where it refuses a task that has outlived the handler.
 
+A handler can bypass `wait` by using `pgconn` itself, so reading that attribute begins the transaction too.
+psycopg also reads it where it sends nothing, for example to make a cursor. Those calls set `_NOT_SENDING`.
+
 If the first statement of a synchronous handler has parameters, BEGIN and the guard are sent in the same round
 trip, in psycopg's pipeline mode. That mode is not used for asynchronous handlers: a task can be cancelled
 between any two statements of a pipeline, and the handler's other tasks would add theirs to it.
@@ -15,7 +18,9 @@ import asyncio
 import select
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import lru_cache
 from typing import Any, Final, NoReturn, Protocol
 
 import psycopg
@@ -30,6 +35,19 @@ from outbox_consumers.handlers.statements import BoundStatement, Script
 from outbox_consumers.inbox.own_pipelines import own_pipeline
 
 _NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
+
+# These belong to one thread or task, because several may share a connection.
+_NOT_SENDING: Final = ContextVar("not_sending", default=False)  # `pgconn` is read, but not used for I/O
+_SYNCED: Final = ContextVar("synced", default=False)  # the pipeline that is ending has sent its last Sync
+
+
+@contextmanager
+def _set(flag: ContextVar[bool]) -> Iterator[None]:
+    token = flag.set(True)
+    try:
+        yield
+    finally:
+        flag.reset(token)
 
 
 class ConnectionOwner(Protocol):
@@ -49,6 +67,9 @@ class ConnectionOwner(Protocol):
         For a synchronous handler this borrows it, so even reading `pgconn` may wait for the pool.
         """
 
+    def held_connection(self) -> Any:
+        """Return that connection if it has been borrowed, or else None."""
+
     def template(self) -> psycopg.Connection[Any]:
         """Return that connection if it is known, or else any of the pool, without choosing it."""
 
@@ -57,6 +78,9 @@ class ConnectionOwner(Protocol):
 
     async def begin(self, level: psycopg.IsolationLevel | None) -> None:
         """Borrow the connection, and begin the transaction unless it has begun."""
+
+    def begin_blocking(self, level: psycopg.IsolationLevel | None) -> None:
+        """Do the same, for a caller that cannot await."""
 
     def take_opening(self, level: psycopg.IsolationLevel | None) -> list[str]:
         """Return the statements that `begin` would send on the borrowed connection. The caller sends them."""
@@ -114,16 +138,57 @@ class AsyncOwnConnection(SharingConnection, psycopg.AsyncConnection[Any]):
     """The connection for our own statements in the transaction of an asynchronous handler."""
 
 
+class _QuotingContext:
+    """Stands for a handler's connection in calls such as `query.as_string(conn)`, which send nothing."""
+
+    def __init__(self, conn: _GuardedConnection) -> None:
+        self._conn = conn
+
+    def __getattr__(self, name: str) -> Any:
+        return self._conn.libpq if name == "pgconn" else getattr(self._conn, name)
+
+
 class _GuardedConnection(SharingConnection):
     cursor_factory: Any
-    _CURSOR: Any
 
     def __init__(self, owner: ConnectionOwner) -> None:
         super().__init__(owner.pooled)
         self.owner = owner
-        self.cursor_factory = self._CURSOR
         self.users = 0  # statements and savepoint blocks that have not ended
         self._level: psycopg.IsolationLevel | None = None
+
+    def __repr__(self) -> str:
+        with _set(_NOT_SENDING):
+            return super().__repr__()
+
+    @property
+    def pgconn(self) -> pq.abc.PGconn:
+        if not (self.owner.begun or _NOT_SENDING.get() or self.pooled is None):
+            self._begin_blocking()
+        return super().pgconn
+
+    @pgconn.setter
+    def pgconn(self, value: pq.abc.PGconn) -> None:
+        """Ignore the constructor's."""
+
+    @property
+    def libpq(self) -> pq.abc.PGconn:
+        """`pgconn`, without beginning the transaction."""
+        return super().pgconn
+
+    @property
+    def closed(self) -> bool:
+        return self.libpq.status == pq.ConnStatus.BAD
+
+    broken = closed  # a handler cannot close it
+
+    @property
+    def info(self) -> psycopg.ConnectionInfo:
+        return psycopg.ConnectionInfo(self.libpq)
+
+    @property
+    def connection(self) -> Any:
+        return self if self.owner.begun else _QuotingContext(self)
 
     @property
     def isolation_level(self) -> psycopg.IsolationLevel | None:
@@ -144,6 +209,19 @@ class _GuardedConnection(SharingConnection):
     def refuse(self, *arguments: Any, **options: Any) -> NoReturn:
         raise self.owner.ended_by_handler()
 
+    def _begin_blocking(self) -> None:
+        with self._in_use():
+            self.owner.begin_blocking(self._level)
+
+    def _has_synced(self) -> bool:
+        """Return whether psycopg is about to end a pipeline whose results have all arrived.
+
+        It would send Sync and then Flush. That Flush stops the server's idle_in_transaction_session_timeout
+        until the next statement (seen on PostgreSQL 18). So `pipeline` fetches the results with a plain Sync,
+        and `wait` skips the rest.
+        """
+        return _SYNCED.get() and self.libpq.transaction_status != pq.TransactionStatus.ACTIVE
+
     @contextmanager
     def _in_use(self) -> Iterator[None]:
         """Count the block in `users`. Raises UsageError if the handler has returned."""
@@ -159,7 +237,8 @@ class _GuardedConnection(SharingConnection):
 def _inspect(cursor: Any, query: Any) -> str:
     """Return a statement's text. Raises if the statement would end the cursor's transaction."""
     if isinstance(query, Composable):
-        query = query.as_string(cursor)
+        with _set(_NOT_SENDING):
+            query = query.as_string(cursor)
     elif isinstance(query, bytes):
         query = query.decode(errors="replace")
     elif not isinstance(query, str):  # a template string has its text in parts
@@ -174,6 +253,16 @@ def _fits_a_pipeline(text: str, params: Any) -> bool:
     return has_parameters and psycopg.capabilities.has_pipeline()
 
 
+def _needs_own_pipeline(conn: _GuardedConnection) -> bool:
+    """Return whether `executemany` would start a pipeline, which psycopg would not end as `pipeline` does."""
+    return psycopg.capabilities.has_pipeline() and not conn.libpq.pipeline_status
+
+
+def _decoded(query: Any) -> Any:
+    """Return a statement that is given in bytes as text. OpenTelemetry's SQL commenter corrupts bytes."""
+    return query.decode() if isinstance(query, bytes) else query
+
+
 class _Cursor(psycopg.Cursor[Any]):
     connection: HandlerConnection
 
@@ -186,6 +275,26 @@ class _Cursor(psycopg.Cursor[Any]):
             with conn.opening_pipeline():
                 return super().execute(query, params, **options)
 
+    def executemany(self, *arguments: Any, **options: Any) -> None:
+        conn = self.connection
+        with conn.lock, conn.pipeline() if _needs_own_pipeline(conn) else nullcontext():
+            super().executemany(*arguments, **options)
+
+
+@lru_cache(maxsize=64)
+def _traced_cursor(traced: Any) -> type:
+    """Combine a tracing cursor class with ours. Ours is inside, so that a span covers its pipeline."""
+
+    class TracedCursor(traced, _Cursor):  # type: ignore[misc]
+        def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
+            with _set(_NOT_SENDING):  # the tracer may convert the statement to text
+                return super().execute(_decoded(query), *arguments, **options)
+
+        def executemany(self, query: Any, *arguments: Any, **options: Any) -> None:
+            super().executemany(_decoded(query), *arguments, **options)
+
+    return TracedCursor
+
 
 class _AsyncCursor(psycopg.AsyncCursor[Any]):
     """A cursor that belongs to no pooled connection until its first statement has borrowed one."""
@@ -194,7 +303,7 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
 
     @property
     def _pgconn(self) -> pq.abc.PGconn:
-        return self.connection.pgconn
+        return self.connection.libpq
 
     @_pgconn.setter
     def _pgconn(self, value: pq.abc.PGconn) -> None:
@@ -206,14 +315,17 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
     async def _execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
         await self.connection.borrow()
         _inspect(self, query)
-        return await super().execute(query, *arguments, **options)
+        with _set(_NOT_SENDING):  # a tracer may convert the statement to text
+            return await super().execute(_decoded(query), *arguments, **options)
 
     def executemany(self, *arguments: Any, **options: Any) -> Any:
         return self.connection.expect_await(self._executemany(*arguments, **options))
 
-    async def _executemany(self, *arguments: Any, **options: Any) -> None:
-        await self.connection.borrow()
-        await super().executemany(*arguments, **options)
+    async def _executemany(self, query: Any, *arguments: Any, **options: Any) -> None:
+        conn = self.connection
+        await conn.ensure_begun()
+        async with conn.lock, conn.pipeline() if _needs_own_pipeline(conn) else nullcontext():
+            await super().executemany(_decoded(query), *arguments, **options)
 
     async def stream(self, *arguments: Any, **options: Any) -> Any:
         await self.connection.borrow()
@@ -223,18 +335,57 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
                 yield row
 
 
+@lru_cache(maxsize=64)
+def _traced_async_cursor(traced: Any) -> type:
+    """Combine a tracing cursor class with ours. Ours is outside, so that it notices a missing `await`."""
+    return type("TracedAsyncCursor", (_AsyncCursor, traced), {})
+
+
+class _TaskLock:
+    """An asyncio lock that the task which holds it may acquire again."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._holder: object = None
+        self._depth = 0
+
+    async def __aenter__(self) -> None:
+        if self._holder is not asyncio.current_task():
+            await self._lock.acquire()
+            self._holder = asyncio.current_task()
+        self._depth += 1
+
+    async def __aexit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._holder = None
+            self._lock.release()
+
+
 class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
     """The connection of a synchronous handler."""
 
-    _CURSOR = _Cursor
     commit = rollback = close = set_autocommit = set_read_only = _GuardedConnection.refuse
 
-    def __init__(self, owner: ConnectionOwner) -> None:
+    def __init__(self, owner: ConnectionOwner, traced: type | None) -> None:
         super().__init__(owner)
+        self.pooled = self._borrow
+        self.cursor_factory = _Cursor if traced is None else _traced_cursor(traced)
         # psycopg takes this lock for each statement. The cursor holds it for the whole `opening_pipeline`.
         self.lock = threading.RLock()  # type: ignore[assignment]
         self._opening = False  # `opening_pipeline` is running
-        self._synced = False  # and has received all of its results
+
+    def _borrow(self) -> Any:
+        """Return the pooled connection. Of the handler's threads, only the first borrows one."""
+        if (held := self.owner.held_connection()) is not None:
+            return held
+        with self.lock:
+            self.owner.require_running()
+            return self.owner.pooled()
+
+    def _begin_blocking(self) -> None:
+        with self.lock:
+            super()._begin_blocking()
 
     @property
     def autocommit(self) -> bool:
@@ -258,31 +409,43 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
             self._opening = True
             try:
                 super().set_autocommit(True)  # or psycopg would send another BEGIN, and wait for its result
-                with own_pipeline(self.pgconn), self.pipeline() as pipeline:
+                with own_pipeline(self.pgconn), self.pipeline():
                     cursor = psycopg.Cursor(self, row_factory=tuple_row)
                     for statement in opening:
                         cursor.execute(statement.encode(), prepare=False)
                     yield
-
-                    # At the end of the block, psycopg would send Sync and then Flush. That Flush stops the
-                    # server's idle_in_transaction_session_timeout until the next statement (seen on
-                    # PostgreSQL 18). So the results are fetched with a plain Sync, and `wait` skips the rest.
-                    pipeline.sync()
-                    self._synced = True
             finally:
-                self._opening = self._synced = False
+                self._opening = False
+
+    @contextmanager
+    def pipeline(self) -> Iterator[psycopg.Pipeline]:
+        """Run the block in pipeline mode, and end it with a plain Sync (see `_has_synced`)."""
+        with ExitStack() as ending, super().pipeline() as pipeline:
+            try:
+                yield pipeline
+            except BaseException:
+                with suppress(Exception):
+                    pipeline.sync()
+                raise
+            else:
+                pipeline.sync()
+            finally:
+                ending.enter_context(_set(_SYNCED))
 
     def set_isolation_level(self, value: psycopg.IsolationLevel | None) -> None:
         self.isolation_level = value
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:
         self.owner.require_running()
-        return super().cursor(*arguments, **options)
+        with _set(_NOT_SENDING):
+            return super().cursor(*arguments, **options)
 
     def wait(self, *arguments: Any, **options: Any) -> Any:
         """Do psycopg's I/O, after borrowing a connection and beginning the transaction if necessary."""
+        if self._has_synced():
+            return None
         if self._opening:
-            return None if self._synced else super().wait(*arguments, **options)
+            return super().wait(*arguments, **options)
 
         with self._in_use():
             run_blocking(self.owner.begin(self._level))
@@ -292,8 +455,13 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
 class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
     """The connection of an asynchronous handler."""
 
-    _CURSOR = _AsyncCursor
     commit = rollback = close = set_autocommit = set_read_only = _GuardedConnection.refuse
+
+    def __init__(self, owner: ConnectionOwner, traced: type | None) -> None:
+        super().__init__(owner)
+        self.cursor_factory = _AsyncCursor if traced is None else _traced_async_cursor(traced)
+        # psycopg takes this lock for each statement. `executemany` holds it for its whole pipeline.
+        self.lock = _TaskLock()  # type: ignore[assignment]
 
     def expect_await(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Note and return a call, such as that of `outbox.add_async`, which the handler has to await."""
@@ -308,15 +476,26 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         self.owner.require_running()
         await self.owner.borrow()
 
+    async def ensure_begun(self) -> None:
+        """Begin the transaction now, before psycopg reads `pgconn`, which would block the event loop."""
+        await self.borrow()
+        if not self.owner.begun:
+            async with self.lock:
+                with self._in_use():
+                    await self.owner.begin(self._level)
+
     def cursor(self, name: str = "", *, binary: bool = False, row_factory: Any = None, **options: Any) -> Any:
         self.owner.require_running()
-        if name or self.cursor_factory is not _AsyncCursor:  # such a cursor keeps its libpq connection
-            return super().cursor(name, binary=binary, row_factory=row_factory, **options)
+        ours = isinstance(self.cursor_factory, type) and issubclass(self.cursor_factory, _AsyncCursor)
+        if name or not ours:  # such a cursor keeps its libpq connection
+            with _set(_NOT_SENDING):
+                return super().cursor(name, binary=binary, row_factory=row_factory, **options)
 
         # The cursor's constructor reads from the connection, which must not choose a pooled one yet.
         self.pooled = self.owner.template
         try:
-            cursor = _AsyncCursor(self, row_factory=row_factory)
+            with _set(_NOT_SENDING):
+                cursor = self.cursor_factory(self, row_factory=row_factory)
         finally:
             self.pooled = self.owner.pooled
         cursor.format = pq.Format.BINARY if binary else pq.Format.TEXT
@@ -330,6 +509,9 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         return await super().execute(*arguments, **options)
 
     async def wait(self, *arguments: Any, **options: Any) -> Any:
+        if self._has_synced():
+            return None
+
         with self._in_use():
             await self.owner.begin(self._level)
             self.owner.require_running()
@@ -346,17 +528,28 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
 
     @asynccontextmanager
     async def transaction(self, *arguments: Any, **options: Any) -> AsyncIterator[psycopg.AsyncTransaction]:
-        """Run the block in a savepoint, never in its own transaction: `wait` begins the attempt's first."""
+        """Run the block in a savepoint, never in its own transaction: the attempt's begins first."""
         with self._in_use():
-            await self.owner.borrow()
+            await self.ensure_begun()
             async with super().transaction(*arguments, **options) as savepoint:
                 yield savepoint
 
     @asynccontextmanager
     async def pipeline(self) -> AsyncIterator[psycopg.AsyncPipeline]:
-        await self.borrow()
-        async with super().pipeline() as pipeline:
-            yield pipeline
+        """Run the block in pipeline mode, and end it with a plain Sync (see `_has_synced`)."""
+        await self.ensure_begun()
+        with ExitStack() as ending:
+            async with super().pipeline() as pipeline:
+                try:
+                    yield pipeline
+                except BaseException:
+                    with suppress(Exception):
+                        await pipeline.sync()
+                    raise
+                else:
+                    await pipeline.sync()
+                finally:
+                    ending.enter_context(_set(_SYNCED))
 
 
 async def send(pgconn: pq.abc.PGconn, statements: Script, *, asynchronous: bool) -> str:

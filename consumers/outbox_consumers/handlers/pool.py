@@ -42,6 +42,7 @@ class Pool:
     def __init__(self, connect: Callable[[], Connection], size: int) -> None:
         self._connect = connect
         self.size = size
+        self.cursor_factory: type = psycopg.Cursor  # of the connection that was opened last
         self._lock = threading.RLock()
         self._open: deque[Connection] = deque()
         self._idle: list[Connection] = []
@@ -132,6 +133,7 @@ class Pool:
 
         with self._lock:
             self._connecting -= 1
+            self.cursor_factory = conn.cursor_factory
             self._open.append(conn)
             self._idle.append(conn)
             if self._closed:

@@ -32,6 +32,7 @@ from outbox_consumers.handlers.connection import (
     OwnConnection,
     send,
 )
+from outbox_consumers.handlers.cursor_factories import CursorFactories
 from outbox_consumers.handlers.database import Database, require_commit
 from outbox_consumers.handlers.executor import CANCEL_SECONDS, run_blocking, wait_until_done
 from outbox_consumers.handlers.pool import Pool
@@ -47,6 +48,7 @@ from outbox_consumers.handlers.statements import (
     local_settings,
 )
 from outbox_consumers.handlers.transaction import (
+    ConnectionBusy,
     FoundAsynchronous,
     HandlerTransaction,
     NewTransaction,
@@ -64,7 +66,8 @@ _LEAVE_SECONDS: Final = 0.5  # for a task to leave a dead socket
 def psycopg_transactions(database: Database, pool: Pool) -> NewTransaction:
     """Return the source of transactions on the connections of a pool."""
     opening = local_settings(database) if database.pooler else ()
-    return partial(PsycopgTransaction, pool, TransactionSettings(opening, idle_timeout=database.idle_timeout))
+    settings = TransactionSettings(opening, idle_timeout=database.idle_timeout)
+    return partial(PsycopgTransaction, pool, settings, factories=CursorFactories(database, pool))
 
 
 def savepoints_in(conn: object) -> NewTransaction:
@@ -93,11 +96,18 @@ class _State(Enum):
 class PsycopgTransaction(HandlerTransaction):
     """A transaction that holds a connection of the pool from its first statement to its end."""
 
-    def __init__(self, pool: Pool, settings: TransactionSettings, asynchronous: bool) -> None:
+    def __init__(
+        self,
+        pool: Pool,
+        settings: TransactionSettings,
+        asynchronous: bool,
+        factories: CursorFactories | None = None,
+    ) -> None:
         super().__init__(settings, asynchronous=asynchronous)
         self.notice_handlers: list[Callable[[psycopg.errors.Diagnostic], None]] = []
         self.coroutines: list[Coroutine[Any, Any, Any]] = []
         self._pool = pool
+        self._factories = factories
         self._request: Future[psycopg.Connection[Any]] | None = None
         self._pooled: psycopg.Connection[Any] | None = None
         self._state = _State.UNCONNECTED
@@ -110,7 +120,11 @@ class PsycopgTransaction(HandlerTransaction):
 
     @property
     def begun(self) -> bool:
-        return self._state in (_State.UNGUARDED, _State.GUARDED)
+        """Whether we have sent BEGIN, or the server reports a transaction that began in some other way."""
+        pooled = self._pooled  # another thread of the handler may ask
+        if self._state is _State.BORROWED and pooled is not None:
+            return pooled.pgconn.transaction_status not in (Status.IDLE, Status.UNKNOWN)
+        return self._borrowed
 
     @property
     def guarded(self) -> bool:
@@ -180,6 +194,18 @@ class PsycopgTransaction(HandlerTransaction):
         if statements := self.take_opening(level):
             await self._send(statements)
 
+    def begin_blocking(self, level: psycopg.IsolationLevel | None) -> None:
+        """Do what `begin` does, for a caller that cannot await. In a task it may raise ConnectionBusy."""
+        if self.asynchronous and not self._borrowed:  # waiting would block the tasks that hold the pool
+            self._request = self._request or self._pool.request(self._pooled)
+            if not self._request.done():
+                self.refusal = ConnectionBusy()
+                raise self.refusal
+
+        run_blocking(self.borrow())
+        if statements := self.take_opening(level):
+            run_blocking(send(self.pooled().pgconn, statements, asynchronous=False))
+
     def take_opening(self, level: psycopg.IsolationLevel | None) -> list[str]:
         """Return the statements that are still needed to begin and guard the transaction.
 
@@ -247,14 +273,33 @@ class PsycopgTransaction(HandlerTransaction):
             await self.borrow()
             self._give_back()
 
-        conn = self._handler_conn = (AsyncHandlerConnection if self.asynchronous else HandlerConnection)(self)
+        traced = (
+            None
+            if self._factories is None
+            else await self._factories.traced(self.asynchronous, self.stopwatch)
+        )
+        kind = AsyncHandlerConnection if self.asynchronous else HandlerConnection
+        conn = self._handler_conn = kind(self, traced)
+        if route.borrows_first:
+            await self.borrow()
+
         self._running = True
         try:
             await self._invoke(route, conn, events)
+            if conn.users and not self.asynchronous:
+                raise UsageError(
+                    "a handler returned while a statement was running",
+                    remedy="wait for every thread that uses the connection",
+                )
         finally:
-            if self.asynchronous:
+            route.borrows_first |= isinstance(self.refusal, ConnectionBusy)
+            if isinstance(conn, AsyncHandlerConnection):
                 await self._fail_if_unfinished(conn)
-            self._running = self._next_is_setting = False
+            else:
+                self._running = False
+                with conn.lock:  # or a thread's last statement could follow our ROLLBACK, and be committed
+                    pass
+            self._next_is_setting = False
 
     async def has_failed(self) -> bool:
         """Return whether the transaction is aborted. Raises HandlerInterrupted if a cancellation did it.
@@ -404,6 +449,11 @@ class PsycopgTransaction(HandlerTransaction):
 
 class PsycopgSavepoint(PsycopgTransaction):
     """A savepoint in the transaction of a test."""
+
+    @property
+    def begun(self) -> bool:
+        """Whether the savepoint is set. The server's status is that of the test's transaction."""
+        return self._state in (_State.UNGUARDED, _State.GUARDED)
 
     def _begin_statement(self, level: psycopg.IsolationLevel | None) -> str:
         return "SAVEPOINT outbox_event"

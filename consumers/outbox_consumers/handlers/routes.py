@@ -58,6 +58,7 @@ class Route:
     timeout: float | None = None  # seconds for one call
     seconds: float = _NOT_CALLED  # estimated duration of a call
     asynchronous: bool = field(init=False)  # its calls are tasks; also set once it has returned a coroutine
+    borrows_first: bool = field(init=False, default=False)  # set by ConnectionBusy
 
     def __post_init__(self) -> None:
         self.asynchronous = is_asynchronous(self.function)

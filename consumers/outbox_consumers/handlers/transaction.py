@@ -51,6 +51,13 @@ class FoundAsynchronous(BaseException):
     """
 
 
+class ConnectionBusy(Exception):
+    """An asynchronous handler needed its libpq connection at once, and none was free.
+
+    That is no failure: the attempt is made again, and from now on that handler borrows before it is called.
+    """
+
+
 class OuterTransactionLost(TransactionEndedByHandler):
     """A handler has ended the transaction of a test, in which its own was a savepoint."""
 

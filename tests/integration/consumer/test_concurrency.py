@@ -57,7 +57,7 @@ def test_keys_of_one_partition_wait_together_without_a_connection(bench: Bench, 
     app, gate, inside, most = bench.app(concurrency=20, pool_size=1), threading.Event(), set(), [0]
 
     async def awaiting(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
-        cursor = psycopg.AsyncCursor(conn)  # as outbox.add makes it
+        cursor = conn.cursor()
         statement = sql.SQL(INSERT.replace("effect", "{}")).format(sql.Identifier("effect")).as_bytes(conn)
         inside.add(event.id)
         most.append(len(inside))

@@ -229,6 +229,19 @@ def test_a_job_with_its_completion(wire: Wire, kind: str) -> None:
     assert wire.between(MARK) == HANDLERS[kind]
 
 
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_a_job_that_uses_executemany(wire: Wire, asynchronous: bool) -> None:
+    def blocks(conn: Any, event: Event) -> Any:
+        return conn.cursor().executemany(INSERT.format("%s"), [["first"], [MARK]])
+
+    async def awaits_many(conn: Any, event: Event) -> None:
+        await blocks(conn, event)
+
+    jobs = [Job("Work", key=str(number)) for number in range(EVENTS)]
+    work(wire, awaits_many if asynchronous else blocks, jobs, dsn=wire.dsn)
+    assert wire.between(MARK) <= 3
+
+
 @pytest.mark.parametrize("kind", ["sync psycopg", "django"])
 def test_a_commit_hook_of_the_application_still_precedes_the_commit(
     wire: Wire, database: Database, monkeypatch: pytest.MonkeyPatch, kind: str

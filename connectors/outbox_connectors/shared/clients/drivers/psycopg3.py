@@ -66,8 +66,8 @@ def join(held: psycopg.Connection[Any]) -> _Blocking:
 
 async def join_async(held: psycopg.AsyncConnection[Any]) -> _Asynchronous:
     """Adapt an AsyncConnection."""
-    if hasattr(held, "borrow"):  # the connection of a handler, which would otherwise choose a busy one
-        await held.borrow()
+    if hasattr(held, "ensure_begun"):  # a handler's connection, on which a new cursor would block to do that
+        await held.ensure_begun()
     _check_open(held)
     return _Asynchronous(held)
 
