@@ -409,6 +409,15 @@ async def gathers(conn: AsyncConn, event: Event) -> None:
 
 
 @case(awaited=True)
+async def abandons_a_stream(conn: AsyncConn, event: Event) -> None:
+    await conn.cursor().executemany(WRITE, [row(event)])
+    async with conn.transaction(force_rollback=True):  # closing the stream may cancel its statement
+        async for _ in conn.cursor().stream("SELECT 1"):
+            break
+    await awaits(conn, event)
+
+
+@case(awaited=True)
 async def gives_up_waiting(conn: AsyncConn, event: Event) -> None:
     with suppress(TimeoutError):
         await asyncio.wait_for(asyncio.sleep(9), 0.001)

@@ -324,7 +324,7 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
     async def _executemany(self, query: Any, *arguments: Any, **options: Any) -> None:
         conn = self.connection
         await conn.ensure_begun()
-        async with conn.lock, conn.pipeline() if _needs_own_pipeline(conn) else nullcontext():
+        async with conn.lock.reentrant(), conn.pipeline() if _needs_own_pipeline(conn) else nullcontext():
             await super().executemany(_decoded(query), *arguments, **options)
 
     async def stream(self, *arguments: Any, **options: Any) -> Any:
@@ -341,25 +341,30 @@ def _traced_async_cursor(traced: Any) -> type:
     return type("TracedAsyncCursor", (_AsyncCursor, traced), {})
 
 
-class _TaskLock:
-    """An asyncio lock that the task which holds it may acquire again."""
+class _TaskLock(asyncio.Lock):
+    """A lock that a task may acquire again inside `reentrant`.
 
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._holder: object = None
-        self._depth = 0
+    Elsewhere it must wait even for itself, for example until a `stream` that it has abandoned is closed.
+    """
+
+    _holder: object = None
+
+    @asynccontextmanager
+    async def reentrant(self) -> AsyncIterator[None]:
+        async with self:
+            self._holder = asyncio.current_task()
+            try:
+                yield
+            finally:
+                self._holder = None
 
     async def __aenter__(self) -> None:
-        if self._holder is not asyncio.current_task():
-            await self._lock.acquire()
-            self._holder = asyncio.current_task()
-        self._depth += 1
+        if self._holder is None or self._holder is not asyncio.current_task():
+            await self.acquire()
 
     async def __aexit__(self, *_: object) -> None:
-        self._depth -= 1
-        if not self._depth:
-            self._holder = None
-            self._lock.release()
+        if self._holder is None:
+            self.release()
 
 
 class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
@@ -461,7 +466,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         super().__init__(owner)
         self.cursor_factory = _AsyncCursor if traced is None else _traced_async_cursor(traced)
         # psycopg takes this lock for each statement. `executemany` holds it for its whole pipeline.
-        self.lock = _TaskLock()  # type: ignore[assignment]
+        self.lock: _TaskLock = _TaskLock()
 
     def expect_await(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Note and return a call, such as that of `outbox.add_async`, which the handler has to await."""

@@ -239,7 +239,7 @@ def test_a_job_that_uses_executemany(wire: Wire, asynchronous: bool) -> None:
 
     jobs = [Job("Work", key=str(number)) for number in range(EVENTS)]
     work(wire, awaits_many if asynchronous else blocks, jobs, dsn=wire.dsn)
-    assert wire.between(MARK) <= 3
+    assert wire.between(MARK) == 3
 
 
 @pytest.mark.parametrize("kind", ["sync psycopg", "django"])
