@@ -27,7 +27,7 @@ from support.free_port import free_port
 from support.pages import ROOT
 from support.waiting import until
 
-MANIFESTS = sorted((ROOT / "examples" / "kubernetes").glob("*.yaml"))
+MANIFESTS = sorted((ROOT / "examples" / "kubernetes").rglob("*.yaml"))
 RESOURCES = {path.stem: next(yaml.safe_load_all(path.read_bytes())) for path in MANIFESTS}
 DEPLOYMENTS = {name: resource for name, resource in RESOURCES.items() if resource["kind"] == "Deployment"}
 CONTAINERS: dict[str, dict[str, Any]] = {
@@ -77,7 +77,7 @@ def test_the_manifests_fit_the_schema_of_the_api(tmp_path: Path) -> None:
         print(done.stdout)
         return [line.split()[0] for line in done.stdout.splitlines()]
 
-    assert validate(*MANIFESTS) == ["INFO"] * 6
+    assert validate(*MANIFESTS) == ["INFO"] * 7
     assert validate(misspelt) == ["ERROR"]
 
 

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 def test_compose_names_the_image_that_make_builds() -> None:
     version = subprocess.check_output([ROOT / "scripts" / "version"], text=True).strip()
     assert f"image: outbox-pipeline:{version}\n" in (ROOT / "compose.yaml").read_text("utf-8")
-    for manifest in "watch.yaml", "relay.yaml":
+    for manifest in "watch.yaml", "relay.yaml", "optional/recover.yaml":
         assert f"image: outbox-pipeline:{version} " in (ROOT / "examples/kubernetes" / manifest).read_text(
             "utf-8"
         )
