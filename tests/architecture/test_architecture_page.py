@@ -29,6 +29,17 @@ def test_paths_exist() -> None:
     assert [path for path in paths if not in_repository(path).exists()] == []
 
 
+def test_the_paths_and_names_of_the_modes_exist() -> None:
+    table = GUIDE.partition("| mode |")[2].partition("\n\n")[0]
+    package = ROOT / "pipeline/outbox_pipeline"
+    paths = re.findall(r"`(\w+/[^`]*)`", table)
+    assert paths
+    assert [path for path in paths if not (package / path).exists()] == []
+
+    for name, path in re.findall(r"`(\w+)` in `([^`]+)`", table):
+        assert f"def {name}(" in (package / path).read_text("utf-8")
+
+
 def test_constants_are_in_the_code() -> None:
     code = "".join(file.read_text("utf-8") for package in PACKAGES for file in (ROOT / package).rglob("*.py"))
     constants = re.findall(r"`([A-Z_]{4,})`", GUIDE)
