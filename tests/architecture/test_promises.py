@@ -17,6 +17,7 @@ from confluent_kafka import Message
 
 import outbox_consumers
 from outbox_connectors.definition_file import loading
+from outbox_connectors.definition_file.key_reference import all_keys
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.findings import Finding, Severity
 from outbox_consumers.durable.job_application import MonitoredWorker
@@ -417,6 +418,12 @@ def test_exit_codes() -> None:
 
 def test_verdict_keys() -> None:
     assert set(declared()) == VERDICT_KEYS
+
+
+def test_definition_keys() -> None:
+    """Every key is one more thing to learn. Add one only if a user has asked for it and a guide needs it."""
+    pinned = Path(__file__).with_name("definition_keys.txt").read_text("utf-8").splitlines()
+    assert sorted(path for path, _ in all_keys()) == pinned
 
 
 def test_metrics_of_the_watch() -> None:
