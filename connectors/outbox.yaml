@@ -13,7 +13,7 @@ pipeline: shop                # slot, publication, connector and topic prefix ar
 
 postgres:
   # A libpq connection string of a role that may create roles, tables, publications and slots.
-  # Empty: libpq's own PGHOST, PGUSER, PGPASSFILE and so on.
+  # If empty, libpq uses PGHOST, PGUSER, PGPASSFILE and so on.
   admin: ${OUTBOX_PG_ADMIN:-}
 
   connector:                  # how Kafka Connect reaches the same database
@@ -22,8 +22,8 @@ postgres:
     database: shop
     user: shop_cdc            # created with LOGIN and REPLICATION, which can read all data of the server
     password: ${env:OUTBOX_CDC_PASSWORD}            # read by the Connect worker, each time it starts a task
-    role_password: ${OUTBOX_CDC_PASSWORD:-}         # apply sets or replaces it; empty: left as it is
-    sslmode: ${OUTBOX_CDC_SSLMODE:-prefer}          # in production verify-full, with ssl.sslrootcert
+    role_password: ${OUTBOX_CDC_PASSWORD:-}         # apply sets this password; if empty, it is unchanged
+    sslmode: ${OUTBOX_CDC_SSLMODE:-prefer}          # in production, use verify-full, with ssl.sslrootcert
 
   slot: shop_outbox           # a failover slot on PostgreSQL 17 and later, unless `failover: false`
   publication: shop_outbox
@@ -51,13 +51,13 @@ kafka:
 
 connect:
   url: ${OUTBOX_CONNECT_URL:-http://connect:8083}
-  exactly_once: ${OUTBOX_EXACTLY_ONCE:-false}   # no event twice in a topic; the workers must enable it too
+  exactly_once: ${OUTBOX_EXACTLY_ONCE:-false}   # prevents duplicates in topics; the workers must enable it too
 
 watch:
-  heartbeat_interval: 10s     # of `outboxctl watch`; with `off`, the connector sends them
-  roles: [shop_watch]         # created with what `watch` and `status` need; it cannot change an event
+  heartbeat_interval: 10s     # how often `outboxctl watch` sends heartbeats; with `off`, the connector sends them
+  roles: [shop_watch]         # gets the privileges for `watch` and `status`; cannot change events
   role_password: ${OUTBOX_WATCH_PASSWORD:-}
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
   groups: [billing]           # consumer groups to watch
-  disk: {size: unknown}  # of the server's disk, such as 200GB: gives the time until it is full
+  disk: {size: unknown}  # such as 200GB; used to forecast when the server's disk will be full

@@ -1,4 +1,4 @@
--- What the two example connectors need in the database shop of compose.yaml. Run it as the superuser.
+-- The objects that the two example connectors need in compose.yaml's database, shop. Run this as the superuser.
 
 -- inventory.json captures an ordinary table.
 CREATE TABLE inventory (sku text PRIMARY KEY, quantity integer NOT NULL);

@@ -129,7 +129,7 @@ class CaptureShard:
 
 
 class Capture(StrEnum):
-    """What is known to flow through the slot. Only an outbox is provisioned, proven and recovered."""
+    """What a slot is known to capture. Provisioning, verification and recovery require an outbox."""
 
     OUTBOX = "outbox"
     TABLES = "tables"  # whatever a Debezium connector captures
@@ -138,16 +138,16 @@ class Capture(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Ownership:
-    """Which parts of a pipeline are ours, according to its definition.
+    """Which parts of a pipeline outboxctl creates and manages, according to the definition.
 
-    What is not ours keeps its settings and is never removed. Whether the live connector is the one that the
-    definition describes is decided in `connector.ownership`.
+    The other parts keep their settings and are never removed. `connector.ownership` determines whether the
+    live connector is the one that the definition describes.
     """
 
     capture: Capture
-    our_connector: bool  # `apply` makes it from the profile, with its publication and topics
-    our_table: bool  # `apply` makes it, with the standard columns
-    our_format: bool  # rows and records are those of the contract
+    our_connector: bool  # `apply` creates it from the profile, with its publication and topics
+    our_table: bool  # `apply` creates it, with the standard columns
+    our_format: bool  # rows and records have the standard format
 
     @property
     def has_outbox(self) -> bool:
@@ -156,7 +156,7 @@ class Ownership:
 
     @property
     def all_ours(self) -> bool:
-        """Whether connector, table and format are all ours."""
+        """Whether outboxctl manages the connector and the table, and the record format is standard."""
         return self.our_connector and self.our_format
 
 
@@ -232,7 +232,7 @@ class Postgres:
 
     @property
     def connector(self) -> ConnectorLogin:
-        """The connector's login. Raises UsageError if the pipeline has no connector."""
+        """The connector's connection settings. Raises UsageError if the pipeline has no connector."""
         if self.login is None:
             raise UsageError("this pipeline has no connector", remedy="outboxctl relay publishes its events")
         return self.login
@@ -413,19 +413,19 @@ class Connect:
 
     @property
     def unknown_properties(self) -> list[str]:
-        """The properties that `preserve` treats as secrets although their names do not say so."""
+        """The properties that `preserve` marks as secret, although their names do not look like secrets."""
         secrets = (name for name, preserved in self.preserve.items() if preserved.stored == "secret")
         return [name for name in secrets if not is_secret(name)]
 
     @property
     def has_api(self) -> bool:
-        """Whether Connect's REST API can be asked for the connector's state, configuration and offset."""
+        """Whether Connect's REST API is available to read the connector's state, configuration and offset."""
         return self.managed_by is not ManagedBy.EXTERNAL
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RabbitMQ:
-    """The section `relay` for RabbitMQ. The fields that are no keys come from `url`."""
+    """The section `relay` for RabbitMQ. Fields that are not keys in the file are parsed from `url`."""
 
     name: ClassVar[str] = "rabbitmq"
     title: ClassVar[str] = "RabbitMQ"
@@ -528,7 +528,7 @@ class Definition:
     relay: ClassVar[None] = none_if_absent(key(_RELAY, "", "Where `outboxctl relay` publishes."))
     watch: WatchSection = key(section(WatchSection), "", "How the pipeline is watched.")
     shard: CaptureShard | None = None  # set in the definitions that `shards` derives
-    observed: bool = False  # derived from live servers: nothing may be written there on its behalf
+    observed: bool = False  # derived from live servers, which must not be modified
     unverified_server: bool = False  # observed, and postgres.admin may not lead to the connector's server
     # The options that make outboxctl use this definition, for the commands that it suggests.
     selected_by: tuple[str, ...] = field(default=(), compare=False)
@@ -542,12 +542,12 @@ class Definition:
 
     @property
     def has_kafka(self) -> bool:
-        """Whether the destination is Kafka. Any other one has no connector, and cannot be read back."""
+        """Whether the destination is Kafka. Other destinations have no connector and cannot be read back."""
         return isinstance(self.destination, Kafka)
 
     @property
     def kafka(self) -> Kafka:
-        """The Kafka settings. Raises UsageError if the destination is another one."""
+        """The Kafka settings. Raises UsageError if the destination is not Kafka."""
         if not isinstance(self.destination, Kafka):
             raise self.needs_kafka("this command", "")
         return self.destination
@@ -596,7 +596,7 @@ class Definition:
 
     @property
     def ownership(self) -> Ownership:
-        """Which parts of the pipeline are ours."""
+        """Which parts of the pipeline outboxctl creates and manages."""
         if isinstance(self.captured, Capture):
             return Ownership(self.captured, our_connector=False, our_table=False, our_format=False)
         our_table = self.captured.columns is None
@@ -620,10 +620,10 @@ class Definition:
 
     @property
     def heartbeat_shard(self) -> str:
-        """The heartbeat table's column `shard` in the rows for this connector, such as `1of4`."""
+        """The value of the heartbeat table's `shard` column for this connector, such as `1of4`."""
         return (self.shard or CaptureShard(1, 1)).suffix
 
     @property
     def heartbeat_topic(self) -> str:
-        """The topic of the heartbeat table's rows. Debezium replaces what Kafka does not allow in a name."""
+        """The topic of the heartbeat table. Debezium replaces characters that are invalid in a topic name."""
         return re.sub(r"[^A-Za-z0-9._-]", "_", f"{self.connect.topic_prefix}.{self.heartbeat_table}")

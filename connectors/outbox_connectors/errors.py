@@ -81,7 +81,7 @@ class Unreachable(OutboxError):
 
 
 class LoginFailed(Unreachable):
-    """The server answers but rejects the user or the password."""
+    """The server is reachable but rejects the user or the password."""
 
 
 class AccessDenied(Unreachable):

@@ -31,15 +31,15 @@ class FindingKind(StrEnum):
     STOPS = "stops"  # nothing is delivered, or a setting has no effect
     EXPOSES = "exposes"  # a secret or data can be read by others
     SLOW = "slow"
-    DIFFERS = "differs"  # works, but in another way than this project's contract: no error
+    DIFFERS = "differs"  # works, but differs from this project's settings; not an error
 
 
 @dataclass(frozen=True, slots=True)
 class NextStep:
     """What to do about a finding: `advice` for a person to read, and `commands` for a shell.
 
-    The advice says what to decide or do first, or what the commands are for. Each command can be pasted as it
-    is. They run in the given order, each only if the one before it succeeded. A step without either is false.
+    The advice describes what to decide or do first, or what the commands are for. Each command can be pasted
+    unchanged. The commands run in order and stop at the first failure. An empty step is falsy.
     """
 
     advice: str = ""
@@ -49,7 +49,7 @@ class NextStep:
         return bool(self.advice or self.commands)
 
     def __str__(self) -> str:
-        """Format the step for a one-line error. After commands, the advice is a shell comment."""
+        """Format the step for a one-line error. The advice follows any commands as a shell comment."""
         return "  # ".join(part for part in (self.command_line, self.advice) if part)
 
     @property
@@ -109,7 +109,7 @@ class Finding:
 
     @property
     def one_line(self) -> str:
-        """The cause with its details, for where there is only one field or line, as in JSON."""
+        """The cause and its details on a single line, for output such as JSON."""
         return "; ".join((self.cause, *(f"{label}: {text}" for label, text in self.details)))
 
     def labelled(self) -> list[Detail]:
@@ -132,7 +132,7 @@ class Finding:
 
 
 def _sentences(text: str) -> list[str]:
-    """Split text into sentences, but not within parentheses or quotes. A long first one ends at a colon."""
+    """Split text into sentences, ignoring parentheses and quotes. A long first one is split at a colon."""
     masked = _ASIDE.sub(lambda aside: "_" * len(aside[0]), text)
     ends = [match.start() for match in _END_OF_SENTENCE.finditer(masked)]
     ends.append(len(text))

@@ -58,8 +58,8 @@ class Column:
     def default(self) -> LiteralString | None:
         """The DEFAULT of an optional header's column, as PostgreSQL prints it; None for every other column.
 
-        Debezium sends the default in place of NULL, also for rows that are older than the default (measured
-        on 2.7.4 and 3.7.1). So no writer can make a null header.
+        Debezium sends the default in place of NULL, even for rows that are older than the default (measured
+        on 2.7.4 and 3.7.1). A header can therefore never be null.
         """
         return None if self.unset is None else f"'{self.unset}'::{self.sql_type}"
 
@@ -81,16 +81,16 @@ COLUMNS: Final = (
 
 # The columns that a writer sets, in their order; the server generates `position`.
 WRITTEN: Final = tuple(c for c in COLUMNS if c.name != "position")
-# Every record begins with these headers, in this order. None has a null value, on which many readers fail.
-# Kafka Connect has no transformation that leaves out a header for its value, so an unset one is empty.
+# Every record starts with these headers, in this order. Many readers fail on nulls, so none is null.
+# Kafka Connect cannot omit a header based on its value, so an unset header is empty.
 HEADERS: Final[tuple[str, ...]] = tuple(c.name for c in COLUMNS if c.place is Place.HEADER)
 # After HEADERS come this one, the columns of `outbox.header_columns`, and the content type.
 AGGREGATE_TYPE_HEADER: Final = "aggregate_type"
-# A tombstone has none: a reader would try to parse its missing value.
+# Tombstones have no content type, because a reader would try to parse the missing value.
 CONTENT_TYPE_HEADER: Final = "content-type"
 JSON_CONTENT: Final = "application/json"
 BINARY_CONTENT: Final = "application/octet-stream"
-# The optional texts: each is a header of its own, with one limit for all.
+# The optional text columns. Each becomes a separate header, and all have the same size limit.
 TRACE_TEXTS: Final = tuple(c.name for c in COLUMNS if c.nullable and c.sql_type == "text")
 
 # The length leaves room for the name of the column's CHECK constraint.
@@ -99,7 +99,7 @@ _TAKEN_NAMES: Final = frozenset(
     (
         *(column.name for column in COLUMNS),
         *("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"),  # PostgreSQL's system columns
-        # What the relay's tables and statements have beside the columns of the outbox.
+        # Additional columns that the relay's tables and statements use.
         *("attempts", "blocks", "bytes_before", "cause", "failed_at", "microseconds", "relayed_at"),
     )
 )
@@ -116,7 +116,7 @@ def is_header_column(name: str) -> bool:
 
 
 def header_column_texts(headers: Iterable[tuple[str, str | bytes | None]]) -> dict[str, str]:
-    """Return the headers of a record that are set and named like a header column. Never raises."""
+    """Return the non-empty headers whose names are valid for a header column. Never raises."""
     return {
         name: value if isinstance(value, str) else value.decode(errors="backslashreplace")
         for name, value in headers
@@ -298,7 +298,7 @@ def time_text(moment: datetime) -> str:
 
 
 def collision_key(name: str) -> str:
-    """Return what Kafka compares when it creates a topic: no two topics can have the same key."""
+    """Return the key that Kafka uses to detect colliding topic names. Two topics cannot share a key."""
     return name.replace(".", "_")
 
 

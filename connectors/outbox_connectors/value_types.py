@@ -1,4 +1,4 @@
-"""How a key of the definition file is declared, and the types of its values.
+"""Declare the keys of the definition file, and the types of their values.
 
 An editor must never flag a valid file, so the schema accepts at least what the validator accepts. Editors
 cannot expand variables such as `${NAME}`, so the schema also accepts strings that contain `${`.
@@ -31,8 +31,9 @@ class BadValue(Exception):
 class ValueType:
     """The type of a value, or of each entry of a list.
 
-    `types` and `schema` describe it in JSON Schema. `check` returns a hint for an invalid text, else None.
-    `remedy` is the hint for a ValueError of `parse`; only a type that has one takes numbers and flags.
+    `types` and `schema` describe the type in JSON Schema. `check` returns a hint for invalid text, or None.
+    `remedy` is the hint shown if `parse` raises ValueError. Only types with a remedy accept YAML numbers and
+    booleans.
     """
 
     types: tuple[str, ...]
@@ -70,7 +71,7 @@ def key(
     inside: tuple[str, str] | None = None,
     **options: Any,
 ) -> Any:
-    """Declare a field as a key, from which loading, the JSON Schema and the reference page follow.
+    """Declare a dataclass field as a key, for the loader, the JSON Schema and the reference page.
 
     The key has the field's name, or `name`. `inside` is the name and meaning of a section that holds only
     this key. A key that is not kept in the data is declared on a ClassVar. `options` are those of `field`.
@@ -93,7 +94,7 @@ def key(
 
 
 def none_if_absent(declared: Any) -> Any:
-    """Make None the value of a key that the file does not set."""
+    """Make a key's value None if the file does not set it."""
     declared.default = None
     declared.default_factory = MISSING
     return declared
@@ -290,7 +291,7 @@ PUBLICATION: Final = ValueType(("string",), {**_IDENTIFIER_SCHEMA}, _check_publi
 PIPELINE: Final = matching(r"[a-z0-9_]{1,56}", "use at most 56 lower-case letters, digits and underscores")
 SLOT: Final = matching(r"[a-z0-9_]{1,63}", "use at most 63 lower-case letters, digits and underscores")
 # Debezium replaces other characters when it derives a topic from the name, and lists are split at
-# commas; a name that survives both unchanged cannot be misread.
+# commas. Only names that neither step changes are accepted.
 TABLE: Final = matching(
     r"([A-Za-z_][A-Za-z0-9_-]{0,62}\.)?[A-Za-z_][A-Za-z0-9_-]{0,62}",
     "write schema.table, each of letters, digits, '_' and '-'",

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- What the connectors run on without Docker, every version pinned: Kafka, Kafka Connect, Debezium, PostgreSQL.
+<!-- The pinned versions of the servers that run without Docker: Kafka, Kafka Connect, Debezium, PostgreSQL.
      Nothing is built here. scripts/stack copies the jars of one profile at a time with dependency:copy-dependencies.
      The comments of the profiles say where each one goes below .stack/lib.
      For a newer release of scripts/local_stack/releases.py, it overrides kafka.version or debezium.version. -->

@@ -59,15 +59,15 @@ def check(
 ) -> list[Finding]:
     """Return the mistakes found in a connector's configuration, most severe first.
 
-    `debezium` and `postgres_major` default to the newest versions. Nothing is said about a property that
-    `debezium` does not have. `table` describes the live outbox table. Without it, the table is not checked.
+    `debezium` and `postgres_major` default to the newest versions. Properties that this Debezium version
+    lacks are not reported. `table` describes the live outbox table. Without it, the table is not checked.
 
     Pass `own_format=True` if the connector uses a custom record format on purpose. The advice is then
-    adapted, so that following it does not change the records. That is also done if the outbox lacks the
-    standard columns.
+    adapted, so that following it does not change the records. The advice is also adapted if the outbox lacks
+    the standard columns.
 
     If neither the transformations nor the include list mention an outbox or an EventRouter, `table` is not
-    checked, and only the findings that hold for any connector are returned.
+    checked, and only the findings that apply to any connector are returned.
 
     The result also lists harmless differences from this project's settings. These findings have the kind
     `differs` and the severity `ok`.
@@ -117,7 +117,7 @@ _OF_ANY_CONNECTOR: Final = frozenset(
         *("heartbeat_query_unused", "lsn_flush_mode"),
     )
 )
-# Findings that depend on a whole group of properties. Others name theirs in `Finding.assumes`.
+# Findings that depend on a whole group of properties. Other findings list theirs in `Finding.assumes`.
 _OF_THE_ROUTER: Final = frozenset(
     (
         "contract_columns",
@@ -174,7 +174,7 @@ def _references(view: View) -> Iterator[Finding]:
 
 
 def releases(*, debezium: Version | None, connect: Version | None, has_outbox: bool) -> list[Finding]:
-    """Return at most one warning: that the servers are below a floor, or how this Debezium loses rows."""
+    """Return at most one warning, about an unsupported server version or a Debezium that can lose rows."""
     floors = (WATCHING, PROVISIONING) if has_outbox else (WATCHING,)
     for floor in floors:
         if shortfall := floor.shortfall(debezium, connect):

@@ -1,4 +1,4 @@
-"""What each code of a finding means for a pipeline, and for one with its own table or record format.
+"""Classify findings by their code, and adapt their advice for a custom table or record format.
 
 A finding normally advises the user to switch to this project's settings. With another format, that could stop
 delivery or change the records that existing consumers receive. Such advice is replaced with what to
@@ -316,7 +316,7 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
 
 
 def _only_differs(finding: Finding, view: View) -> bool:
-    """Return whether a finding is a harmless difference on a connector with a record format of its own."""
+    """Return whether a finding is a harmless difference on a connector with a custom record format."""
     if finding.code == "no_row_trigger":
         return view.debezium is not None and not view.older_than(FIXES_COPY_PAGES)
     if finding.kind is FindingKind.LOSES_EVENTS:

@@ -30,7 +30,7 @@ from outbox_connectors.findings import Finding
 
 _TURN_OFF: Final = 'set heartbeat.interval.ms="0"'
 _LEAVE_UNCHANGED: Final = (ROUTER, UNWRAP, *TOPIC_ROUTERS, f"{OF_KAFKA}InsertHeader")
-# The transformations that fail on a missing field: the option that names it, and the field that they find.
+# Transformations that fail on a missing field: (the option that sets the field, the heartbeat's field).
 _NEED_A_FIELD: Final = {
     f"{OF_KAFKA}ExtractField$Key": ("field", "serverName"),
     f"{OF_KAFKA}ExtractField$Value": ("field", "ts_ms"),
@@ -39,7 +39,7 @@ _NEED_A_FIELD: Final = {
 
 
 def _rejected_heartbeats(view: View) -> Iterator[Finding]:
-    """Report the first transformation or converter that is known to get a heartbeat, and to fail on it."""
+    """Report the first transformation or converter that is known to fail on a heartbeat it receives."""
     if (
         not view.heartbeats
         or not view.streams

@@ -3,7 +3,7 @@
 An idle slot is advanced by Debezium's heartbeats, by the rows of a heartbeat table or by logical messages.
 The checks report a connector that has none of them, and heartbeat settings that can lose rows.
 
-`view.heartbeats` means only that heartbeat.interval.ms is above 0. An unknown version of Debezium counts as
+`view.heartbeats` means only that heartbeat.interval.ms is above 0. An unknown Debezium version is treated as
 the newest.
 """
 

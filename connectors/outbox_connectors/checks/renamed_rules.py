@@ -1,9 +1,9 @@
 """Find properties, values and classes that were renamed or removed in Debezium 2.x and 3.x.
 
 Debezium silently ignores unknown properties, so an outdated name is easy to miss. We verified that Debezium
-3.7.0.Final knows none of the old property names. We did not verify which release removed each one, so the
-release numbers are approximate. A version from before that release gets no finding: it may need the old name.
-An unknown version counts as the newest.
+3.7.0.Final supports none of the old property names. We did not verify which release removed each one, so the
+release numbers are approximate. Nothing is reported for a version before that release, because it may need
+the old name. An unknown version is treated as the newest.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from outbox_connectors.connector.versions import PROVISIONING, Version
 from outbox_connectors.findings import Finding, FindingKind
 
 SOURCE: Final = "Debezium release notes, breaking changes"
-# old property -> (release, what it is now; empty: nothing replaces it)
+# old property -> (release, replacement); the replacement is empty if there is none
 RENAMED: Final[dict[str, tuple[str, str]]] = {
     "database.server.name": ("2.0", "topic.prefix"),
     "table.whitelist": ("2.0", "table.include.list"),

@@ -136,7 +136,7 @@ def _named_as_outbox(view: View) -> list[str]:
 def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
     """Report a predicate that lets a table other than an outbox reach the Event Router.
 
-    This applies only to a predicate that names the tables to exclude, as the one that `adopt` writes does.
+    This applies only to a predicate that lists the tables to exclude, like the one that `adopt` writes.
     `alias` names the router, and `name` its predicate.
     """
     if router_of(view, "any.table") != alias:
@@ -153,8 +153,9 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
 def _no_predicate(view: View, alias: str) -> Finding:
     """Build the finding for a router without a predicate.
 
-    It is critical if a signal table or a heartbeat table is captured, or another table besides one that is
-    named as an outbox. Otherwise the configuration does not show whether all tables are outboxes.
+    The finding is critical if the connector also captures a signal table, a heartbeat table, or any other
+    table besides one with "outbox" in its name. Otherwise, it is a warning, because all tables may be
+    outboxes.
     """
     entries = view.names("table.include.list")
     outboxes = _named_as_outbox(view)
@@ -350,7 +351,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
     if kind == "bytea" and not as_text:
         yield from _bytea(shown, converter)
     elif converter in DELEGATING_CONVERTERS and kind == "":
-        pass  # the payload is binary, as far as the configuration tells
+        pass  # the configuration suggests that the payload is binary
     elif converter != STRING_CONVERTER:
         if kind in _TEXT_TYPES and _sets_contract(view):
             yield mistake(

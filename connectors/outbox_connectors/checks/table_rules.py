@@ -33,7 +33,7 @@ _SPELLINGS: Final = {"timestamptz": "timestamp with time zone", "int": "integer"
 
 
 def _column_types(_: View, table: CapturedTable) -> Iterator[Finding]:
-    """Report standard columns of another type, unless they are missing or no part of the record."""
+    """Report standard columns that have the wrong type. Columns that are not in the record are ignored."""
     for column in COLUMNS:
         live = table.column(column.name)
         if live is None or column.place is Place.NOWHERE:
@@ -85,7 +85,7 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
         return
 
     if any(passes_filters(view.config, name) for name in table.partitions):
-        # A name with the next number stands for a future partition, which a list of today's would miss.
+        # Simulate a future partition by incrementing the last digit. A fixed list of names would miss it.
         future = (
             _LAST_DIGIT.sub(lambda digit: str(int(digit[0]) + 1)[-1], partition)
             for partition in table.partitions
@@ -136,7 +136,7 @@ def router_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
 
 
 def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[str, ...]]]:
-    """Yield each option that names a column, that column, and its possible types unless any will do."""
+    """Yield (option, column, allowed types) for each column that the router reads. No types means any."""
     for option, default in COLUMN_OPTIONS.values():
         yield option, view.option(alias, option) or default, _STRINGS if option == "route.by.field" else ()
     if name := view.option(alias, _TIMESTAMP):
@@ -166,7 +166,7 @@ def _is_other_type(column: TableColumn, types: tuple[str, ...]) -> bool:
 
 
 def _other_column(key: str, missing: str, table: CapturedTable) -> str:
-    """Advise what to do about a `missing` column that the property `key` names."""
+    """Return the advice for a `missing` column that is specified in the property `key`."""
     names = [column.name for column in table.columns]
     alike = [name for name in names if name.replace("_", "").lower() == missing.replace("_", "").lower()]
     if not alike:

@@ -1,4 +1,4 @@
-"""Check that the transformations of a connector of ordinary tables accept the tombstone of a DELETE."""
+"""Check that a connector's transformations accept the tombstone that follows a DELETE on a table."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _END_A_TOMBSTONE: Final = tuple(OF_KAFKA + name for name in ("Filter", "HoistFie
 
 
 def _rejected_tombstones(view: View) -> Iterator[Finding]:
-    """Report the transformations that get a tombstone, and fail on it."""
+    """Report the transformations that receive a tombstone and fail on it."""
     reached = list(_reached_by_tombstones(view))
     rejecting = [
         alias
@@ -81,7 +81,7 @@ def _passes_tombstones(view: View, alias: str) -> bool:
 
 
 def _depends_on_version(view: View, alias: str) -> bool:
-    """Return whether a transformation is an unwrap that is not known to pass tombstones on."""
+    """Return whether a transformation is an ExtractNewRecordState that might drop tombstones."""
     is_measured = view.debezium is not None and not view.older_than(UNWRAPS_TO_TOMBSTONES)
     return view.option(alias, "type") == UNWRAP and not (is_measured or view.option(alias, _MODE))
 

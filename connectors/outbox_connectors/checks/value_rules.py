@@ -1,8 +1,8 @@
 """Check individual connector properties against their required values and limits.
 
-The severities here are not final. `check` lowers that of the kind DIFFERS to OK, and `finding_kinds` gives
-that kind to several codes. A value that is a `${provider:...}` reference reads as unset here, and `check`
-drops the findings that name its property in `assumes`.
+The severities here are not final: `check` lowers findings of the kind DIFFERS to OK, and `finding_kinds`
+assigns that kind to several codes. A `${provider:...}` reference is treated as unset here. `check` later
+drops the findings that list such a property in `assumes`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Expectation:
     severity: Severity
     cause: str
     source: str = MEASURED
-    advice: str = ""  # what follows the instruction to set the first good value
+    advice: str = ""  # appended to the remedy "set KEY=VALUE"
 
 
 _MAY_HAVE_DROPPED: Final = (
@@ -379,7 +379,7 @@ def _topic_creation(view: View) -> Iterator[Finding]:
 
 
 def literal_secrets(view: View) -> Iterator[Finding]:
-    """Yield a warning for each secret that is written out. This holds for a connector of any class."""
+    """Yield a warning for each plaintext secret. This check applies to connectors of any class."""
     for key, value in view.config.items():
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"

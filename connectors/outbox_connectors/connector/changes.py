@@ -17,7 +17,7 @@ from outbox_connectors.connector.table_topics import TOPIC_ROUTERS, AppliedTrans
 from outbox_connectors.connector.versions import topic_prefix
 from outbox_connectors.shared.text.masking import is_secret
 
-# The properties that shape every record, with their defaults. That of a converter is the worker's choice.
+# Properties that affect every record, with their defaults. The default converters depend on the worker.
 _FORMAT_DEFAULTS: Final = {
     "binary.handling.mode": "bytes",
     "converters": "",
@@ -59,18 +59,18 @@ _ROUTER_DEFAULTS: Final = {
 
 
 def server_of(config: Mapping[str, str]) -> str:
-    """Return the `host:port` that a connector names."""
+    """Return the `host:port` of the connector's database server."""
     host = config.get("database.hostname", "").strip()
     return f"{host}:{config.get('database.port', '').strip() or 5432}"
 
 
 def source_changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> list[str]:
-    """List the changed properties that give the stored offset its meaning, apart from the server."""
+    """List the changed properties that determine what the stored offset refers to, except host and port."""
     return _differing_keys(_source_properties(live), _source_properties(wanted))
 
 
 def _source_properties(config: Mapping[str, str]) -> dict[str, str]:
-    """Return the properties that give the stored offset its meaning, with their defaults filled in."""
+    """Return the properties that determine what the stored offset refers to, with defaults filled in."""
     return {
         "connector.class": config.get("connector.class", "").rpartition(".")[2].removesuffix("Connector"),
         "database.dbname": config.get("database.dbname", ""),
@@ -94,8 +94,8 @@ def format_changes(
 ) -> list[str]:
     """List the changed properties that alter the records of a table that both configurations capture.
 
-    `tables` are those of the database, as `schema.table`. If neither they nor the include list tell which
-    tables are captured, every change of a transformation counts.
+    `tables` lists the database's tables, as `schema.table`. If the captured tables cannot be determined from
+    `tables` or from the include list, every change to a transformation is reported.
     """
     changed = _differing_keys(_format_properties(live, wanted), _format_properties(wanted, live))
 
@@ -116,8 +116,8 @@ def format_changes(
 def _format_properties(config: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
     """Return the properties of `config` that shape its records, in a form that can be compared.
 
-    Transformations are not among them. `other` is the configuration that this one will be compared with:
-    lists of columns lose the entries for tables that it does not capture.
+    Transformations are not included. `other` is the configuration to compare with. Column lists omit the
+    entries for tables that `other` does not capture.
     """
     properties = {key: config.get(key, default).lower() for key, default in _FORMAT_DEFAULTS.items()}
     if View(config).routers or View(other).routers:
@@ -166,7 +166,7 @@ def _transform_changes(live: View, wanted: View, table: str) -> list[str]:
 
 
 def _options(view: View, step: AppliedTransform) -> dict[str, str]:
-    """Return the options of a transformation that decide what it makes of a record."""
+    """Return the options of a transformation that affect its output."""
     options = _with_prefix(view.config, f"transforms.{step.alias}.")
     predicate, negate = options.pop("predicate", ""), options.pop("negate", "false")
 
@@ -175,7 +175,7 @@ def _options(view: View, step: AppliedTransform) -> dict[str, str]:
     elif step.topic is not None and options.get("type") in TOPIC_ROUTERS:
         pattern, replacement = TOPIC_ROUTERS[options["type"]]
         # Only the topic that this table's records have after the step is compared.
-        options |= {pattern: "", replacement: step.topic}  # a pattern may grow for the sake of another table
+        options |= {pattern: "", replacement: step.topic}  # the pattern may be extended for other tables
 
     if not step.is_certain:  # its predicate cannot be evaluated here, so its settings are compared
         condition = sorted(_with_prefix(view.config, f"predicates.{predicate}.").items())

@@ -1,4 +1,4 @@
-"""A connector's properties, with their Java regular expressions, and its table."""
+"""Read a connector's properties, evaluate its Java regular expressions, and describe its table."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from outbox_connectors.connector.versions import MODES_WITHOUT_SNAPSHOT, Version
 from outbox_connectors.definition import HEARTBEAT_SUFFIX
 from outbox_connectors.shared.text.masking import holds_reference, is_secret
 
-# How the name of the heartbeat table begins that `doctor` advises for a connector of ordinary tables.
+# The name prefix of the heartbeat table that `doctor` recommends for a connector of ordinary tables.
 ADVISED_HEARTBEAT: Final = "public.debezium_heartbeat"
 FILTER_LISTS: Final = (
     "schema.include.list",
@@ -97,7 +97,7 @@ class View:
             return default
 
     def true(self, key: str, *, default: bool = False) -> bool:
-        """Return whether a property is `true`, ignoring case. A reference counts as false."""
+        """Return whether a property is `true`, ignoring case. A reference is treated as false."""
         return self.get(key, str(default)).lower() == "true"
 
     def names(self, key: str) -> tuple[str, ...]:
@@ -180,7 +180,7 @@ class View:
         return any(HEARTBEAT_SUFFIX in text for text in (self.get("table.include.list"), *predicates))
 
 
-@lru_cache(maxsize=16)  # the checks ask for one list while they iterate over another
+@lru_cache(maxsize=16)  # the checks look up one list while they iterate over another
 def _entries(text: str) -> tuple[str, ...]:
     return () if holds_reference(text) else tuple(name.strip() for name in text.split(",") if name.strip())
 
@@ -199,14 +199,14 @@ def passes_filters(config: Mapping[str, str], table: str) -> bool:
 
 
 def is_plain_name(entry: str) -> bool:
-    """Return whether an entry of a list has no syntax of regular expressions but dots."""
+    """Return whether a list entry contains no regular expression syntax other than dots."""
     return re.fullmatch(r"[\w.]+", entry.replace("\\.", "."), re.ASCII) is not None
 
 
 def _is_listed(text: str, name: str) -> bool:
     """Return whether an entry of the comma-separated list `text` matches all of `name`, ignoring case.
 
-    An entry that `matches` cannot evaluate counts as not matching.
+    An entry that `matches` cannot evaluate is treated as not matching.
     """
     plain_by_ending, patterns = _split_list(text)
 
@@ -232,14 +232,14 @@ def _split_list(text: str) -> tuple[Mapping[str, list[str]], list[str]]:
 
 
 def understands_filters(config: Mapping[str, str]) -> bool:
-    """Return whether `passes_filters` decides as Debezium does."""
+    """Return whether `passes_filters` can evaluate all of the connector's include and exclude lists."""
     return not unevaluated_filter(config)
 
 
 def unevaluated_filter(config: Mapping[str, str]) -> str:
-    """Name the first list or entry that `passes_filters` cannot evaluate; empty if there is none.
+    """Describe the first list or entry that `passes_filters` cannot evaluate, or return "" if there is none.
 
-    That is a reference, syntax that only Java has, or an entry with a comma in braces.
+    It cannot evaluate references, Java-only syntax, or an entry with a comma inside braces.
     """
     for key in FILTER_LISTS:
         if holds_reference(config.get(key, "")):
@@ -256,7 +256,7 @@ _QUOTED: Final = re.compile(r"\\Q(.*?)(?:\\E|$)")  # literal text, as Java's Pat
 _MAX_STEPS: Final = 1_000_000
 # Matches repeated groups, whose cost has no simple bound, and syntax that triggers a FutureWarning.
 _UNUSUAL = re.compile(r"\)[*+{]|\(\?\w*[x#]|\[\[|--|&&|~~|\|\|")
-_SET_OPERATION: Final = re.compile(r"\[[^\]]*\[|--|&&|~~|\|\|")  # Python reads these in another way
+_SET_OPERATION: Final = re.compile(r"\[[^\]]*\[|--|&&|~~|\|\|")  # Python interprets these differently
 _MISTAKES_IN_BOTH: Final = (
     "missing ), unterminated subpattern",
     "missing >, unterminated name",
@@ -291,7 +291,7 @@ def matches(pattern: str, text: str) -> bool | None:
 def is_invalid_pattern(pattern: str) -> bool:
     """Return whether Java is known to reject a regular expression.
 
-    Java has syntax that Python lacks, so only the mistakes that are mistakes in both count.
+    Java has syntax that Python lacks, so only errors that both languages reject are detected.
     """
     if _SET_OPERATION.search(pattern):
         return False
@@ -305,9 +305,9 @@ def is_invalid_pattern(pattern: str) -> bool:
 
 
 def replaced(pattern: str, replacement: str, text: str) -> str | None:
-    """Return `replacement`, with its groups filled in, if a Java pattern matches the whole text; else `text`.
+    """Apply a Java pattern and its replacement to `text`, which is returned as is unless all of it matches.
 
-    Returns None if the pattern may take long, or if either has syntax that only Java understands.
+    Returns None if matching could be slow, or if the pattern or the replacement uses Java-only syntax.
     """
     pattern = _in_python(pattern)
     if "\\" in replacement or not _is_cheap(pattern, len(text)):

@@ -115,9 +115,9 @@ def _property_drifts(
 ) -> Iterator[Drift]:
     """Yield a Drift for each key in `differing`, unless its live value is a reference.
 
-    Whether a drift counts as misrouting (`routes`) is taken from `event_router.yaml`. There are two
-    exceptions, which do not count: an include list that still matches the outbox, and on an adopted connector
-    the properties that `_corrected_by_adoption` returns.
+    `event_router.yaml` determines whether a drift misroutes events (`routes`). Two cases are never treated as
+    misrouting: an include list that still matches the outbox, and, on an adopted connector, the properties
+    that `_corrected_by_adoption` returns.
     """
     harmless = () if definition.ownership.our_connector else _corrected_by_adoption(differing, live)
     for key in differing:

@@ -1,4 +1,4 @@
-# Every property of the connector that we set, in the order they are rendered, and why.
+# Every connector property that we set, in the order of rendering, with the reason for its value.
 #
 # value     {name} is filled in by profile.py from the definition and the versions found
 # why       the reason for the value, or what happens with another one
@@ -6,13 +6,13 @@
 # form      set only if outboxctl watch sends the heartbeats (watch), or only if the connector does (connector)
 # payload   set only if the payload column has this type
 # needs     set only if the records have a content_type, or if the definition has header_columns
-# since     the first Debezium version for which it is set; absent: all. A version ignores what it does not know yet
-# until     the first Debezium version for which it is no longer set; absent: it is set for all later ones
+# since     the first Debezium version for which it is set (default: all). Older versions ignore unknown properties
+# until     the first Debezium version for which it is no longer set (default: no limit)
 # protects  overriding it can lose events, or stop the pipeline without an error
 # routes    decides which rows are published, and to which topic; with another value, events do not arrive
 #
 # Facts were measured on Debezium 3.6.1.Final and 3.7.0.Final with Kafka Connect 4.3.1 and
-# PostgreSQL 15 to 18, unless a sentence names another source.
+# PostgreSQL 15 to 18, unless a sentence cites another source.
 
 - key: connector.class
   value: io.debezium.connector.postgresql.PostgresConnector
@@ -168,7 +168,7 @@
   why: The default turns a value that cannot be converted into NULL, so a payload becomes a tombstone.
 
 # -- speed and memory --
-# docs/how-to/lower-latency.md has the faster settings that cost too much to be the default, and what they cost.
+# docs/how-to/lower-latency.md describes faster settings, and why they are not the default.
 - key: poll.interval.ms
   value: "10"
   why: This interval delays every event, by half a second with the default. A shorter one costs CPU while the connector is idle.

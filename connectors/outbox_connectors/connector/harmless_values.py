@@ -76,16 +76,16 @@ _OF_TRANSFORMATIONS: Final = r"""
       | tracing\.(span\.context\.field|operation\.name|with\.context\.field\.only))
 """
 _HARMLESS: Final = re.compile(f"{_OF_CONNECT}|{_OF_DEBEZIUM}|{_OF_TRANSFORMATIONS}", re.VERBOSE)
-# Properties that are harmless in one form only: a media type, and addresses without a login or a query.
+# Properties that are harmless only in one form: a media type, or a URL without credentials or a query.
 _HARMLESS_FORMS: Final = {
     r"transforms\.[^.]+\.value\.literal": r"(application|text)/[a-z.+-]+",
     r"(key|value)\.converter\.(schema|apicurio)\.registry\.url": r"https?://[\w.:/,-]+",
 }
-# Whoever knows the salt of a hashed column can test guesses of its values.
+# Anyone who knows the salt of a hashed column can check guesses of the column's values.
 _SALTED_NAME: Final = re.compile(r"^(column\.mask\.hash\..+?\.with\.salt\.).+", re.DOTALL)
-# Unless it is known to be a secret, a shorter value in a message is more likely a word of that message.
+# A shorter value is probably an ordinary word of the message, so it is only masked if it is a known secret.
 _SHORTEST_QUOTED: Final = 8
-# Likely passwords that are also words of the messages by which the cause of a failure is recognized.
+# Likely passwords that also occur in the error messages from which we diagnose failures.
 _WORDS_OF_ERRORS: Final = (
     *("administrator", "authentication", "connection", "logical", "owner", "permission"),
     *("publication", "replication", "server", "superuser", "system"),
@@ -93,7 +93,7 @@ _WORDS_OF_ERRORS: Final = (
 
 
 def shown(key: str, value: str) -> str:
-    """Return a value of Debezium's connector for PostgreSQL for output: `***` unless it is harmless."""
+    """Return a Debezium property's value for display, or `***` unless it is known to be harmless."""
     has_harmless_form = any(
         re.fullmatch(name, key) and re.fullmatch(form, value) for name, form in _HARMLESS_FORMS.items()
     )
@@ -103,7 +103,7 @@ def shown(key: str, value: str) -> str:
 
 
 def shown_name(key: str) -> str:
-    """Return a property's name for output, without the salt that a column's hash has in its name."""
+    """Return a property's name for display, masking the salt in the name of a column hash property."""
     return _SALTED_NAME.sub(rf"\g<1>{HIDDEN}", key)
 
 
@@ -119,12 +119,12 @@ def with_shown_names(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def shown_config(config: Mapping[str, str]) -> dict[str, str]:
-    """Return any connector's configuration for output."""
+    """Return a connector's configuration for display, with possible secrets masked."""
     return with_shown_names(shown_values(config))
 
 
 def shown_values(config: Mapping[str, str]) -> dict[str, str]:
-    """Mask a configuration's values, but not its names. Of another class, only class and name are known."""
+    """Mask a configuration's values. For other connector classes, only class and name are shown."""
     is_known = View(config).reads_postgres
     return {
         key: shown(key, value) if is_known or key in ("connector.class", "name") else _hidden(value)
@@ -135,9 +135,9 @@ def shown_values(config: Mapping[str, str]) -> dict[str, str]:
 def shown_message(text: str, config: Mapping[str, str]) -> str:
     """Return a plug-in's message without the values of `config` that must not be printed.
 
-    A value that is printed anyway stays: masking the user's name would reveal that it is also the password.
-    So does a word of a property's name. "*** authentication failed" would both reveal the password and hide
-    the cause from the code that reads the message.
+    A value that is displayed elsewhere is not masked: masking the user name would reveal that it is also the
+    password. Words that occur in property names are not masked either. For example, "*** authentication
+    failed" would reveal the password, and hide the cause from the code that parses the message.
     """
     printed = set(shown_config(config).values())
     printed.update(word for key in config for word in shown_name(key).split("."))

@@ -1,6 +1,7 @@
 """Find the tables that a connector's heartbeat.action.query writes to, and the privileges that it needs.
 
-This recognizes the usual forms of such a query, and is no SQL parser. It does not see what a function writes.
+This module is not an SQL parser. It recognizes only the usual forms of such a query, and does not detect
+writes inside functions.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ _WRITE: Final = re.compile(
 class TableWrite:
     """A statement that writes to a table. `schema` is empty if the name is not qualified.
 
-    `privileges` are those that it is known to need. CREATE is a privilege on the schema. `columns` are those
-    that an INSERT gives a value, or None if it does not list them.
+    `privileges` lists the privileges that the statement is known to need. CREATE is a privilege on the
+    schema. `columns` is the column list of an INSERT, or None if there is no such list.
     """
 
     schema: str

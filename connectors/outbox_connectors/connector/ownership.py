@@ -71,7 +71,7 @@ def why_no_heartbeat(
     `live` is the connector's current configuration, or None if there is no connector. Some
     configurations make the connector ignore the row or fail on it.
 
-    `topic_exists` says whether `definition.heartbeat_topic` exists. None means unknown. The row is
+    `topic_exists` indicates whether `definition.heartbeat_topic` exists. None means unknown. The row is
     allowed only if the value is True. Without the topic, the connector waits forever and delivers no
     more events, although its state is still RUNNING (measured on Debezium 3.7.0.Final).
     """
@@ -92,8 +92,8 @@ def why_no_heartbeat(
 def heartbeat_topics(definition: Definition) -> list[str]:
     """List the topics that `apply` creates for the heartbeat table and for Debezium's own heartbeats.
 
-    An adopted connector keeps its own settings. The list is empty if these leave the table out or may fail on
-    its rows, or if the connector's own heartbeat query names the table.
+    An adopted connector keeps its own settings. The list is empty if that connector does not capture the
+    heartbeat table, may fail on its rows, or refers to the table in its own heartbeat query.
     """
     topics = []
     if definition.ownership.our_connector:
@@ -150,9 +150,9 @@ def _reasons_against(definition: Definition, view: View) -> Iterator[str]:
 
 
 def _may_transform(view: View, alias: str, topic: str) -> bool:
-    """Return whether the transformation `alias` may get the records of `topic`.
+    """Return whether the transformation `alias` may receive the records of `topic`.
 
-    The result is False only if its predicate is known to leave them out.
+    The result is False only if its predicate is known to exclude them.
     """
     predicate = view.get(f"transforms.{alias}.predicate")
     pattern = view.get(f"predicates.{predicate}.pattern")

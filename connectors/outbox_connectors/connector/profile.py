@@ -25,7 +25,7 @@ from outbox_connectors.connector.versions import FIXES_COMMIT_OFFSETS, OLDEST_PO
 from outbox_connectors.definition import Definition, TableName, TopicSpec
 from outbox_connectors.findings import Finding, NextStep, Severity
 
-# An adopted connector gets only these from the profile: what selects the data source, and what is asked for.
+# An adopted connector gets only these properties from the profile: its data source, and exactly-once.
 _SOURCE: Final = (
     "connector.class",
     "exactly.once.support",
@@ -38,7 +38,7 @@ _SOURCE: Final = (
 )
 
 HEARTBEAT_TOPIC_RETENTION_MS: Final = 86_400_000
-ALL_PREFIXES: Final = "(?s).*"  # of logical messages, also those with a line break
+ALL_PREFIXES: Final = "(?s).*"  # matches every logical message prefix, even one with a line break
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,16 +114,16 @@ def render_for_oldest(definition: Definition) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class _Parts:
-    """What a connector's configuration consists of, before `connect.config`. Later parts win."""
+    """The generated parts of a connector's configuration. Later parts override earlier ones."""
 
     chosen: Sequence[tuple[Property, str]]  # entries of event_router.yaml, each with its value filled in
     of_format: Mapping[str, str]  # derived from `outbox.columns`, `record` and `kafka.topic`
     topic_creation: Mapping[str, str]
-    guarded: Sequence[tuple[Property, str]]  # those of `chosen` whose override is reported
+    guarded: Sequence[tuple[Property, str]]  # the entries of `chosen` that cause a warning if overridden
 
 
 def _parts(definition: Definition, debezium: Version, postgres_major: int) -> _Parts:
-    """Collect the generated properties. An adopted connector gets only those of its source and format."""
+    """Collect the generated properties; for an adopted connector, only those for its source and format."""
     ownership = definition.ownership
     table = definition.outbox.table
     if ownership.our_connector:
@@ -168,9 +168,9 @@ def _chosen(
 def _has_content_type(definition: Definition) -> bool:
     """Return whether the connector gets the transformation that adds the content type header.
 
-    It does not if the connector is adopted, or if the table or the record format is a custom one. Nor does it
-    if `connect.config` overrides `transforms` or `predicates` with a list that leaves out the transformation
-    or its predicate.
+    The transformation is omitted for an adopted connector, a custom table or a custom record format. It is
+    also omitted if `connect.config` overrides `transforms` or `predicates` with a list that lacks the
+    transformation or its predicate.
     """
     overrides = definition.connect.config
     return (
@@ -237,8 +237,8 @@ def pattern(name: str) -> str:
 def _topic_creation(definition: Definition) -> dict[str, str]:
     """Return the `topic.creation.*` properties, with which Connect creates a missing topic.
 
-    The heartbeat topics form one group, with one partition and a short retention. An aggregate type has a
-    group of its own only if its settings differ from `kafka.defaults`.
+    The heartbeat topics form one group, with one partition and a short retention. An aggregate type gets a
+    separate group only if its settings differ from `kafka.defaults`.
     """
     defaults = definition.kafka.defaults
     config = {f"topic.creation.default.{key}": value for key, value in defaults.config.items()}

@@ -30,15 +30,15 @@ COLUMN_OPTIONS: Final[Mapping[str, tuple[str, str]]] = {
 }
 DEFAULT_ROUTE: Final = "outbox.event.${routedByValue}"
 DEFAULT_HEARTBEAT_PREFIX: Final = "__debezium-heartbeat"  # the default of topic.heartbeat.prefix
-# How the placement of every standard connector begins. The router itself adds `id` as the first header.
+# The first entries of every standard connector's placement. The router itself adds `id` as the first header.
 PLACEMENT: Final = ",".join(f"{name}:header:{name}" for name in HEADERS[1:])
 
 
 def rejects_structs(config: Mapping[str, str], part: str) -> bool:
-    """Return whether the converter of the `part` "key" or "value" fails on a Struct, as in a heartbeat.
+    """Return whether the key or value converter (`part`) fails on a Struct, such as a heartbeat.
 
-    The converters for bytes were measured on Debezium 3.7.0.Final. The others in Kafka's package each take
-    one type of number, or a boolean.
+    The binary converters were tested on Debezium 3.7.0.Final. The other converters in Kafka's package accept
+    only one numeric type, or a boolean.
     """
     converter = config.get(f"{part}.converter", "").strip()
     if converter in DELEGATING_CONVERTERS:
@@ -50,7 +50,7 @@ def rejects_structs(config: Mapping[str, str], part: str) -> bool:
 def debezium_heartbeat_topic(
     topic_prefix: str, heartbeat_prefix: str = DEFAULT_HEARTBEAT_PREFIX, delimiter: str = "."
 ) -> str:
-    """Return the topic of Debezium's own heartbeat records, which is not that of the heartbeat table."""
+    """Return the topic of Debezium's built-in heartbeats. The heartbeat table has a different topic."""
     return f"{heartbeat_prefix}{delimiter}{topic_prefix}"
 
 
@@ -89,7 +89,7 @@ def placement_of(headers: Iterable[Placement]) -> str:
 
 
 def adds_content_type(config: Mapping[str, str], alias: str) -> bool:
-    """Return whether the transformation `alias` gives every record but a tombstone a content type."""
+    """Return whether the transformation `alias` adds a content type to all records except tombstones."""
     prefix = f"transforms.{alias}."
     return (
         config.get(f"{prefix}type") == INSERT_HEADER

@@ -137,9 +137,9 @@ def _item_schema(items: Sequence[Any], path: str) -> ConnectSchema:
 
 
 def _inner_array_schema(arrays: Sequence[list[Any]]) -> ConnectSchema:
-    """Return the schema of the first of these arrays. Raises NoRecord unless the others have it or are empty.
+    """Return the schema of the first array. Raises NoRecord unless the others match it or are empty.
 
-    Debezium 3.7 takes their schema from the first alone, and 3.8 from all, so the two write other values.
+    Debezium 3.7 derives the schema from the first array and 3.8 from all arrays, so their output differs.
     """
     if not any(arrays):
         raise _NotExpandable
@@ -164,10 +164,10 @@ def _fitted(value: Any, schema: ConnectSchema) -> Any:
 
 
 def is_same_expansion(ours: bytes, theirs: bytes, encoding: Encoding) -> bool:
-    """Return whether two values with an expanded payload are the same, as far as Debezium's own are.
+    """Return whether two expanded payloads are equal, ignoring differences that Debezium itself produces.
 
-    The order of members can be arbitrary. If the objects of an array have different members, their schema
-    is optional from Debezium 3.8 on, and required before.
+    Object members can be in any order. If the objects in an array have different members, their schema is
+    optional in Debezium 3.8 and later, and required in earlier versions.
     """
     try:
         documents = [json.loads(ours), json.loads(theirs)]

@@ -50,7 +50,7 @@ def is_resource_name(name: str) -> bool:
 
 
 def _resource_name(topic: str) -> str:
-    """A changed name gets a hash suffix, so that topics differing in case or punctuation do not collide."""
+    """Convert a topic name to a resource name. A changed name gets a hash suffix, to keep it unique."""
     if is_resource_name(topic):
         return topic
     return "-".join([*re.findall("[a-z0-9]+", topic.lower()[:200]), sha256(topic.encode()).hexdigest()[:8]])

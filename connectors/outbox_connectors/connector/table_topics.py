@@ -1,4 +1,4 @@
-"""Tell from a connector's configuration which changes of a table become records, and in which topic."""
+"""Determine from a connector's configuration which table changes are published, and to which topic."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class TableTopics:
     tombstones: bool  # a delete is known to become two records
     unknown: str  # why records may be dropped or go elsewhere; empty if they cannot
     heartbeat_topic: str  # of Debezium's own heartbeats; empty if it sends none, or if the name is not known
-    may_drop: bool  # even one of `operations` may rightly become no record
+    may_drop: bool  # even a change in `operations` may be dropped on purpose
 
     def topic_of(self, table: str) -> str | None:
         """Return the topic for changes that are sent as `schema.table`; None if a route is not understood."""
@@ -81,7 +81,7 @@ class TableTopics:
 
 
 def table_topics(config: Mapping[str, str]) -> TableTopics:
-    """Read a connector's naming of topics, its transformations and the operations that it skips."""
+    """Read a connector's topic naming, transformations and skipped operations from its configuration."""
     view = View(config)
     # The class of each transformation, without a suffix such as `$Value`.
     kinds = {alias: view.option(alias, "type").partition("$")[0] for alias in view.names("transforms")}
@@ -190,9 +190,9 @@ def transforms_of_topic(view: View, topic: str | None) -> list[AppliedTransform]
 
 
 def router_of(view: View, table: str) -> str | None:
-    """Return the alias of the Event Router that is known to get the rows of `schema.table` as they are.
+    """Return the alias of the Event Router that is known to receive the unmodified rows of `schema.table`.
 
-    None means that there is no such router, or that the configuration does not tell.
+    Returns None if there is no such router, or if the configuration is inconclusive.
     """
     for step in transforms_of(view, table):
         if step.alias in view.routers and step.is_certain:
@@ -203,12 +203,13 @@ def router_of(view: View, table: str) -> str | None:
 
 
 def heartbeat_bypass(config: Mapping[str, str], table: str = "") -> dict[str, str] | None:
-    """Return the settings that keep heartbeats, and the records of their `table`, from transformations.
+    """Return the settings that make heartbeats and the heartbeat `table`'s records bypass transformations.
 
-    A transformation that expects a field of the data fails the task at the first heartbeat. The result is
-    empty if no transformation can, and None if no setting is known to prevent it: a transformation takes
-    only one predicate, and that needs the names of the topics. It is also None if a converter cannot write a
-    heartbeat.
+    A transformation that expects a data field fails the task at the first heartbeat. The result is empty if
+    no transformation can fail in this way.
+
+    Returns None if a converter cannot write a heartbeat, or if no bypass can be built. A bypass requires
+    known topic names, and transformations that do not have a predicate yet.
     """
     view, topics = View(config), table_topics(config)
     if any(key.startswith(("transforms", "predicates")) for key in view.references):
@@ -267,7 +268,7 @@ def _ignores(view: View, alias: str, kind: str, topics: tuple[str, ...]) -> bool
 
 
 def _why_unknown(view: View, kinds: Mapping[str, str]) -> str:
-    """Say why the topics of the records cannot be told from the configuration; empty if they can."""
+    """Return why the topics cannot be determined from the configuration, or "" if they can."""
     for key in view.references:
         if key.startswith(_DECIDING):
             return f"only Kafka Connect can resolve {key}"

@@ -1,7 +1,7 @@
-"""The oldest and newest servers that are tested, and what each version of Debezium and Kafka Connect can do.
+"""The range of tested server versions, and the features of each Debezium and Kafka Connect version.
 
 The properties were looked up in the jars of Debezium 1.9.7, 2.5.4, 2.7.4, 3.0.8, 3.2.7 and 3.6.3. Where a
-change falls between two of these, its release is approximate. `make test-matrix` runs both floors.
+change falls between two of these, its release is approximate. `make test-matrix` tests both minimum versions.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Floor:
     connect: Version
 
     def shortfall(self, debezium: Version | None, connect: Version | None) -> str | None:
-        """Say which of the versions are below this floor, or return None. An unknown version passes."""
+        """Describe which versions are too old, or return None. An unknown version is accepted."""
         too_old = []
         if debezium is not None and debezium < self.debezium:
             too_old.append(f"Debezium {debezium}")
@@ -82,7 +82,7 @@ class Floor:
 
 @dataclass(frozen=True, slots=True)
 class KnownLoss:
-    """A way in which Debezium loses rows without an error, until version `fixed_in`."""
+    """A bug that makes Debezium lose rows without an error in versions before `fixed_in`."""
 
     fixed_in: Version
     rows: str
@@ -95,15 +95,15 @@ OLDEST_DECODING_STANDBY: Final = 16
 NEWEST_POSTGRES: Final = 19
 NEWEST_DEBEZIUM: Final = Version(3, 8)
 NEWEST_CONNECT: Final = Version(4, 4)
-# The Debezium of a connector that somebody else runs: it has every property, and it can lose rows.
+# The version assumed for an externally managed connector. It supports every property, but can lose rows.
 ASSUMED: Final = Version(3, 6)
 
-# Kafka Connect, from this version on
+# The first Kafka Connect version with each behaviour
 STOPS_CONNECTORS: Final = Version(3, 5)  # KIP-875
 CHANGES_OFFSETS: Final = Version(3, 6)  # KIP-875
 CREATES_STOPPED: Final = Version(3, 7)  # KIP-980
 
-# Debezium, from this version on
+# The first Debezium version with each behaviour
 HAS_NO_DATA_MODE: Final = Version(2, 6)  # before, that snapshot.mode is called `never`
 FAILS_WITHOUT_SLOT: Final = Version(3, 2)  # 2.7.4 and 3.0.8 create a new one instead (measured)
 COMPARES_PUBLICATION: Final = Version(3, 3)  # before, it alters a filtered publication at every start
@@ -137,7 +137,7 @@ KNOWN_LOSSES: Final = (
 
 
 def has_property(debezium: Version | None, key: str) -> bool:
-    """Return whether a Debezium version reads this property. An unknown version counts as the newest."""
+    """Return whether a Debezium version reads this property. An unknown version is treated as the newest."""
     return debezium is None or key not in PROPERTY_SINCE or debezium >= PROPERTY_SINCE[key]
 
 
@@ -147,7 +147,7 @@ def mode_without_snapshot(debezium: Version | None) -> str:
 
 
 def refuse_old_postgres(server_version: int, where: str) -> None:
-    """Raise Unsupported if a server, given by libpq's number of its version, is too old."""
+    """Raise Unsupported if PostgreSQL is too old. `server_version` is libpq's integer version number."""
     major = server_version // 10_000
     if major < OLDEST_POSTGRES:
         remedy = f"upgrade it to {OLDEST_POSTGRES} or later"
@@ -155,9 +155,9 @@ def refuse_old_postgres(server_version: int, where: str) -> None:
 
 
 def newer_than_tested(postgres: int, debezium: Version | None, connect: Version | None) -> str | None:
-    """Say which servers are of a later release than any that was tested, or return None.
+    """Describe which servers are newer than the tested releases, or return None.
 
-    An unknown version passes, and so does a patch release of a tested one.
+    Unknown versions and patch releases of a tested version are accepted.
     """
     newer = [f"PostgreSQL {postgres} (tested up to {NEWEST_POSTGRES})"] if postgres > NEWEST_POSTGRES else []
     for name, found, tested in (
@@ -173,7 +173,7 @@ def newer_than_tested(postgres: int, debezium: Version | None, connect: Version 
 
 
 def topic_prefix(config: Mapping[str, str]) -> str:
-    """Return the name under which a connector stores its offset, and with which its topics begin."""
+    """Return the connector's topic prefix, which is also the key of its stored offset."""
     return config.get("topic.prefix") or config.get("database.server.name", "")  # before Debezium 2.0
 
 

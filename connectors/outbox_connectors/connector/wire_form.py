@@ -57,7 +57,7 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     reported if it could affect the records. A connector may lack the content type and the `later_headers`,
     since no reader can rely on these in older records either. Performs no I/O.
     """
-    # A property whose value stays in Kafka Connect is missing from `config`, but may change records too.
+    # Preserved secrets exist only in Kafka Connect and are missing from `config`, but may affect records.
     view = View({**dict.fromkeys(definition.connect.unknown_properties, HIDDEN), **config})
     by_key = {
         key: _deviation(view, key, "only the worker knows its value")
@@ -142,7 +142,7 @@ def _connector(view: View, _: Definition) -> _Mismatches:
 
 
 def _converters(view: View, definition: Definition) -> _Mismatches:
-    """Report converters that do not encode the key, the value or the headers as the definition says."""
+    """Report converters that do not encode the key, the value or the headers as defined."""
     record = definition.record
     binary = definition.outbox.payload is Payload.BYTEA
 
@@ -255,7 +255,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
 
 
 def _placement_mismatches(view: View, alias: str, definition: Definition) -> _Mismatches:
-    """Report extra columns that the router `alias` does not place as the definition says."""
+    """Report extra columns that the router `alias` does not place as specified in the definition."""
     key = f"transforms.{alias}.table.fields.additional.placement"
     placed = placed_in(view, alias, "header")
     later = later_headers(definition)
@@ -272,7 +272,7 @@ def _placement_mismatches(view: View, alias: str, definition: Definition) -> _Mi
 
 
 def _topic_mismatches(view: View, alias: str, definition: Definition) -> _Mismatches:
-    """Report the router `alias` if it does not name its topics as `kafka.topic` says."""
+    """Report the router `alias` if its topic names do not follow `kafka.topic`."""
     template = topic_template(view, alias)
     if template is None:
         yield f"transforms.{alias}.route.topic.regex", "topic names follow a different rule"
@@ -303,7 +303,7 @@ def _modes(view: View, definition: Definition) -> _Mismatches:
 
 
 def _unknown(view: View, _: Definition) -> _Mismatches:
-    """Report each property that no other rule judges, unless it is known to be harmless."""
+    """Report each property that no other rule checks, unless it is known to be harmless."""
     for key in view.config:
         if key.startswith(("transforms", "predicates")) or key in _JUDGED or _is_harmless(key):
             continue

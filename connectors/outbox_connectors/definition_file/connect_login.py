@@ -1,6 +1,6 @@
-"""Choose the login for Kafka Connect, for every command.
+"""Choose the address and credentials for Kafka Connect. All commands use this module.
 
-Credentials and TLS files belong to the scheme, host and port for which the operator gave them.
+Credentials and TLS files are used only for the scheme, host and port that they were configured for.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 
 def choose(url: str | None, defined: Connect | None, environ: Mapping[str, str]) -> Connect:
-    """Return the settings for Kafka Connect at `url`, or else at the address of the definition or variable.
+    """Return the Kafka Connect settings for `url`, or else the definition's URL or $OUTBOX_CONNECT_URL.
 
-    `defined` is the definition's section, if there is a definition. Its `auth` applies if it is for the same
-    scheme, host and port. Unless that has a user or a token, those of $OUTBOX_CONNECT_URL apply, on the same
-    condition. The result's URL holds no credentials, and is empty if no address is known.
+    `defined` is the definition's `connect` section, if any. Its `auth` is used if scheme, host and port
+    match. If it has no user or token, the credentials in $OUTBOX_CONNECT_URL are used, on the same condition.
+    The returned URL contains no credentials, and is empty if no address is known.
 
     Raises UsageError for an invalid address.
     """

@@ -271,9 +271,9 @@ def _files_in(folder: Path) -> list[Path]:
 
 
 def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> None:
-    """Enter the definition's unique names in `owners`, which maps (name, server) to the file that has it.
+    """Add the definition's unique names to `owners`, which maps (name, server) to the file that uses it.
 
-    Raises DefinitionError, and enters nothing, if another file has one of the names.
+    Raises DefinitionError, without adding anything, if another file already uses one of the names.
     """
     names = list(_unique_names(definition))
     for name, server in names:

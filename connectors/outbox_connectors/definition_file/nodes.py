@@ -108,9 +108,9 @@ class Section:
     def value(self, key: str, *, required: bool = True) -> Any:
         """Return the checked and parsed value of a key, or else of its default.
 
-        A subsection gives its dataclass, any other mapping a dict, and a list a tuple. Raises DefinitionError
-        if the value is invalid, or is missing and has no default. With `required=False`, a missing text is
-        read as "" instead.
+        A subsection is returned as its dataclass, any other mapping as a dict, and a list as a tuple. Raises
+        DefinitionError if the value is invalid, or is missing and has no default. With `required=False`, a
+        missing string is returned as "" instead.
         """
         kind = self.keys[key].type
         if kind.keys:
@@ -157,7 +157,7 @@ class Section:
         return self._get(key) is not None
 
     def shown(self, key: str, value: str) -> str:
-        """Quote the value of `key` for an error message, as written: a variable's value may be a secret."""
+        """Quote the value of `key` for an error message, without expanding variables that may be secret."""
         node = self._get(key)
         return repr(node.written if isinstance(node, Scalar) else value)
 
@@ -204,7 +204,7 @@ class Section:
         return node.text
 
     def _referred_to(self, match: re.Match[str]) -> str:
-        """Return the value of the key that a default names as `<section.key>`, from the file's root."""
+        """Return the value of the key that a `<section.key>` placeholder in a default refers to."""
         *outer, key = match[1].split(".")
         return str(reduce(Section.section, outer, self._root).value(key))
 
@@ -239,7 +239,7 @@ class Section:
         return node
 
     def _properties(self, key: str) -> Iterator[tuple[str, str]]:
-        """Yield each name and text of a mapping with free keys. A boolean becomes `true` or `false`."""
+        """Yield the (name, text) pairs of a free-form mapping. Booleans become `true` or `false`."""
         for name, node in self._members(key).members.items():
             if not isinstance(node, Scalar) or node.kind is Kind.NOTHING:
                 problem = f"must be a single value, not {_kind_of(node)}"

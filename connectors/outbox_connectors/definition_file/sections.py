@@ -142,7 +142,7 @@ def _database(section: Section) -> str:
         raise section.fault("database", "is missing", "add it")
     database = str(section.value("database") or section.section("connector").value("database"))
 
-    # Sessions are opened in `database`. Whoever names another one, such as a copy, must not end up there.
+    # Sessions always connect to `database`, which would surprise a user who specified a copy of it.
     if _named_database(section.value("admin").value) not in (None, "postgres", database):
         key = "database" if section.value("database") else "connector.database"
         problem = f"names another database than postgres.{key}, which is {database}"
@@ -184,7 +184,7 @@ def with_passfile_in(folder: Path, postgres: Postgres, file_text: str) -> Postgr
 
 
 def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
-    """Build the connector's login from `postgres.connector`.
+    """Build the connector's connection settings from `postgres.connector`.
 
     A password is required unless there is a client certificate, or the connector is `adopted`.
     """
@@ -215,7 +215,7 @@ def _outbox(section: Section, adopted: bool) -> Outbox:
     if outbox.columns == OutboxColumns():
         outbox = replace(outbox, columns=None)
 
-    # The writers of somebody else's table may delete rows, and the trigger would fail their transactions.
+    # Applications may delete rows from an existing table, and the trigger would fail their transactions.
     if not section.has("rows") and (adopted or outbox.columns is not None):
         outbox = replace(outbox, rows=RowPolicy.DELETED)
 
@@ -270,7 +270,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
             raise section.key_fault("aggregates", name, "is not usable as an aggregate type", remedy)
 
         topic = template.replace(value_types.TOPIC_PLACEHOLDER, name)
-        # Kafka refuses a topic whose name equals another one's when dots are read as underscores.
+        # Kafka rejects a topic whose name differs from an existing one only in dots and underscores.
         twin = type_by_collision_key.setdefault(topic.replace(".", "_"), name)
         if twin != name and not one_topic:
             problem = f"and {twin} map to topic names that Kafka cannot tell apart"
@@ -291,7 +291,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
 def _check_sizes(section: Section, key: str, *names: str) -> None:
     """Raise DefinitionError if one of these properties in the mapping `key` is not a whole number.
 
-    The relay calculates with them. librdkafka would accept "1e6", but read it as 1.
+    The relay uses these values in calculations. librdkafka would accept "1e6", but read it as 1.
     """
     properties = section.value(key)
     for name in names:
@@ -380,7 +380,7 @@ def _amqp_url(section: Section) -> SplitResult:
 
 
 def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
-    """Raise DefinitionError unless the user, the password and the certificates make a usable login."""
+    """Raise DefinitionError unless the user, the password and the certificates are a valid combination."""
     password = rabbitmq.password.value
     if not rabbitmq.user and (password or not rabbitmq.cert_file):
         raise section.fault("url", "names no user", "write amqp://user@host, or log in with cert_file alone")

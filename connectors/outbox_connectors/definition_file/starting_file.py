@@ -22,7 +22,7 @@ _NO_TEXT = frozenset({"on", "off", "yes", "no", "y", "n", "true", "false", "null
 
 @dataclass(frozen=True, slots=True)
 class Addresses:
-    """Where a new definition looks for the servers if the environment names none."""
+    """The default server addresses in a new definition file. Environment variables override them."""
 
     admin: str = ""  # a libpq connection string
     connector_host: str = "localhost"  # PostgreSQL's, as Kafka Connect sees it

@@ -9,7 +9,7 @@ pipeline: <pipeline>          # slot, publication, connector and topic prefix ar
 
 postgres:
   # A libpq connection string of a role that may create roles, tables, publications and slots.
-  # Empty: libpq's own PGHOST, PGUSER, PGPASSFILE and so on.
+  # If empty, libpq uses PGHOST, PGUSER, PGPASSFILE and so on.
   admin: ${OUTBOX_PG_ADMIN:-<admin>}
 
   connector:                  # how Kafka Connect reaches the same database, seen from its worker
@@ -18,12 +18,12 @@ postgres:
     database: <database>
     user: <pipeline>_cdc      # created with LOGIN and REPLICATION, which can read all data of the server
     password: ${env:OUTBOX_CDC_PASSWORD}            # read by the Connect worker, each time it starts a task
-    role_password: ${OUTBOX_CDC_PASSWORD:-}         # apply sets or replaces it; empty: left as it is
-    sslmode: prefer           # in production verify-full, with ssl.sslrootcert
+    role_password: ${OUTBOX_CDC_PASSWORD:-}         # apply sets this password; if empty, it is unchanged
+    sslmode: prefer           # in production, use verify-full, with ssl.sslrootcert
 
 outbox:
-  table: public.outbox        # safer: a schema in which nobody else may create objects, as in outbox.outbox
-  writers: []                 # roles of your services: each gets INSERT; they must exist
+  table: public.outbox        # safer in a schema where others cannot create objects, such as outbox.outbox
+  writers: []                 # existing roles of your services; each is granted INSERT
   payload: jsonb              # or bytea, for Avro, Protobuf and other binary payloads
   partition: none             # or daily: old rows are then removed with DROP TABLE, not DELETE
   rows: kept                  # or deleted, if your application deletes rows: a loss can then go unnoticed
@@ -45,9 +45,9 @@ connect:
   managed_by: outboxctl       # operator for Strimzi; external for MSK Connect, Confluent Cloud, Debezium Server
 
 watch:
-  heartbeat_interval: 10s     # of `outboxctl watch`; with `off`, the connector sends them
-  roles: []                   # a role named here is created with what `watch` and `status` need
+  heartbeat_interval: 10s     # how often `outboxctl watch` sends heartbeats; with `off`, the connector sends them
+  roles: []                   # roles to create, with the privileges for `watch` and `status`
   warn: {seconds_left: 4h}    # time left until the slot is invalidated or the disk is full
   critical: {seconds_left: 1h}
-  disk: {size: unknown}       # of the server's disk, such as 200GB: gives the time until it is full
+  disk: {size: unknown}       # such as 200GB; used to forecast when the server's disk will be full
   groups: []                  # consumer groups to watch

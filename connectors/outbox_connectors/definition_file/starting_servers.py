@@ -19,7 +19,7 @@ from outbox_connectors.shared.text import shell
 COMPOSE_FILE: Final = "compose.yaml"
 PRIVATE_FOLDER: Final = ".outbox"
 
-# Not the servers' usual ports, which a developer's own servers may have taken.
+# The servers' default ports are avoided, because a developer's own servers may be using them.
 _PORTS: Final = {"postgres": 17432, "kafka": 17092, "connect": 17083}
 
 ADDRESSES: Final = starting_file.Addresses(
@@ -47,9 +47,9 @@ def new_files(pipeline: str, database: str) -> dict[str, str]:
 
 
 def find_missing_files(folder: Path) -> dict[str, str] | None:
-    """Return the files that a checkout lacks because git ignores them, as `new_files` does.
+    """Return the git-ignored files that a fresh checkout lacks, in the same form as `new_files`.
 
-    The database and the ports are those of its Compose file, which the team may have changed. The result is
+    The database name and the ports are read from the Compose file, which may have been edited. The result is
     empty if the private folder exists, and None if `folder` has no Compose file that `init` wrote.
     """
     try:
@@ -67,7 +67,7 @@ def find_missing_files(folder: Path) -> dict[str, str] | None:
 
 
 def _published_port(service: Mapping[str, Any]) -> int | None:
-    """Return the first port of a service on this machine, if it is written as a number."""
+    """Return a service's first published port, if it is written as a number."""
     if "ports" not in service:
         return None
     mapping = re.search(r"(\d+):\d+$", str(service["ports"][0]))
@@ -109,7 +109,7 @@ def _compose_text(pipeline: str, database: str) -> str:
 
 
 def refuse_existing(folder: Path) -> None:
-    """Raise UsageError if `folder` has a Compose file, or the passwords of an earlier one."""
+    """Raise UsageError if `folder` has a Compose file, or the password folder from an earlier run."""
     for name in (COMPOSE_FILE, *_OTHER_COMPOSE_FILES, PRIVATE_FOLDER):
         if os.path.lexists(folder / name):
             raise UsageError(
@@ -118,7 +118,7 @@ def refuse_existing(folder: Path) -> None:
 
 
 def write(folder: Path, contents: Mapping[str, str]) -> None:
-    """Create files by their relative paths. Only this user can read the passwords. Raises UsageError."""
+    """Write `contents`, keyed by relative path. Only the owner can read the passwords. Raises UsageError."""
     private = folder / PRIVATE_FOLDER
     try:
         private.mkdir(mode=0o700)

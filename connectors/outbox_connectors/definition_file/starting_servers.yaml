@@ -6,8 +6,8 @@
 #   docker compose down              stops them; --volumes also deletes their data
 #
 # Git ignores the passwords in .outbox. In a new checkout, `outboxctl init <pipeline> --compose` writes them.
-# Not for production: Kafka and Connect have no login, so every port is open to this machine only.
-# Needs Docker 25 and Compose 2.24, or later ones.
+# Not for production: Kafka and Connect have no authentication, so all ports are bound to localhost.
+# Requires Docker 25 or later, and Compose 2.24 or later.
 
 x-server: &server
   cap_drop: [ALL]
@@ -21,7 +21,7 @@ x-server: &server
 x-health: &health
   interval: 10s
   timeout: 5s
-  start_period: 10m  # for a busy machine; the first answer ends the wait
+  start_period: 10m  # for a busy machine; ends at the first successful check
   start_interval: 1s
 
 services:
@@ -118,7 +118,7 @@ services:
       test: [CMD, curl, --noproxy, localhost, --fail, --silent, --output, /dev/null, "http://localhost:8083/health"]
 
 configs:
-  # The connector's role has REPLICATION, which can read all data: it gets one database only.
+  # The connector's role has REPLICATION, which can read all data, so it is restricted to one database.
   pg_hba:
     content: |
       local all all trust
@@ -135,7 +135,7 @@ configs:
       SELECT 'ALTER SYSTEM SET output_plugin_libraries = pgoutput'
         FROM pg_settings WHERE name = 'output_plugin_libraries' \gexec
 
-# PostgreSQL keeps the passwords with which its volume was created, so each `outboxctl init` names new volumes.
+# PostgreSQL keeps the passwords with which its volume was created, so `outboxctl init` uses new volume names.
 volumes:
   postgres-<volume_suffix>:
   kafka-<volume_suffix>:

@@ -1,6 +1,7 @@
 """Validate events before they reach the database, and format JSON as PostgreSQL's jsonb does.
 
-`validate` rejects the events that could not be delivered, or whose payload its own class would not read back.
+`validate` rejects an event if it could not be delivered, or if its payload could not be decoded back into the
+payload's class.
 The limits are defined in the module `record`. The outbox table enforces the same limits with CHECK
 constraints, for applications that insert rows without this library.
 """
@@ -163,7 +164,7 @@ def _check_aggregate_type(value: object) -> None:
 def _check_text(name: str, value: object, limit: int, *, empty: bool = False) -> None:
     """Raise EventError unless `value` is a string that PostgreSQL can store, of at most `limit` bytes.
 
-    An empty string is refused unless `empty` is true.
+    An empty string is rejected unless `empty` is true.
     """
     if not isinstance(value, str):
         raise InvalidField(f"{name} must be str, not {type(value).__name__}")
@@ -330,7 +331,7 @@ def _number(value: Decimal) -> str:
 def record_of(event: OutboxEvent, topic: str, payload: Payload | None = None) -> Record:
     """Build the record that an event becomes once its row is committed. Raises EventError.
 
-    Of the header columns, it has those that the event names.
+    Only the header columns that are set in the event are included.
     `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.
     """
     encoded = encode(event, payload)

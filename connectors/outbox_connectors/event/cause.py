@@ -1,4 +1,4 @@
-"""The event that is being handled, which is the cause of the events that its handler writes."""
+"""Track the event that is being handled, so that events written by its handler can record their cause."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from outbox_connectors.shared.clients.record_headers import Headers, header_valu
 
 
 class HandledEvent(Protocol):
-    """The part of a consumer's event that a writer reads."""
+    """The attributes of a consumed event that are needed to write a follow-up event."""
 
     @property
     def id(self) -> UUID: ...
@@ -23,20 +23,20 @@ class HandledEvent(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """What an event inherits from the event whose handler writes it."""
+    """The ids that a new event inherits from the event that is being handled."""
 
     correlation_id: str
     causation_id: str
 
 
-# Set in the context of an attempt, so it ends with the attempt. It is None for a batch handler.
+# Set only for the duration of an attempt. It is None in a batch handler.
 handled_event: ContextVar[HandledEvent | None] = ContextVar("handled_event", default=None)
 
 
 def current_cause() -> Cause | None:
-    """Return what an event that is written now inherits, or None outside the handler of one event.
+    """Return the ids that a new event inherits, or None outside a handler of single events.
 
-    If the handled event has no correlation id that a column can hold, its own id begins the chain.
+    If the handled event has no valid correlation id, its own id is used as the correlation id.
     """
     event = handled_event.get()
     if event is None:

@@ -1,7 +1,7 @@
 """Turn instances of dataclasses, pydantic models and msgspec structs into JSON, and back.
 
-pydantic and msgspec are recognised by the attributes that they give their classes, and do their own work.
-Dataclasses get the same form as theirs: Decimal, UUID, date, time and datetime are strings.
+pydantic and msgspec classes are recognised by their attributes, and are converted by their own library.
+Dataclasses are encoded in the same way: Decimal, UUID, date, time and datetime become strings.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _SHOWN_ERRORS: Final = 5
 
 
 class InvalidPayload(ValueError):
-    """A payload that does not fit its class. The message names the field, and not its value."""
+    """A payload does not match its class. The message identifies the field, but omits its value."""
 
 
 def is_payload_class(cls: object) -> bool:
@@ -62,7 +62,7 @@ def _is_foreign(cls: type) -> bool:
 
 
 def to_json(value: object) -> str:
-    """Encode a payload. Raises TypeError or ValueError for what has no JSON form."""
+    """Encode a payload. Raises TypeError or ValueError if it cannot be represented as JSON."""
     return _foreign_json(value) if _is_foreign(type(value)) else _encode(value)
 
 
@@ -96,7 +96,7 @@ _encode: Final[Callable[[object], str]] = json.JSONEncoder(
 
 
 def is_encoded(value: object) -> bool:
-    """Return whether a value is a string that holds a JSON object or array: it would be encoded twice."""
+    """Return whether a value is a string with a JSON object or array, which would be encoded twice."""
     if not isinstance(value, str) or not value.lstrip().startswith(("{", "[")):
         return False
     try:
@@ -108,9 +108,9 @@ def is_encoded(value: object) -> bool:
 
 @cache
 def reader_of(cls: type) -> Callable[[str | bytes], Any]:
-    """Return a function that makes an instance of a payload class from JSON, or raises InvalidPayload.
+    """Return a function that decodes JSON into an instance of a payload class, or raises InvalidPayload.
 
-    A dataclass ignores members that it does not know, so that writers can add some. Raises UsageError if a
+    For a dataclass, unknown JSON members are ignored, so that writers can add fields. Raises UsageError if a
     field of a dataclass has a type that cannot be read from JSON.
     """
     if _is_foreign(cls):
@@ -129,7 +129,7 @@ def reader_of(cls: type) -> Callable[[str | bytes], Any]:
 
 
 def check_round_trip(value: object, text: str) -> None:
-    """Raise InvalidPayload unless the class of `value` reads `text`, its JSON, as the same value.
+    """Raise InvalidPayload unless decoding `text`, the JSON of `value`, gives the same value again.
 
     Nothing is checked for a plain value, or for a dataclass with a field that cannot be read from JSON.
     """
@@ -147,7 +147,7 @@ def _own_reader(cls: type) -> Callable[[str], Any] | None:
 
 
 def _first_changed_path(sent: Any, read_back: Any, path: str) -> str | None:
-    """Return the path of the first value that differs by more than its type, as a UUID and its text do."""
+    """Return the path of the first value that differs. A mere change of type (UUID to str) is ignored."""
     if is_payload_class(type(sent)) and is_payload_class(type(read_back)):
         pairs = [
             (getattr(sent, name, None), getattr(read_back, name, None), f"{path}.{name}")
@@ -197,7 +197,7 @@ def _read_foreign(cls: Any, text: str | bytes, path: str = "$") -> Any:
 
 
 def _converter(hint: Any, field: str, known: dict[type, _Convert]) -> _Convert:
-    """Build the converter of a type. `known` holds those of dataclasses, which may contain themselves."""
+    """Build the converter for a type. `known` caches dataclass converters, to allow recursive types."""
     origin = typing.get_origin(hint) or hint
     arguments = typing.get_args(hint)
     if isinstance(hint, typing.NewType) or hasattr(hint, "__value__"):  # or an alias of a `type` statement
@@ -255,7 +255,7 @@ def _simple(hint: Any) -> _Convert | None:
 
 
 def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
-    """Build the converter of a dataclass, and enter it in `known`."""
+    """Build the converter of a dataclass, and add it to `known`."""
     fields: dict[str, _Convert] = {}
     given = [field for field in dataclasses.fields(cls) if field.init]
     required = [

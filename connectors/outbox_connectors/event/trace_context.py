@@ -7,7 +7,7 @@ import sys
 
 def current_traceparent() -> str | None:
     """Return the current span as a W3C `traceparent`, or None if the application has no span."""
-    # By attribute, because another thread may be importing the module.
+    # Use getattr, because another thread may still be importing the module.
     current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
     if current_span is None or not (span := current_span().get_span_context()).is_valid:
         return None

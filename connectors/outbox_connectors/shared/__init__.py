@@ -1,1 +1,1 @@
-"""Code that the pipeline and the consumers both use. It is internal, and no part of the contract."""
+"""Internal code that the pipeline and the consumers share. It is not part of the contract."""

@@ -1,4 +1,4 @@
-"""What is wrong with a Kafka client's properties, its connection or its ACLs, in one line with a remedy."""
+"""Diagnose problems with a Kafka client's properties, connection or ACLs, as one-line errors."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ _CONNECTION: Final = re.compile(
 def failed_connection(reasons: Sequence[KafkaError], where: str, *, setting: str) -> Unreachable:
     """Build an Unreachable or LoginFailed error from the errors that a client has reported, oldest first.
 
-    `where` ends with the client's bootstrap.servers. `setting` names the place where the user has written the
-    client's properties, for the remedy.
+    `where` ends with the client's bootstrap.servers. `setting` is where the user configured the client's
+    properties, and is used in the remedy.
     """
     if not reasons:
         return Unreachable("Kafka does not answer", where=where, remedy=_SILENCE.format(setting))

@@ -1,4 +1,4 @@
-"""Compose, without a server, one statement for a migration that creates only what is missing."""
+"""Build a single migration statement that creates only the missing objects. Needs no server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def when(condition: str, text: str) -> str:
 def when_missing(relation: sql.Identifier, text: str) -> str:
     """Return a part that runs the statements in `text` only if a relation does not exist.
 
-    IF NOT EXISTS is not enough: PostgreSQL takes its locks before it looks.
+    IF NOT EXISTS is not enough, because PostgreSQL takes its locks before it checks for existence.
     """
     return when(f"to_regclass({name_literal(relation)}) IS NULL", text)
 

@@ -1,7 +1,7 @@
--- The frame of a migration's script.
+-- Wrappers for the statements of a migration script.
 
 -- name: migration_of_live_table
--- Change a table that is in use if a condition holds. Writers queue behind this for at most a second, or it fails.
+-- Change a table that is in use if a condition holds. Fails if it has to wait more than a second for a lock.
 DO $change$
 DECLARE
     former_timeout text := current_setting('lock_timeout');
@@ -14,7 +14,7 @@ BEGIN
 END $change$
 
 -- name: migration_of_tables
--- Create what is missing of these tables. If another role owns them, that role keeps them up to date with outboxctl.
+-- Create the missing parts of these tables. If another role owns them, that role must update them with outboxctl.
 DO $migration$ BEGIN
 IF EXISTS (SELECT FROM pg_class WHERE oid = to_regclass({name}) AND NOT pg_has_role(relowner, 'USAGE')) THEN
     RAISE NOTICE 'table % belongs to another role and is left as it is', {name};

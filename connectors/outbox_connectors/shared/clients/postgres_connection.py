@@ -1,4 +1,4 @@
-"""Connect to PostgreSQL: TCP keepalives, the detection of a pooler, and one line for a failed connection."""
+"""Helpers for PostgreSQL connections: TCP keepalives, pooler detection and one-line connection errors."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ KEEPALIVE: Final = {
 
 
 class TlsCheckFailed(Unreachable):
-    """The server has not proved its identity, or lacks the protection that the login requires."""
+    """The server's identity could not be verified, or it lacks the protection that the client requires."""
 
 
 def kept_alive(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -154,9 +154,9 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
     """Build a one-line Unreachable error from libpq's message about a failed connection.
 
-    A refused login gives the subclass TlsCheckFailed, LoginFailed or AccessDenied. `dsn` and `database` are
-    the names of the settings that the remedy tells the user to correct, not their values. `otherwise` is the
-    remedy for a message that is not recognised.
+    A rejected login returns the subclass TlsCheckFailed, LoginFailed or AccessDenied. `dsn` and `database`
+    are the names, not the values, of the settings that the remedy refers to. `otherwise` is the remedy for a
+    message that is not recognised.
     """
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())
     problem = _UNRESOLVED.sub(r"the host's name cannot be resolved: \1", "; ".join(lines))

@@ -50,7 +50,7 @@ def give_up_headers(message: Carrier) -> None:
     """Mark a record's headers as unreadable, so that reading them again cannot crash the process.
 
     Call this after reading the headers has failed because a header name is not UTF-8 (see HEADER_ERRORS).
-    Otherwise, confluent-kafka 2.16.1 would answer the next read with a list that contains NULL pointers, and
+    Otherwise, confluent-kafka 2.16.1 would next return a list that contains NULL pointers, and
     using that list causes a segmentation fault.
     """
     message.set_headers(_UNREADABLE)

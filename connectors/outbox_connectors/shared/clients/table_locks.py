@@ -22,9 +22,9 @@ from outbox_connectors.shared.clients import statements
 
 T = TypeVar("T")
 
-# Below PostgreSQL's default deadlock_timeout (1 s), so that in a deadlock we give way, not the application.
+# Below PostgreSQL's default deadlock_timeout (1 s), so that a deadlock aborts us, not the application.
 WAIT_SECONDS: Final = 0.8
-# Above it: autovacuum is cancelled only for a session that has waited that long (PostgreSQL, proc.c).
+# Above deadlock_timeout, because only such a wait cancels an autovacuum (PostgreSQL, proc.c).
 WAIT_FOR_VACUUM_SECONDS: Final = 1.2
 FIRST_PAUSE_SECONDS: Final = 1.0
 LONGEST_PAUSE_SECONDS: Final = 4.0
@@ -66,8 +66,8 @@ def run(
 
     After a lock time-out or a deadlock the transaction is rolled back, and `work` is called again after a
     pause of one to four seconds. It must therefore be repeatable. `conn` must be in autocommit mode, outside
-    a transaction. `tables` are those that `work` locks; they serve to name the transaction that is in the
-    way, once through `on_progress` and in the error.
+    a transaction. `tables` are the tables that `work` locks. They are used to identify the blocking
+    transaction, which is reported once through `on_progress`, and in the error.
 
     Raises TableBusy after PATIENCE_SECONDS. Other errors of `work` pass through.
     """

@@ -1,8 +1,8 @@
 """Find our tables from within a handler, whatever `search_path` it has set.
 
-A consumer reads at its start in which schema each table name is found. During an attempt, a name without a
-schema keeps that meaning. Otherwise a tenant's schema would hide the table, or offer one of the same name
-that no worker reads.
+At startup, a consumer looks up the schema of each table. During an attempt, unqualified table names resolve
+to these schemas. Otherwise, a handler that selects a tenant's schema would not find the table, or would find
+one with the same name that no worker reads.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Bring a table that an earlier release created up to date. Outbox and inbox both use this module.
 
 The CREATE TABLE statement is the only description of a table. The columns that an existing table may lack
-stand at its end, one on each line, below the comment in `MARKER`. An upgrade adds those that are missing.
+are listed last, one per line, below the comment in `MARKER`. An upgrade adds those that are missing.
 
 To change one of our tables, add a line below that comment. The column must be nullable or have a constant
 default, so that adding it rewrites no rows and the previous release can still write to the table.

@@ -1,4 +1,4 @@
-"""Where a partition begins and ends."""
+"""Read the first and last offsets of a Kafka partition."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
-# A broker lists a new partition a moment before it leads it, and librdkafka does not ask again.
+# A new partition is listed shortly before it has a leader, and librdkafka does not retry.
 _NO_LEADER_YET: Final = (
     KafkaError.NOT_LEADER_FOR_PARTITION,
     KafkaError.LEADER_NOT_AVAILABLE,
@@ -19,9 +19,9 @@ _PAUSE_SECONDS: Final = 0.05
 def fetch_watermarks(
     consumer: Consumer, topic: str, partition: int, timeout_seconds: float
 ) -> tuple[int, int]:
-    """Ask the partition's leader for its first offset and its end; wait for a leader if there is none.
+    """Return a partition's low and high watermarks, waiting for a leader if it has none.
 
-    Raises KafkaException, also when the time is up.
+    Raises KafkaException on an error or a timeout.
     """
     deadline = time.monotonic() + timeout_seconds
     while True:

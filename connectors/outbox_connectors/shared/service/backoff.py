@@ -35,7 +35,7 @@ def pace_attempts(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
-    """Yield at once, and again after each pause. Ends after the first attempt that ends past `seconds`."""
+    """Yield immediately, and again after each pause. Stop when an attempt finishes after `seconds`."""
     deadline = clock() + seconds
     for pause in pauses if isinstance(pauses, Iterable) else itertools.repeat(pauses):
         yield

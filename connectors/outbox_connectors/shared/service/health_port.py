@@ -1,4 +1,4 @@
-"""Health and metrics of one process on an HTTP port: `/health` (also as `/healthz`), `/livez`, `/metrics`."""
+"""Serve a process's health and metrics over HTTP: `/health` (or `/healthz`), `/livez` and `/metrics`."""
 
 from __future__ import annotations
 

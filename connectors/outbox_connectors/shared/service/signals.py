@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 
 from outbox_connectors.errors import UsageError
 
-# Windows has none, but imports this module with any project that defines a consumer.
+# Windows lacks these signals, but any project that defines a consumer imports this module.
 HAS_POSIX_SIGNALS: Final = hasattr(signal, "SIGHUP")
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP) if HAS_POSIX_SIGNALS else ()
 WAKE_SECONDS: Final = 1.0  # the longest that the main thread should sleep at a time: see Stopping
@@ -24,7 +24,7 @@ _REPEAT_SECONDS: Final = 0.001
 
 
 def require_posix(program: str) -> None:
-    """Raise UsageError on Windows. `program` is what the message says cannot run there."""
+    """Raise UsageError on Windows. `program` is the name to show in the message."""
     if not HAS_POSIX_SIGNALS:
         raise UsageError(f"{program} cannot run on Windows", remedy="use WSL 2 or a Linux container")
 
@@ -90,8 +90,8 @@ def trace_crashes() -> None:
 class Interruption:
     """Records a Ctrl-C, even if another exception replaces its KeyboardInterrupt.
 
-    If it interrupts a query, the clean-up that follows may fail with "another command is already in
-    progress". So the command line checks for the signal itself before it prints an error.
+    If Ctrl-C interrupts a query, the cleanup may fail with "another command is already in progress". The
+    command line therefore checks for the signal before it prints an error.
     """
 
     def __init__(self) -> None:

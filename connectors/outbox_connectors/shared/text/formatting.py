@@ -54,6 +54,6 @@ def span(earliest: float | None, expected: float | None) -> str:
 
 
 class RunningTotal(str):
-    """A line of progress that the next one of its kind replaces, such as the number of rows sent so far."""
+    """A progress line that replaces the previous one, such as the number of rows sent so far."""
 
     __slots__ = ()

@@ -1,4 +1,4 @@
-"""Build the commands that messages suggest. This is the only way to put a value into one."""
+"""Build the shell commands that messages suggest. Always use this module to insert values into them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from typing import Final, LiteralString
 
 _PLACE: Final = "{}"
-# Our program where it begins a command, but not within quotes, a path or a setting.
+# Matches `outboxctl` at the start of a command, but not within quotes, a path or a setting.
 _PROGRAM: Final = r"(?<![^\s`(])(?<!managed_by: )outboxctl(?= (?!itself)[a-z-]|$)"
 _invocations: Final[list[str]] = []  # for all threads, and for the processes that are forked
 
 
 @dataclass(frozen=True, slots=True)
 class ShellVariable:
-    """A value that the user must put into a variable first. Without it, the shell stops and shows `hint`.
+    """A shell variable that the user must set first. If it is unset, the shell stops and prints `hint`.
 
     `prefix` and `suffix` become part of the same argument.
     """
@@ -68,7 +68,7 @@ def invoked_as(program: str) -> Iterator[None]:
 
 
 def as_invoked(message: str) -> str:
-    """Return a message whose outboxctl commands are written as its reader has to run them."""
+    """Rewrite the outboxctl commands in a message to match how the program was invoked."""
     if not _invocations:
         return message
     program = _invocations[-1]

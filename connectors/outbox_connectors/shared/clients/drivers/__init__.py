@@ -1,7 +1,7 @@
 """Run our statements in the application's own transaction, whatever driver or ORM holds it.
 
-Each driver has one adapter module, which is imported when its connection is first seen. An adapter has
-`join(held)`, `join_async(held)` or both. That of an ORM also has `vendor_of(held)`.
+Each driver has one adapter module, which is imported on first use. An adapter provides `join(held)`,
+`join_async(held)` or both. An adapter for an ORM also provides `vendor_of(held)`.
 """
 
 from __future__ import annotations
@@ -88,14 +88,15 @@ def join_transaction(
 ) -> UserTransaction:
     """Return the transaction of a connection or session, after flushing the ORM's pending changes.
 
-    The result is valid until that transaction ends. `caller`, such as "claim()", is named in errors. Raises
-    UsageError if `held` is of another kind, asynchronous, closed, not on PostgreSQL or, unless
-    `allow_autocommit` is set, in autocommit mode outside a transaction. With `expect_commit`, a SQLAlchemy
-    session logs a warning if it is closed with neither a commit nor a rollback. With `allow_sqlite`, an ORM
-    on SQLite is accepted too, but none of our statements can be executed there.
+    The result is valid until that transaction ends. `caller`, such as "claim()", is used in error messages.
 
-    A SQLAlchemy session whose transaction has not begun is refused too, even with `allow_autocommit`.
-    Where only the transaction of Django's TestCase prevents a refusal, it gives a MissingAtomicWarning.
+    Raises UsageError if `held` is unsupported, asynchronous, closed or not connected to PostgreSQL, or is a
+    SQLAlchemy session that has not begun a transaction. Unless `allow_autocommit` is set, it also raises in
+    autocommit mode outside a transaction. If only the transaction of Django's TestCase prevents that error, a
+    MissingAtomicWarning is issued.
+
+    With `expect_commit`, a SQLAlchemy session logs a warning if it is closed without a commit or rollback.
+    With `allow_sqlite`, an ORM on SQLite is accepted too, but our statements cannot be executed there.
     """
     kind = _kind_of(held, caller, asynchronous=False)
     try:
@@ -157,9 +158,9 @@ def _check_vendor(held: object, allow_sqlite: bool) -> None:
 
 
 def must_be_awaited(function: F) -> F:
-    """Keep a SQLAlchemy session or a handler from committing while a call of this function is not awaited.
+    """Prevent a SQLAlchemy session or a handler from committing if a call of this function was not awaited.
 
-    The drivers have no hook before a commit. There, Python's warning "was never awaited" is all.
+    Plain drivers have no pre-commit hook, so their users only get Python's "was never awaited" warning.
     """
 
     @wraps(function)
@@ -173,7 +174,7 @@ def must_be_awaited(function: F) -> F:
                 held.expect_await(coroutine)
         return coroutine
 
-    # It remains a coroutine function for those who ask, such as unittest.mock.
+    # Mark the wrapper as a coroutine function, for tools that check this, such as unittest.mock.
     if mark := getattr(inspect, "markcoroutinefunction", None):  # Python 3.12 and later
         return cast(F, mark(call))
     marked: Any = call
@@ -188,7 +189,7 @@ def _adapter(name: str) -> Any:
 
 @lru_cache
 def _known(cls: type) -> _Kind | None:
-    """Return the kind of a class or of its nearest known base class, or None if no adapter takes it."""
+    """Return the kind of a class or of its nearest known base class, or None if it has no adapter."""
     names = (f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
     return next((_KINDS[name] for name in names if name in _KINDS), None)
 
@@ -196,8 +197,8 @@ def _known(cls: type) -> _Kind | None:
 def _kind_of(held: object, caller: str, *, asynchronous: bool) -> _Kind:
     """Return the kind of a connection or session.
 
-    `asynchronous` says whether the caller needs an asynchronous or a blocking one. Raises UsageError if
-    `held` is of the other sort, or if no adapter takes it.
+    `asynchronous` specifies whether the caller needs an asynchronous or a blocking connection. Raises
+    UsageError if `held` does not match, or has no adapter.
     """
     cls: type = held.__class__  # not type(): the proxies of tracing libraries show what they wrap here
     kind = _known(cls)

@@ -1,4 +1,4 @@
-"""The adapter of asyncpg. Statements are prepared and cached as the connection does with all others."""
+"""The asyncpg adapter. Our statements are prepared and cached like any others on the connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The adapter of Django. Statements go through Django's cursor, so it logs them and raises its own errors."""
+"""The Django adapter. Statements use Django's cursor, so Django logs them and raises its own errors."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def join(held: BaseDatabaseWrapper) -> DjangoAdapter:
 
 
 def warn_of_missing_atomic(held: BaseDatabaseWrapper, caller: str) -> None:
-    """Give a MissingAtomicWarning if only a TestCase keeps the connection out of autocommit mode."""
+    """Issue a MissingAtomicWarning if only a TestCase keeps the connection out of autocommit mode."""
     if held.settings_dict["AUTOCOMMIT"] and _is_in_block_of_test_case(held):
         warnings.warn(
             f"{caller}: only the test's own transaction is open, and without it this call is refused; "

@@ -1,8 +1,8 @@
-"""What every driver's adapter offers, and how work is written once for all drivers.
+"""The interface of the driver adapters, and helpers for writing driver-independent database code.
 
-Statements have `%(name)s` or `%(name)b` placeholders, and cast arrays and whatever has no evident type. JSON
-is sent as text and cast by the server, so that an application's own JSON codecs never see it. `%(name)t` is a
-value that the server converts to whatever type its column has.
+Statements use `%(name)s` or `%(name)b` placeholders, and must cast arrays and values of ambiguous type. JSON
+is sent as text and cast by the server, which bypasses the application's JSON codecs. With `%(name)t`, the
+server converts the value to the type of its column.
 
 Values are None, str, numbers, bytes, datetime, UUID, lists of these, and PackedIds.
 """
@@ -23,7 +23,7 @@ from outbox_connectors.errors import UsageError
 T = TypeVar("T")
 Values: TypeAlias = Mapping[str, object]
 Rows: TypeAlias = list[tuple[Any, ...]]
-# Work without I/O: it yields a statement with its values, and is sent the rows or thrown the error.
+# A generator without I/O. It yields (statement, values), and receives the rows or the error in return.
 Steps: TypeAlias = Generator[tuple[str | bytes, Values], Rows, T]
 
 
@@ -48,7 +48,7 @@ AsyncConnectionOrSession: TypeAlias = _CommitsAsynchronously | _AsyncpgConnectio
 
 
 class Joined(Protocol):
-    """What is known about the application's transaction without a statement. Django may connect for it."""
+    """Properties of the application's transaction that need no query. Django may connect to read them."""
 
     @property
     def autocommit(self) -> bool:
@@ -62,13 +62,13 @@ class Joined(Protocol):
 class UserTransaction(Joined, Protocol):
     """The application's transaction.
 
-    It is never ended here. Outside autocommit mode, the driver may begin it with our first statement.
+    We never commit or roll it back. Outside autocommit mode, our first statement may start it.
     """
 
     def execute(self, statement: str | bytes, values: Values) -> Rows:
         """Execute a statement and return its rows, if any. Errors are those of the driver or ORM.
 
-        Of results, text, numbers and bytea (as bytes) are the same on every driver.
+        Text, numbers and bytea (as bytes) are returned in the same form on every driver.
         """
 
 
@@ -116,7 +116,7 @@ async def run_async(transaction: _Executing, steps: Steps[T]) -> T:
 
 
 def sqlstate_of(error: BaseException) -> str | None:
-    """Return PostgreSQL's code of any driver's error, also from inside an ORM's; None for other errors."""
+    """Return the SQLSTATE of a driver's error, even if an ORM has wrapped it, or None for other errors."""
     for candidate in (error, getattr(error, "orig", None), error.__cause__):
         if isinstance(
             code := getattr(candidate, "sqlstate", None) or getattr(candidate, "pgcode", None), str
@@ -156,7 +156,7 @@ class PackedIds(bytes):
         return cls(head + _SIXTEEN + _SIXTEEN.join(ids)) if ids else cls(struct.pack("!iii", 0, 0, _UUID_OID))
 
     def texts(self) -> list[str]:
-        """Return each id as 32 hexadecimal digits, which PostgreSQL and every driver take for a uuid."""
+        """Return each id as 32 hexadecimal digits, which PostgreSQL and every driver accept as a uuid."""
         return [self[at : at + 16].hex() for at in range(24, len(self), 20)]
 
 
@@ -168,9 +168,9 @@ def pyformat(statement: str | bytes, values: Values) -> tuple[str, dict[str, Any
 def numbered(statement: str | bytes, values: Values) -> tuple[str, tuple[Any, ...]]:
     """Return the statement with `$1` placeholders, and its values in their order.
 
-    asyncpg cannot send a value without knowing its type, so those of `%(name)t` become quoted literals.
-    Arrays are sent as text: for their types asyncpg asks the catalogs once per connection, with a named
-    prepared statement that would stay behind in a session of PgBouncer.
+    asyncpg cannot send a value without knowing its type, so `%(name)t` values become quoted literals. Arrays
+    are sent as text. Otherwise, asyncpg would look up their types once per connection, with a named prepared
+    statement that would be left behind in a PgBouncer session.
     """
     plain = {name: _plain(value) for name, value in values.items()}
     arrays = tuple([name for name, value in plain.items() if isinstance(value, list)])
@@ -200,7 +200,7 @@ def _plain(value: object) -> object:
         return value.texts()
     if isinstance(value, list):
         return [str(item) if isinstance(item, UUID) else item for item in value]
-    return str(value) if isinstance(value, UUID) else value  # psycopg2 knows UUID only once it is told
+    return str(value) if isinstance(value, UUID) else value  # psycopg2 needs register_uuid() for UUIDs
 
 
 def _text(statement: str | bytes) -> str:

@@ -1,4 +1,4 @@
-"""The adapter of psycopg2. It uses the plain cursor, whatever factory the connection has."""
+"""The psycopg2 adapter. It uses the plain cursor, regardless of the connection's cursor factory."""
 
 from __future__ import annotations
 

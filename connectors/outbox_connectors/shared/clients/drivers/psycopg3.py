@@ -1,4 +1,4 @@
-"""The adapter of psycopg 3. It uses psycopg's own cursors, whatever factories the connection has."""
+"""The psycopg 3 adapter. It uses the standard cursors, regardless of the connection's factories."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""The adapter of SQLAlchemy 2, on psycopg, psycopg2 or asyncpg.
+"""The adapter for SQLAlchemy 2 on psycopg, psycopg2 or asyncpg.
 
-Statements go through SQLAlchemy's connection, so it begins the transaction, logs them, prepares them as it
-was told to for PgBouncer, and raises its own errors.
+Statements use SQLAlchemy's connection. SQLAlchemy therefore starts the transaction, logs the statements,
+applies its prepared statement settings for PgBouncer, and raises its own errors.
 
-Our listeners are added to single sessions, not to the class: SQLAlchemy fails if a list of listeners changes
-while it calls them, and this module is first imported wherever an application first writes an event.
+Our listeners are added to individual sessions, not to the class. SQLAlchemy fails if a list of listeners
+changes while it is calling them, and this module is imported wherever an application first writes an event.
 """
 
 from __future__ import annotations
@@ -72,14 +72,14 @@ class _Blocking:
     def execute(self, statement: str | bytes, values: Values) -> Rows:
         form = numbered if self._on_asyncpg else pyformat
         text, sent = form(statement, values)
-        # One row of values. Alone, a tuple that begins with a list would be taken for many rows.
+        # Wrap the row in a list. Otherwise, a tuple that starts with a list would be treated as many rows.
         result = self.connection.exec_driver_sql(text, [sent])
         return plain_rows(result) if result.returns_rows else []
 
 
 @dataclass
 class _Asynchronous:
-    """Runs the blocking form in SQLAlchemy's greenlet, as AsyncSession does with all of its methods."""
+    """Runs the blocking adapter in SQLAlchemy's greenlet, as AsyncSession does for its own methods."""
 
     held: Any
     blocking: _Blocking
@@ -104,7 +104,7 @@ def join(held: Connection | Session | scoped_session[Any]) -> _Blocking:
 
     session = held if isinstance(held, Session) else held()
     joined = _adapt(_connection_of(session))
-    if not session._flushing:  # a listener of the flush is calling
+    if not session._flushing:  # true if called from a flush listener
         session.flush()
     return joined
 
@@ -120,7 +120,7 @@ async def join_async(held: Any) -> _Asynchronous:
 
 
 def expect_await(held: Any, coroutine: Any) -> None:
-    """Note a coroutine that must have started before the session commits."""
+    """Register a coroutine that must have started before the session commits."""
     session = _session_of(held)
     if session is None:
         return
@@ -159,7 +159,7 @@ def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
 def expect_commit(held: Any, caller: str) -> None:
     """Log a warning if the session is closed before this transaction is committed or rolled back."""
     session = _session_of(held)
-    if session is None or isinstance(session.get_bind(), Connection):  # whose owner ends the transaction
+    if session is None or isinstance(session.get_bind(), Connection):  # its owner ends the transaction
         return
 
     if _UNCOMMITTED not in session.info:
@@ -210,7 +210,7 @@ def vendor_of(held: Any) -> str:
     """Return the kind of database of any connection or session."""
     held = held() if callable(held) else held
     try:
-        # An AsyncSession is asked itself: in a handler, its synchronous session would connect.
+        # Call the AsyncSession itself, because in a handler its synchronous session would connect.
         bind = held.get_bind() if hasattr(held, "get_bind") else held
     except UnboundExecutionError:
         raise UsageError(
