@@ -38,7 +38,7 @@ _OPERATIONS: Final = {"c": "insert", "u": "update", "d": "delete", "t": "truncat
 
 
 def listed_tables(live: CapturedTables) -> list[SourceTable]:
-    """Return the tables that Debezium names in a filtered publication, including its signal table."""
+    """Return the tables that Debezium includes in a filtered publication, including its signal table."""
     signal_table = View(live.config).get("signal.data.collection")
     return [
         table
@@ -78,9 +78,9 @@ def changes_publication(live: CapturedTables, view: View) -> bool:
 
 
 def obstacle(live: CapturedTables, view: View, rights: PublishingRights | None) -> str:
-    """Return why a task that `changes_publication` fails to do so, or "" if it succeeds.
+    """Return why the task's attempt to create or alter its publication would fail, or "" if it would succeed.
 
-    Without `rights`, the role is taken to have all that it needs.
+    If `rights` is None, the role is assumed to have all required privileges.
     """
     if not re.fullmatch(r"[^\W\d][\w$]*", live.publication or ""):
         return "its name requires quotes and Debezium does not add them"
@@ -148,7 +148,7 @@ def with_changed_publication(live: CapturedTables, view: View) -> CapturedTables
 def possible_changes(
     live: CapturedTables, view: View, rights: PublishingRights | None
 ) -> Iterator[CapturedTables]:
-    """Yield the tables after each change of the publication to which the task's references could lead."""
+    """Yield the tables for each publication change that is possible, given the unresolved references."""
     if "publication.name" in view.references:
         live = replace(live, publication="missing")
 
@@ -175,7 +175,7 @@ def _omitted_operations(view: View) -> set[str]:
 def with_autoset_identities(live: CapturedTables, rights: PublishingRights | None) -> CapturedTables:
     """Return the tables as they are once the task has applied `replica.identity.autoset.values`.
 
-    Debezium changes only the tables that it captures, and only logs that it does not own one.
+    Debezium changes only the tables that it captures. If it does not own a table, it only logs a message.
     """
     entries = [entry.rpartition(":") for entry in View(live.config).names("replica.identity.autoset.values")]
     if not entries:

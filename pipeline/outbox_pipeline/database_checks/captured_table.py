@@ -1,11 +1,11 @@
-"""Describe the tables that a connector captures, and find what goes wrong if they are ordinary tables.
+"""Describe the tables that a connector captures, and detect problems with ordinary (non-outbox) tables.
 
 In `CapturedTables`, `publication` is None if the plug-in uses none and so sends every table, and
 `sends_old_rows` means that updates or deletes are published. A table `holds_rows` unless it is partitioned,
 even if it is empty; `may_have_rows` is False if, by the statistics, no row was ever written to it. A view's
 `references` are the properties with a `${provider:...}` value, which only the worker can resolve.
 
-Each remedy is followed by tests/integration/adopt/test_table_connectors.py.
+Each remedy is tested in tests/integration/adopt/test_table_connectors.py.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 from outbox_pipeline.servers.postgres.shell_commands import psql, write_checks
 
 SHORT_WAIT: Final = "SET lock_timeout = 1000"  # writers queue behind a waiting ALTER TABLE
-_MOST_TABLES: Final = 20  # that are compared with an Event Router
+_MOST_TABLES: Final = 20  # the most tables to compare with an Event Router
 _MOST_LISTED: Final = 50
-_MOST_CHECKED: Final = 10  # tables in one command; with the checks of more, nobody would read it
+_MOST_CHECKED: Final = 10  # tables per command; a longer command would be unreadable
 _SOURCE: Final = "measured on Debezium 3.7.1.Final"
 _CORRECT_THE_NAME: Final = (
     "Add the table's current name (schema.table) to table.include.list, and take a snapshot to recover the "
@@ -97,9 +97,9 @@ _ABOUT_CHECKS: Final = (
 
 
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
-    """Describe the connector's outbox: the only table that it captures, or one that its Event Router gets.
+    """Describe the connector's outbox: its only captured table, or a table that its Event Router receives.
 
-    Returns None if there is none, or if only the worker can tell which it is. Reads only the catalogs.
+    Returns None if there is no such table, or if only the worker can identify it. Reads only the catalogs.
     """
     if not understands_filters(config):
         return None
@@ -119,7 +119,7 @@ def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
     if not mistakes:
         return None
 
-    # The table that fits best is the outbox. That others reach the router too is a finding of its own.
+    # The best match is the outbox. Other tables that reach the router are reported separately.
     return describe(conn, min(mistakes, key=mistakes.__getitem__), config)
 
 
@@ -170,13 +170,13 @@ def _list_passing_filters(conn: Connection, config: Mapping[str, str]) -> list[T
 
 
 def _list_tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
-    """List each table with its partition root or itself, and whether it holds rows of its own."""
+    """List (table, partition root, holds rows) for each table. A non-partition is its own root."""
     rows = conn.execute(statements.get("list_tables"))
     return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in rows]
 
 
 def findings(live: CapturedTables, broken_by_task: Collection[str] = ()) -> Iterator[Finding]:
-    """Yield the findings about a connector's tables, and about what its publication sends of them.
+    """Yield the findings about a connector's tables and how its publication publishes them.
 
     See `replica_identity` for `broken_by_task`.
     """
@@ -190,14 +190,14 @@ def findings(live: CapturedTables, broken_by_task: Collection[str] = ()) -> Iter
 
 
 def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
-    """Return those of `findings` by which a change that is made now never becomes a record."""
+    """Return the subset of `findings` that cause new changes to be skipped."""
     return tuple(
         result for result in _of_filters(live, View(live.config)) if isinstance(result, SkippedTables)
     )
 
 
 def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTables]:
-    """Return the findings about filters and publication; none if only the worker can resolve these."""
+    """Return the findings about the filters and the publication, unless only the worker can resolve them."""
     if not understands_filters(live.config) or any(key.startswith("publication.") for key in view.references):
         return []
 
@@ -240,9 +240,9 @@ def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
 
 
 def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]) -> SkippedTables:
-    """Return a critical finding, with those of `tables` that may have been written to.
+    """Return a critical finding, together with the `tables` that may have been written to.
 
-    The watch's verdict is only a warning while no `SkippedTables` names such a table.
+    The watch reports only a warning until a `SkippedTables` lists such a table.
     """
     evidence = {"tables": [table.name for table in tables]}
     finding = Finding(code, Severity.CRITICAL, cause, step, _SOURCE, evidence, FindingKind.LOSES_EVENTS)
@@ -253,7 +253,7 @@ def without_identity(live: CapturedTables) -> list[SourceTable]:
     """Return the tables whose updates or deletes the slot sends, and that lack a usable identity."""
     if live.publication is None:
         return [table for table in live.captured if not table.has_identity]
-    # A connector that gets only inserts has nothing to do with replica identities, unless it sets them.
+    # Replica identities are irrelevant to a connector that receives only inserts, unless it sets them.
     if not live.sends_old_rows and not live.config.get("replica.identity.autoset.values"):
         return []
 
@@ -324,7 +324,7 @@ def _repair_identities(
     tables: Sequence[SourceTable],
     demands: Mapping[int, Sequence[IdentityDemand]],
 ) -> NextStep:
-    """Return the step after which PostgreSQL accepts UPDATE and DELETE on these tables."""
+    """Return the step that makes PostgreSQL accept UPDATE and DELETE on these tables."""
     if problem is IdentityProblem.GENERATED_COLUMN and _may_publish_stored(live, tables, demands):
         return _stored_columns_step(live, tables)
 
@@ -342,7 +342,7 @@ def _repair_identities(
 def _may_publish_stored(
     live: CapturedTables, tables: Sequence[SourceTable], demands: Mapping[int, Sequence[IdentityDemand]]
 ) -> bool:
-    """Return whether it would be enough for the connector's publication to publish generated columns."""
+    """Return whether publishing generated columns in the connector's publication would fix all tables."""
     if live.defined_as is None:  # the task has not created it yet
         return False
     return not any(
@@ -365,7 +365,7 @@ def _stored_columns_step(live: CapturedTables, tables: Sequence[SourceTable]) ->
 
 
 def _loss_of_old_rows(changes: Sequence[tuple[SourceTable, str | None]]) -> str:
-    """Return the addition to a step's advice if its command gives up REPLICA IDENTITY FULL."""
+    """Return a sentence to append to the advice if the command turns off REPLICA IDENTITY FULL."""
     tables = [table for table, identity in changes if table.full_identity and identity != FULL]
     if not tables:
         return ""
@@ -462,7 +462,7 @@ def _include_list(live: CapturedTables, view: View) -> Iterator[Finding | Skippe
 
 
 def _suggestion(entry: str, tables: Sequence[SourceTable]) -> str:
-    """Return a question that names the table closest to an entry of a list, or "" if none is close."""
+    """Return "did you mean ...?" with the table name closest to a list entry, or "" if none is close."""
     wanted = entry.replace("\\.", ".").lower()
     # The schema is compared last, because a common one would make all names look alike.
     bare_names = {table.name: table.name.partition(".")[2].lower() for table in tables}
@@ -473,7 +473,7 @@ def _suggestion(entry: str, tables: Sequence[SourceTable]) -> str:
 
 
 def _publication(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
-    """Report what the connector wants and its publication does not send, and the reverse."""
+    """Report changes that the connector expects but the publication omits, and vice versa."""
     if not live.sends_inserts and "c" not in view.names("skipped.operations"):
         cause = f"publication {live.publication} does not publish inserts, so new rows are not delivered"
         operations = ", ".join(dict.fromkeys(("insert", *live.operations)))
@@ -568,7 +568,7 @@ def _publishing(live: CapturedTables, absent: Sequence[SourceTable], advice: str
 def publishing_step(
     live: CapturedTables, advice: str, statement: str, tables: Sequence[SourceTable]
 ) -> NextStep:
-    """Return the step that runs a `statement` after which the connector's publication has these tables.
+    """Return the step that runs `statement`, which adds these tables to the connector's publication.
 
     The same transaction first changes each replica identity that would make the application's writes fail. If
     neither DEFAULT nor FULL would work for a table, the step has no command.
@@ -598,9 +598,9 @@ def publishing_step(
 
 
 def _unpublished(live: CapturedTables) -> list[SourceTable]:
-    """List the tables that the connector asks for in vain.
+    """List the tables that the connector includes but the publication does not publish.
 
-    A table that a hand-made publication omits counts only if table.include.list has its name, not a pattern.
+    For a manually created publication, a table is listed only if table.include.list contains its exact name.
     """
     lacking = [table for table in live.tables if table.holds_rows and not table.published]
     incomplete = {
@@ -617,7 +617,7 @@ def _unpublished(live: CapturedTables) -> list[SourceTable]:
 
 
 def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
-    """Report unlogged tables that the connector includes. An unnamed one may be unlogged on purpose."""
+    """Report unlogged tables that the connector includes. One not listed by name may be intentional."""
     entries = view.names("table.include.list")
     wanted = [table for table in live.unlogged if table.holds_rows and live.is_wanted(table)]
     wanted = [table for table in wanted if not live.is_left_out(table)]
@@ -716,7 +716,7 @@ def _checked(statements: str, tables: Sequence[SourceTable]) -> str:
 
 
 def _coverage(tables: Sized) -> str:
-    """Return the addition to a step's advice if its command covers only some of the tables."""
+    """Return a sentence to append to the advice if the command covers only some of the tables."""
     if len(tables) <= _MOST_CHECKED:
         return ""
     return f". The command covers {_MOST_CHECKED} of the {len(tables)} tables, so repeat the check afterwards"

@@ -29,7 +29,7 @@ from outbox_pipeline.servers.postgres.shell_commands import for_standby
 
 # The codes of findings about a column that makes the Event Router fail on the next row.
 ROUTER_COLUMN_CODES: Final = frozenset({"missing_column", "column_type"})
-# The codes of findings about a table that the connector asks for, but whose changes do not arrive.
+# The codes of findings about a table that the connector includes, but whose changes do not arrive.
 SKIPPED_TABLE_CODES: Final = frozenset(
     {"not_published", "not_included", "nothing_captured", "no_such_table", "partition_root", "unlogged_table"}
 )
@@ -43,10 +43,12 @@ _HEARTBEAT_CODES: Final = frozenset(
 class ConnectorFindings:
     """The results of all checks of one connector.
 
-    `of_config` is about the configuration, and about the columns of its outbox. `of_database` is about the
-    database as it will be once the task has started. `present_problems` has the critical findings about the
-    database and the Event Router's columns, without the harm that only the task's next start would do. After
-    them it has the warnings about replica identities, because those writes may be failing unseen.
+    `of_config` covers the configuration and the columns of its outbox. `of_database` covers the database as
+    it will be once the task has started.
+
+    `present_problems` lists the critical findings about the database and the Event Router's columns, except
+    problems that only the task's next start would cause. Warnings about replica identities follow, because
+    the affected writes may already be failing unnoticed.
     """
 
     of_config: tuple[Finding, ...]
@@ -109,7 +111,7 @@ def run(
 def _present_problems(
     database: SourceDatabase, of_config: list[Finding], of_database: list[Finding]
 ) -> tuple[Finding, ...]:
-    """Return the problems that apply now. Among the critical ones, the application's writes come first."""
+    """Return the problems that apply now. Critical ones that affect the application's writes come first."""
     # `of_database` also has the tables that a starting task would publish, so this check is repeated.
     of_writes = list(captured_table.replica_identity(database.tables)) if database.view.streams else []
     if any(finding.code == wide_publication.CODE for finding in of_database):
@@ -122,7 +124,7 @@ def _present_problems(
 
 
 def _without_writes(finding: Finding) -> Finding:
-    """Return a finding with a step that does not write to the standby that the connector reads."""
+    """Adapt a finding's step for a connector that reads a standby, which cannot be written to."""
     is_about_heartbeats = (
         finding.code in _HEARTBEAT_CODES or finding.evidence.get("property") == HEARTBEAT_QUERY
     )

@@ -1,4 +1,4 @@
-"""Name the privileges that a connector's role lacks, and the statements that give them. Performs no I/O."""
+"""Report the privileges that a connector's role lacks, and the statements that grant them. No I/O."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 from outbox_pipeline.servers.postgres.shell_commands import psql
 
 _MOST_TABLES: Final = 100  # in one command
-# Whoever may create a connector can name any role and any table in it. So the command grants nothing until
-# the administrator has named the role too.
+# Anyone who can create a connector can put any role and table into its configuration. The command therefore
+# grants nothing until the administrator has confirmed the role.
 _ROLE: Final = shell.ShellVariable("CONNECTOR_ROLE", "set it to the role that should receive this privilege")
 # A missing privilege is only logged, but a missing table restarts the task (measured with Debezium 3.7.1).
 _WITHOUT_HEARTBEAT_TABLE: Final = "every heartbeat makes the task restart, which delays or stops delivery"
@@ -33,7 +33,7 @@ _WITHOUT_FEATURE: Final = {
 
 
 def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: bool) -> Iterator[Finding]:
-    """Report a role that may not replicate, or may not read the tables of a snapshot that is due."""
+    """Report a role that lacks REPLICATION, or cannot read the tables of an upcoming snapshot."""
     role = privileges.role
     consent = _consent(role)
 
@@ -70,7 +70,7 @@ def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: 
 
 
 def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterator[Finding]:
-    """Report the tables whose row-level security keeps rows out of a snapshot, which raises no error."""
+    """Report the tables whose row-level security silently hides rows from a snapshot."""
     role = privileges.role
     restricted = sorted(privileges.row_security)
     if not restricted:
@@ -113,7 +113,7 @@ def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterat
 
 
 def unusable_features(privileges: ConnectorPrivileges, view: View) -> Iterator[Finding]:
-    """Report a heartbeat query or a signal table that lacks its table, or a privilege of the role."""
+    """Report a missing table or privilege that the heartbeat query or the signal table needs."""
     for feature, effect in _WITHOUT_FEATURE.items():
         writes = [entry for entry in privileges.writes if entry.feature == feature]
         created = {entry.write.table for entry in writes if "CREATE" in entry.write.privileges}

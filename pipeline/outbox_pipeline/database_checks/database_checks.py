@@ -1,10 +1,10 @@
-"""The checks of a connector against its database, which `connector_checks.run` runs for all commands.
+"""Check a connector against its database. All commands run these checks through `connector_checks.run`.
 
-They judge the database as it will be once the task has started. A finding is critical if the task cannot
-start, if changes do not arrive, or if the application's writes fail. A critical finding about tables names
-all of them in its evidence, under `tables`.
+The checks evaluate the database as it will be once the task has started. A finding is critical if the task
+cannot start, if changes do not arrive, or if the application's writes fail. A critical finding about tables
+lists all of them in its evidence, under `tables`.
 
-`apply` creates role, grants, publication and slot itself, so it takes only the checks of the server.
+`apply` creates the role, grants, publication and slot itself, so it uses only the server checks.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _OF_THE_PUBLICATION: Final = ("plugin.name", "publication.name", "publication.au
 
 @dataclass(frozen=True, slots=True)
 class SourceDatabase:
-    """What a connector's configuration finds in its database.
+    """The state of the database that a connector's configuration refers to.
 
     `privileges` and `rights` are None if `database.user` is a reference, or is not the name of a role, as
     with some proxies.
@@ -71,7 +71,7 @@ class SourceDatabase:
 
     @property
     def slot(self) -> Slot | None:
-        """The slot that the configuration names, if it exists."""
+        """The slot specified in the configuration, if it exists."""
         name = self.view.get("slot.name", "debezium")
         return next((slot for slot in self.server.slots if slot.name == name), None)
 
@@ -82,11 +82,11 @@ class SourceDatabase:
 
 @dataclass(frozen=True, slots=True)
 class ConnectorState:
-    """What Kafka Connect knows about a connector, and what is about to be done with it."""
+    """A connector's state in Kafka Connect, and whether it is about to be created or updated."""
 
     is_new: bool = False
     is_updated: bool = False
-    has_offset: bool | None = None  # one beyond its first snapshot; None: not known
+    has_offset: bool | None = None  # an offset past its first snapshot; None if unknown
 
 
 def read(
@@ -97,7 +97,7 @@ def read(
     With `decode`, an idle slot may be occupied for a moment; see `slots.predates_publication`.
     """
     view = View(config, debezium)
-    # A plug-in that only the worker can name may be the one that uses a publication.
+    # If the plug-in's name is a reference, assume the plug-in that uses a publication.
     tables = captured_tables.read(conn, {**config, "plugin.name": _plugin(view) or PLUGIN})
     role = view.get("database.user")
     database = SourceDatabase(
@@ -119,7 +119,7 @@ def read(
 
 
 def fetch_state(client: ConnectClient, name: str) -> ConnectorState:
-    """Ask Kafka Connect about a connector that exists. It is no error if its offset cannot be read."""
+    """Read an existing connector's state from Kafka Connect. An unreadable offset is treated as unknown."""
     with suppress(OutboxError):
         offset = client.offsets(name)
         return ConnectorState(has_offset=offset is not None and not offset.snapshot)
@@ -138,14 +138,14 @@ def snapshot_tables(live: CapturedTables) -> list[int]:
 
 
 def findings(database: SourceDatabase, state: ConnectorState) -> list[Finding]:
-    """Run all checks. Pure."""
+    """Run all checks. Performs no I/O."""
     # A connector that only takes a snapshot uses neither a slot nor a publication.
     checks = CHECKS if database.view.streams else (_role, _not_checked)
     return [finding for check in checks for finding in check(database, state)]
 
 
 def _late_publication(database: SourceDatabase, slot: Slot, step: NextStep) -> Finding:
-    """Report a slot that is older than its publication. It is critical only if decoding has shown that."""
+    """Report a slot that is older than its publication. It is critical only if decoding confirms it."""
     is_proven, skips = bool(database.slot_predates_publication), database.server.major >= 18
     effect = (
         "PostgreSQL skips such changes without an error"
@@ -166,7 +166,7 @@ def _late_publication(database: SourceDatabase, slot: Slot, step: NextStep) -> F
 
 
 def _past_publication(database: SourceDatabase, slot: Slot) -> NextStep:
-    """Return the step that gets an existing connector past the changes that PostgreSQL cannot send."""
+    """Return the step that makes an existing connector skip the changes that PostgreSQL cannot send."""
     if database.server.major >= 18:
         return NEW_SNAPSHOT
     if database.server.in_recovery:  # the statement below needs a primary
@@ -270,7 +270,7 @@ def _role(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
 
 
 def _autoset_identities(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
-    """Report the tables whose replica identity the connector is asked to set, but may not."""
+    """Report the tables whose replica identity the connector is configured to set, but lacks the right to."""
     wanted = autocreate.with_autoset_identities(database.tables, None).tables
     possible = autocreate.with_autoset_identities(database.tables, database.rights).tables
     unchanged = [
@@ -291,7 +291,7 @@ def _autoset_identities(database: SourceDatabase, _: ConnectorState) -> Iterator
 
 
 def _publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
-    """Report a publication that the task needs, and will neither find nor be able to make."""
+    """Report a publication that the task needs but cannot find, create or alter."""
     live, view = database.tables, database.view
     mode = f"The connector uses publication.autocreate.mode={view.autocreate_mode}"
     is_missing = _has_known_publication(database) and not live.publication_exists
@@ -342,7 +342,7 @@ def _publication_case(database: SourceDatabase, _: ConnectorState) -> Iterator[F
 
 
 def _unknown_publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
-    """Say that references hide the publication, and which harm the values behind them could do."""
+    """Report that references prevent checking the publication, and which tables could be affected."""
     live, view = database.tables, database.view
     keys = ", ".join(_publication_references(view))
     if not keys or live.publication is None:
@@ -370,7 +370,7 @@ def _unknown_publication(database: SourceDatabase, state: ConnectorState) -> Ite
 
 
 def _tables(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
-    """Report the tables whose changes will not arrive, or which the application will fail to change."""
+    """Report the tables whose changes will not be delivered, or on which the application's writes fail."""
     if not _plugin(database.view):
         return
 
@@ -384,7 +384,7 @@ def _tables(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding
         # The usual steps alter the publication, and so need one that exists.
         needs_publication = finding.code in ("not_published", "partition_root")
         if finding.code == "no_replica_identity":
-            # A table that the connector does not ask for is better left out than changed.
+            # If the connector does not include a table, leaving it unpublished is better than altering it.
             needs_publication = not all(map(started.is_wanted, failing))
 
         step = _create_publication(database) if is_created and needs_publication else finding.next_step
@@ -403,7 +403,7 @@ def _wide_publication(database: SourceDatabase, state: ConnectorState) -> Iterat
 
 
 def _not_checked(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
-    """Yield a note for each question that only the worker, or the task's start, can answer."""
+    """Yield a note for each check that needs the worker or a running task, and was therefore skipped."""
     view = database.view
     causes = []
     if database.privileges is None:
@@ -478,7 +478,7 @@ def _tables_after_start(database: SourceDatabase, state: ConnectorState) -> Capt
     if _will_start(database, state) and not database.server.in_recovery:
         tables = autocreate.with_autoset_identities(tables, database.rights)
 
-    # A publication may choose among the tables that the filters accept, but to choose none is a mistake.
+    # A publication may omit some of the tables that the filters accept, but omitting all is a mistake.
     if not tables.captured and not view.is_for_messages:
         tables = replace(tables, required=frozenset(table.name for table in tables.tables))
     return tables

@@ -18,7 +18,7 @@ from outbox_pipeline.servers.postgres.shell_commands import psql
 
 
 def check(conn: Connection, table: TableName) -> Iterator[Finding]:
-    """Yield a warning for each default that lets sessions past the table's trigger, if that is enabled."""
+    """Yield a warning for each default setting that bypasses the table's delete trigger, if it is enabled."""
     if not delete_trigger.is_enabled(conn, table):
         return
 
@@ -50,7 +50,7 @@ def check(conn: Connection, table: TableName) -> Iterator[Finding]:
 
 
 def _scope_and_target(exemption: Exemption) -> tuple[str, str]:
-    """Return whom the default concerns: in words, and as the part of a statement that follows ALTER."""
+    """Return the scope of the default, both as a description and as the SQL that follows ALTER."""
     role, database = exemption.role, exemption.database
     if role and database:
         return f"role {role} in database {database}", f"ROLE {quoted(role)} IN DATABASE {quoted(database)}"

@@ -1,6 +1,6 @@
-"""Report a connector whose slot stands still while its tables are idle, and how to give it a heartbeat.
+"""Report a connector whose slot does not advance while its tables are idle, and suggest a heartbeat.
 
-Each step is followed by tests/integration/adopt/test_table_connectors.py, or by a scenario with a standby.
+Each step is tested in tests/integration/adopt/test_table_connectors.py, or in a scenario with a standby.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ON_STANDBY: Final = NextStep(
 
 
 def check(live: CapturedTables) -> Finding | None:
-    """Return the finding `no_heartbeat`, unless the connector has a heartbeat or that cannot be told."""
+    """Return the finding `no_heartbeat`, or None if the connector has a heartbeat or this is unknown."""
     view = View(live.config)
     if any(key.startswith("heartbeat.") for key in view.references):
         return None
@@ -53,7 +53,7 @@ def _why_none(live: CapturedTables, view: View) -> str:
         return "no heartbeat query is enabled"
 
     targets = [table for table in heartbeat_tables(live) if live.is_sent(table)]
-    # Debezium only logs most errors of the query, so its table has to show that the query has worked.
+    # Debezium only logs most errors of the query, so check the table for evidence that the query works.
     works = any(table.may_have_rows or not table.holds_rows for table in targets)
     if works or "pg_logical_emit_message" in query.lower():
         return ""
@@ -72,12 +72,12 @@ def _why_none_on_standby(live: CapturedTables) -> str:
 def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
     """Return the step that gives the connector a heartbeat table.
 
-    The table is named after the slot, because one with the usual name often exists, with other columns or
-    for another connector. The statements are one transaction, and write no row.
+    The table is named after the slot, because a table with the usual name often exists already, with other
+    columns or for another connector. The statements run in one transaction and write no rows.
     """
     slot = re.sub(r"[^a-z0-9_]", "_", view.get("slot.name") or "debezium")
     name = f"{ADVISED_HEARTBEAT}_{slot}"[: len("public.") + _LONGEST_NAME]
-    # The settings that keep heartbeats from transformations: empty if none is needed, None if none is known.
+    # The settings that make heartbeats bypass transformations: empty if not needed, None if not possible.
     bypass = heartbeat_bypass(live.config, name)
     if bypass is None and live.on_standby:
         return ON_STANDBY

@@ -1,4 +1,4 @@
-"""Find out whether a slot would survive a failover of a Patroni cluster, from the primary alone.
+"""Check whether a slot would survive a failover of a Patroni cluster, by querying only the primary.
 
 Patroni copies a logical slot to the standbys only if its dynamic configuration lists it under `slots`, and
 may drop an idle slot that is not listed (Patroni's documentation, "Dynamic Configuration Settings"). It
@@ -43,7 +43,7 @@ def _read_configuration(conn: Connection) -> Mapping[str, Any] | None:
 
 
 def judge(live: LiveServer, slot: Slot, configuration: Mapping[str, Any] | None) -> Iterator[Finding]:
-    """Yield at most one finding. `configuration` is Patroni's, or None if it cannot be read. Pure."""
+    """Yield at most one finding. `configuration` is Patroni's, or None if it cannot be read. No I/O."""
     if slot.failover and live.text("sync_replication_slots") != "on":
         yield _would_lose(
             slot,
@@ -77,7 +77,7 @@ def _section(configuration: Mapping[str, Any], key: str) -> Mapping[str, Any]:
 
 
 def _standby_holds_catalogs(live: LiveServer) -> bool:
-    """Return whether a standby has sent a catalog_xmin, which only its logical slots give it."""
+    """Return whether a standby has sent a catalog_xmin, which shows that it has a logical slot."""
     standbys = (slot for slot in live.slots if slot.kind == "physical" and slot.active)
     return any(slot.catalog_xmin_age is not None for slot in standbys)
 

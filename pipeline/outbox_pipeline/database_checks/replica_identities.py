@@ -1,8 +1,8 @@
 """Predict whether PostgreSQL rejects UPDATE and DELETE on a published table. Performs no I/O.
 
-Each publication that publishes one of these operations for a table makes demands on its replica identity. The
-rules are those of CheckCmdReplicaIdentity in PostgreSQL's execReplication.c. They are compared with real
-statements in tests/integration/servers/test_replica_identities.py.
+Each publication that publishes one of these operations for a table imposes requirements (demands) on its
+replica identity. The rules follow CheckCmdReplicaIdentity in PostgreSQL's execReplication.c, and are tested
+against real statements in tests/integration/servers/test_replica_identities.py.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class IdentityProblem(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class IdentityDemand:
-    """What one publication demands of one table's replica identity."""
+    """The requirements that one publication imposes on one table's replica identity."""
 
     publication: str
     operations: Sequence[str]  # "update", "delete" or both
@@ -110,7 +110,7 @@ def is_accepted(table: SourceTable, of_table: Sequence[IdentityDemand]) -> bool:
 def with_identity(table: SourceTable, identity: str) -> SourceTable:
     """Return the table as it is after `ALTER TABLE ... REPLICA IDENTITY identity`.
 
-    The columns of an index are not known here, so an identity that names one is taken to be the present one.
+    Index columns are not known here, so for USING INDEX the current identity columns are assumed.
     """
     if identity not in (DEFAULT, FULL, "NOTHING"):
         return replace(table, has_identity=True, full_identity=False)
@@ -124,7 +124,7 @@ def with_identity(table: SourceTable, identity: str) -> SourceTable:
 
 def accepted_identity(table: SourceTable, of_table: Sequence[IdentityDemand]) -> str | None:
     """Return DEFAULT or FULL if that replica identity would meet all demands, and otherwise None."""
-    # DEFAULT writes less WAL. But it could take away old values that readers get from the present identity.
+    # DEFAULT writes less WAL, but could remove old values that readers get with the current identity.
     for identity in (FULL, DEFAULT) if table.has_identity else (DEFAULT, FULL):
         changed = with_identity(table, identity)
         if changed.has_identity and is_accepted(changed, of_table):

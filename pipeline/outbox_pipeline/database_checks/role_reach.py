@@ -86,7 +86,7 @@ def _names(word: str, name: str) -> bool:
 
 
 def _covers(earlier: HbaRule, later: HbaRule) -> bool:
-    """Return whether an earlier rule takes all connections of a later one, going by type and address."""
+    """Return whether an earlier rule matches all connections of a later one, by type and address."""
     if earlier.type not in ("host", later.type):
         return False
     if not (earlier.address and earlier.netmask and later.address and later.netmask):
@@ -184,7 +184,7 @@ def _other_databases(reach: RoleReach, role: str, database: str) -> Iterator[Fin
             f"role {role} can connect to other databases ({some_of(names, 5)}) and decode their changes{note}"
         )
         finding = _exposes("role_other_databases", cause, step)
-        # PUBLIC has CONNECT by default, so without the rules even the tightest set-up would be warned about.
+        # PUBLIC has CONNECT by default, so without the rules, a warning would appear even for a secure setup.
         yield finding if reach.hba_readable else Finding(finding.code, Severity.OK, cause, finding.next_step)
 
 

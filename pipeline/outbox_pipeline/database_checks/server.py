@@ -69,8 +69,8 @@ class LiveServer:
 class WrongSetting:
     """A setting that keeps a connector from reading the server.
 
-    `remedy` says in words how to correct it. `statement` does that, on a server that allows ALTER SYSTEM, and
-    takes effect at a restart. `inspection` is a query that helps to follow the remedy instead.
+    `remedy` describes how to correct it. `statement` is the ALTER SYSTEM command, if the server allows one,
+    and takes effect after a restart. `inspection` is a query that helps the user apply the remedy by hand.
     """
 
     change: FieldChange

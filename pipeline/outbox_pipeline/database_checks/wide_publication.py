@@ -1,4 +1,4 @@
-"""Offer to replace a publication of all tables with one of only the captured tables. Performs no I/O.
+"""Suggest replacing a publication of all tables with one of only the captured tables. Performs no I/O.
 
 The replacement keeps the name and takes one transaction, so the slot finds a publication at every position.
 It also locks the captured tables. Otherwise, pgoutput can skip the changes that an open transaction has made
@@ -23,8 +23,8 @@ from outbox_pipeline.servers.postgres.shell_commands import fail_if, psql
 
 CODE: Final = "wide_publication"
 _GUIDE: Final = "docs/how-to/watch-debezium.md (Publish only the captured tables)"
-# Another reader would silently lose its tables, and so would a connector that captures more by now. A change
-# of its configuration restarts the task, so another process then holds the slot.
+# Another reader would silently lose its tables, and so would a connector that has since added tables. A
+# configuration change restarts the task, so it shows up as a different process holding the slot.
 _READERS_DIFFER: Final = (
     "ARRAY(SELECT coalesce(active_pid, 0) FROM pg_replication_slots WHERE database = current_database() "
     "AND plugin = 'pgoutput') <> ARRAY[{}]"
@@ -34,7 +34,7 @@ _IS_REPLACED: Final = "NOT EXISTS (SELECT FROM pg_publication WHERE pubname = {}
 
 
 def findings(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) -> Iterator[Finding]:
-    """Report a publication that gets every new table, once it has an uncaptured one without an identity.
+    """Report a publication that includes every new table, if an uncaptured table lacks a replica identity.
 
     `pid` is the process that holds the connector's slot. `other_slots` are the database's other slots that
     may use the publication.
@@ -55,7 +55,7 @@ def findings(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) 
 
 
 def mentioned_in(finding: Finding) -> Finding:
-    """Add a pointer to the replacement to a finding about replica identities. `status` shows only those."""
+    """Mention the replacement in a finding about replica identities, because `status` shows only those."""
     advice = (
         f"{finding.next_step.advice}. To prevent this for future tables, publish only the captured tables: "
         "doctor prints the steps"

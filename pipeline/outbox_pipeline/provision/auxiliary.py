@@ -1,10 +1,10 @@
-"""Plan the tables beside the outbox: heartbeats, dedup keys, checkpoint and gaps.
+"""Plan the outbox's auxiliary tables: heartbeats, dedup keys, checkpoint and gaps.
 
-The heartbeat table holds one row for each shard, and no events. It is therefore added to a publication that
-is already in use without any risk of loss, and `destroy` drops it even without `--data`.
+The heartbeat table holds one row for each shard, and no events. It can therefore be added to a live
+publication without any risk of loss, and `destroy` drops it even without `--data`.
 
-The outbox itself cannot remember dedup keys: its daily partitions have no common unique index, and the relay
-deletes its rows. Writers get INSERT only, so none can read or remove the keys of another.
+Dedup keys cannot be stored in the outbox itself, because its daily partitions have no common unique index and
+the relay deletes its rows. Writers get only INSERT, so they cannot read or remove each other's keys.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ _PRUNED_AT_ONCE: Final = 5000
 
 
 def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | None, bool]:
-    """Read one of the tables, and whether it is somebody else's table that has its name.
+    """Return an auxiliary table, and whether it is an unrelated table that happens to have the same name.
 
-    That is judged by the names of its columns alone, not by its owner.
+    Only the column names are compared, not the owner.
     """
     live = live_table.read(conn, auxiliary_tables.name(outbox, suffix))
     if live is None:
@@ -76,9 +76,9 @@ def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | 
 def _plan(
     conn: Connection, outbox: TableName, *suffixes: str, needed: Sequence[Change] = (), obstacle: str = ""
 ) -> ObjectPlan:
-    """Plan tables that belong together, under the name of the first, and what is `needed` once it exists.
+    """Plan a group of tables, and the `needed` changes to the first one. The plan is named after that table.
 
-    `obstacle` says why this role cannot do that, if there is another reason than the table's owner.
+    `obstacle` is any reason, other than the table's ownership, why the current role cannot make the changes.
     """
     kind = suffixes[0]
     name = str(auxiliary_tables.name(outbox, kind))
@@ -155,7 +155,7 @@ def plan_upgrade(suffix: str, conn: Connection, definition: Definition) -> Objec
 
 
 def read_heartbeat(conn: Connection, definition: Definition) -> tuple[dict[str, list[str]], list[str]]:
-    """Read the privileges of the roles that need some and exist, and the publications that list the table."""
+    """Read the privileges on the heartbeat table, by role, and the publications that list the table."""
     name, roles = (
         definition.heartbeat_table,
         [definition.postgres.connector.user, *_heartbeat_senders(definition)],
@@ -244,8 +244,8 @@ def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> 
 def _read_dedup(conn: Connection, table: TableName, roles: list[str]) -> tuple[list[str], bool | None]:
     """Read which of `roles` lack INSERT, and whether this role may prune.
 
-    Superusers and roles that do not exist are left out. If the table does not exist, so is this role, which
-    will own it, and the second value is None.
+    Superusers and nonexistent roles are omitted. If the table does not exist yet, the current role is omitted
+    too, because it will own the table, and the second value is None.
     """
     values = {"schema": table.schema, "table": table.name, "roles": roles}
     ((lacking, may_prune),) = conn.execute(statements.get("dedup_read"), values)
@@ -253,7 +253,7 @@ def _read_dedup(conn: Connection, table: TableName, roles: list[str]) -> tuple[l
 
 
 def plan_dedup(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the table of dedup keys and the writers' grants. The outbox's owner counts as a writer."""
+    """Plan the table of dedup keys and the writers' grants. The outbox's owner is treated as a writer."""
     outbox = definition.outbox
     table, events = auxiliary_tables.name(outbox.table, DEDUP), live_table.read(conn, outbox.table)
     lacking, _ = _read_dedup(conn, table, [*outbox.writers, *([events.owner] if events else [])])
@@ -266,9 +266,9 @@ def plan_dedup(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def prune_dedup(pipeline: Pipeline, now: datetime) -> None:
-    """Delete the keys that are older than `outbox.retention` and KEPT_AT_LEAST, in batches that commit alone.
+    """Delete the keys that are older than both `outbox.retention` and KEPT_AT_LEAST, committing each batch.
 
-    Keys are no events, so this asks for no proof of delivery.
+    Keys are not events, so no proof of delivery is required.
     """
     conn, outbox = pipeline.conn, pipeline.definition.outbox
     (live, foreign), name = read(conn, outbox.table, DEDUP), auxiliary_tables.name(outbox.table, DEDUP)
@@ -285,12 +285,12 @@ def prune_dedup(pipeline: Pipeline, now: datetime) -> None:
 
 
 def plan_checkpoint(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the checkpoint's table, and that of the events that are written off."""
+    """Plan the checkpoint table and the table of written-off events."""
     return _plan(conn, definition.outbox.table, CHECKPOINT, "write_off")
 
 
 def add_checkpoint(pipeline: Pipeline) -> None:
-    """Create the checkpoint's table if it is still missing: the plan of an adopted connector omits it."""
+    """Create the checkpoint table if it is missing. The plan for an adopted connector does not include it."""
     planned = plan_checkpoint(pipeline.conn, pipeline.definition)
     _add(pipeline, planned, f"no checkpoint can be stored in table {planned.name}")
     if planned.sql:
@@ -298,13 +298,13 @@ def add_checkpoint(pipeline: Pipeline) -> None:
 
 
 def add_gaps(pipeline: Pipeline) -> None:
-    """Create the gap table, which no plan lists."""
+    """Create the gap table, which is not part of any plan."""
     planned = _plan(pipeline.conn, pipeline.definition.outbox.table, "gap")
     _add(pipeline, planned, "periods in which events may have been skipped cannot be recorded")
 
 
 def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
-    """Create a table without which events still flow, so that a blocked plan is only a warning."""
+    """Create a table that delivery does not depend on. If its plan is blocked, only print a warning."""
     conn, outbox = pipeline.conn, pipeline.definition.outbox
     if planned.state is State.BLOCKED:
         pipeline.on_progress(f"warning: {otherwise}: {planned.why}")
@@ -317,7 +317,7 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
 
 
 def describe_recorded_loss(pipeline: Pipeline) -> str | None:
-    """Describe in one line the losses that this role can read in the checkpoint or the gaps, if any."""
+    """Summarize the losses recorded in the checkpoint or the gap table, if the current role can read any."""
     if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     gaps = gap_table.read_open_gaps(pipeline.conn, pipeline.definition)

@@ -1,8 +1,8 @@
 """Replace the password of the connector's role without failing a task that is working.
 
-A task keeps its sessions when the password changes. But Kafka Connect resolves the reference to the password
-only when it starts a task, so the task would log in with the former one after the next broken connection,
-and fail (measured on Debezium 3.7).
+A task keeps its sessions when the password changes. However, Kafka Connect resolves the password reference
+only when it starts a task. After the next broken connection, the task would use the old password and fail
+(measured on Debezium 3.7).
 
 The transaction that changes the password therefore also marks the role, and the mark is cleared after the
 restart. If `apply` is interrupted in between, the next `apply` finds the mark and restarts the task.
@@ -25,7 +25,7 @@ from outbox_pipeline.servers.plan import ObjectPlan, State
 
 
 def find_affected(pipeline: Pipeline) -> list[Pipeline]:
-    """Return the shards whose task is working with a password that `apply` replaces or has replaced."""
+    """Return the shards whose running task uses a password that `apply` will replace or has replaced."""
     definition = pipeline.definition
     planned = roles.read_and_plan_role(pipeline.conn, definition)
     if not definition.connect.has_api:
@@ -44,8 +44,8 @@ def find_affected(pipeline: Pipeline) -> list[Pipeline]:
 def change_role(shard: Pipeline, execute: Callable[[ObjectPlan], None], planned: ObjectPlan) -> None:
     """Execute the plan for the connector's role, and have Kafka Connect log in with the new password.
 
-    If PostgreSQL rejects the password that the workers have, the role gets its former one back, and Failed
-    is raised. Requires a superuser connection.
+    If PostgreSQL rejects the workers' password, the role's old password is restored and Failed is raised.
+    Requires a superuser connection.
     """
     user, client = shard.definition.postgres.connector.user, shard.client
     config = client.to_store(shard.connector, debezium_connector.fetch_wanted_config(shard))
@@ -56,7 +56,7 @@ def change_role(shard: Pipeline, execute: Callable[[ObjectPlan], None], planned:
     try:
         complaints = client.validate(config)
     except (ReadOnlyConnect, AccessDenied):
-        return  # delivery_check.check_login reports this, with the step
+        return  # delivery_check.check_login reports this, with a remedy
     if not any(map(debezium_connector.rejects_password, complaints)):
         return
 
@@ -77,14 +77,14 @@ def _is_restart_pending(pipeline: Pipeline) -> bool:
 
 
 def clear_restart_pending(pipeline: Pipeline) -> None:
-    """Record that no task has the former password any more."""
+    """Record that no task uses the old password any more."""
     if _is_restart_pending(pipeline):
         role = sql.Identifier(pipeline.definition.postgres.connector.user)
         pipeline.conn.execute(statements.compose("clear_restart_pending", role=role))
 
 
 def find_unchanged(shards: Sequence[Pipeline]) -> list[Pipeline]:
-    """Return the shards whose configuration stays as it is. An update restarts the tasks of the others."""
+    """Return the shards whose configuration is unchanged. The other shards are restarted by their update."""
     return [shard for shard in shards if debezium_connector.compare(shard).state is State.PRESENT]
 
 

@@ -1,7 +1,7 @@
 """Compare the Debezium connector in Kafka Connect with the definition, and register its configuration.
 
-`client.config` shows the properties of `connect.preserve` as the definition has them, so that they compare as
-equal. `client.to_store` gives them back the form in which Connect stores them.
+`client.config` returns the definition's values for the properties in `connect.preserve`, so that they compare
+as equal. `client.to_store` converts them back to the form that Connect stores.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ COMMIT_RESOURCE = "give the Kubernetes operator the output of outboxctl render -
 
 HALTED = ("PAUSED", "STOPPED")
 
-# If one of these differs, the connector reads another source, for which its stored offset means nothing.
+# If one of these differs, the connector reads a different source, and its stored offset is not valid.
 _IDENTITY = ("connector.class", "database.dbname", "slot.name")
 _ENABLE_EXACTLY_ONCE: Final = (
     "set exactly.once.source.support on every worker to preparing, restart them, then to enabled and restart "
@@ -73,7 +73,7 @@ _LEADER: Final = "connect-cluster-"
 def plan(
     live: Mapping[str, str] | None, status: ConnectorStatus | None, wanted: Mapping[str, str], name: str
 ) -> ObjectPlan:
-    """Compare a connector's live configuration with the wanted one, and return the plan for it. Pure.
+    """Compare a connector's live configuration with the wanted one, and return its plan. Performs no I/O.
 
     The plan masks secret values.
     """
@@ -118,7 +118,7 @@ def halted(planned: ObjectPlan) -> bool:
 
 
 def differs_in_database(planned: ObjectPlan) -> bool:
-    """Return whether the database's name is all that makes the connector's source another one."""
+    """Return whether the connector's source differs only in the database name."""
     return {change.field for change in planned.changes if change.field in _IDENTITY} == {"database.dbname"}
 
 
@@ -128,9 +128,9 @@ def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
 
 
 def compare(pipeline: Pipeline) -> ObjectPlan:
-    """Read the connector and compare it with the definition. Raises Unreachable if no worker answers.
+    """Read the connector and compare it with the definition. Raises Unreachable if no worker responds.
 
-    Without Connect's API, only PostgreSQL is asked: the connector is present while its slot has a reader.
+    Without Connect's API, only PostgreSQL is queried. The connector is present if its slot is in use.
     """
     client, definition = pipeline.client, pipeline.definition
     if not definition.connect.has_api:
@@ -171,9 +171,9 @@ def refuse_old_versions(pipeline: Pipeline) -> None:
 
 
 def check_versions(client: ConnectClient, definition: Definition) -> list[Finding]:
-    """Ask Kafka Connect for its version and Debezium's, and return at most one warning about them.
+    """Return a warning if Kafka Connect or Debezium is too old, or is a version known to lose rows.
 
-    It warns of a version that is too old or is known to lose rows. `plan`, `doctor` and `adopt` show it.
+    There is at most one warning. `plan`, `doctor` and `adopt` show it.
     """
     if not definition.connect.has_api:
         return []
@@ -256,7 +256,7 @@ def check_start(pipeline: Pipeline) -> None:
 
 
 def check_restart(pipeline: Pipeline) -> None:
-    """Raise Refused if it is unsafe for `apply` to restart a working connector that it does not change."""
+    """Raise Refused if it is unsafe for `apply` to restart a working connector without changing it."""
     connect = partial(_connect_as_admin, pipeline.definition)
     restart_guard.protect(pipeline.client, pipeline.connector, "apply", connect)
     _check_positions(pipeline)
@@ -269,9 +269,9 @@ def _check_positions(pipeline: Pipeline) -> None:
 
 
 def _read_positions_before_update(pipeline: Pipeline) -> offsets.Positions:
-    """Read the slot and the stored offset; only the slot if the update is needed to read the offset.
+    """Read the slot and the stored offset, or only the slot if the offset is unreadable before the update.
 
-    Kafka Connect reads an offset with the connector's own settings for Kafka, so a wrong login fails that.
+    Kafka Connect reads the offset with the connector's Kafka settings, so wrong credentials prevent that.
     """
     live = pipeline.client.config(pipeline.connector) or {}
     try:
@@ -368,12 +368,12 @@ def _changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> tuple[FieldC
 
 
 def rejects_password(complaint: FieldError) -> bool:
-    """Return whether a complaint of Connect's validation says that PostgreSQL rejects its password."""
+    """Return whether a validation error from Connect means that PostgreSQL rejected the password."""
     return "password authentication failed" in complaint.message
 
 
 def refuse_wrong_password(definition: Definition, complaints: Sequence[FieldError]) -> None:
-    """Raise Failed, with the step, if Connect's validation says that PostgreSQL rejects its password."""
+    """Raise Failed, with a remedy, if Connect's validation shows that PostgreSQL rejected the password."""
     login = definition.postgres.connector
     for complaint in complaints:
         if rejects_password(complaint):
@@ -413,7 +413,7 @@ def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> s
 def _check_acls(definition: Definition) -> tuple[str, ...]:
     """Return a warning if Kafka's ACLs do not cover the task's transactional id, or cannot be read.
 
-    Workers whose leader has no ACL either count as super users, and get no warning.
+    If the workers' leader has no ACL either, the workers are assumed to be super users, with no warning.
     """
     anything: Any = None  # as documented; the library's annotation allows only text
     allowed = AclBindingFilter(
@@ -446,7 +446,7 @@ def _check_acls(definition: Definition) -> tuple[str, ...]:
 
 
 def forbidden_id(writable: Collection[str], connector: str) -> str:
-    """Return the task's transactional id if none of `writable` covers it; else "". Pure.
+    """Return the task's transactional id unless `writable` covers it, in which case return "".
 
     The leader of the workers uses the transactional id `connect-cluster-GROUP`, and the connector's task
     `GROUP-CONNECTOR-0`, where GROUP is the workers' group.id (Kafka documentation, "Exactly-once support").

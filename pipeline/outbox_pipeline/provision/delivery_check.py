@@ -50,10 +50,10 @@ def has_changed_password(definition: Definition, done: Plan) -> bool:
 
 
 def check_login(pipeline: Pipeline, done: Plan) -> None:
-    """Have Kafka Connect log in to the database anew after `done` was applied. Raises Failed if it cannot.
+    """Check that Kafka Connect can still log in to the database after `done` was applied, or raise Failed.
 
-    A running task proves nothing about its password, because its session outlives a change. If Connect
-    cannot be asked, that is an error only after such a change.
+    A running task does not prove that its password is valid, because open sessions survive a password change.
+    If Connect cannot run the check, Failed is raised only if `done` changed the password.
     """
     shard, client = pipeline.shards[0], pipeline.client  # all shards have one login
     where = f"connector {shard.connector}"
@@ -80,7 +80,7 @@ def check_login(pipeline: Pipeline, done: Plan) -> None:
 
 
 def check_after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
-    """Check delivery after `done` was applied. If that changed nothing, the task has run all the time."""
+    """Check delivery after `done` was applied. If nothing changed, skip the wait for a stable task."""
     if not pipeline.definition.connect.has_api:
         return check_delivery(pipeline)
 
@@ -103,12 +103,13 @@ def check_delivery(
     A task is stable once it has held the slot for `steady_seconds` without reconnecting. With several shards,
     all tasks must be stable at the same time, and the highest canary latency is returned.
 
-    Each canary then gets CANARY_AFTER_APPLY seconds of its own. A pipeline without a heartbeat table gets no
-    canary; if its connector is external too, the check succeeds without having checked anything.
+    Each canary then has a separate timeout of CANARY_AFTER_APPLY seconds. An external connector's task cannot
+    be observed, so only the canary is checked. A pipeline without a heartbeat table gets no canary. If its
+    connector is also external, the function succeeds without checking anything.
 
     Raises Failed immediately if a task is FAILED, or if another client, such as a Kubernetes operator, has
     deleted or reconfigured the connector. Also raises Failed, with the last observed state, if a task is not
-    stable after `timeout_seconds`. The task of an external connector cannot be seen, so the canary decides.
+    stable after `timeout_seconds`.
     """
     if not pipeline.definition.connect.has_api:
         return _check_canary_alone(pipeline)

@@ -52,7 +52,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 CONNECT = "connect"
 SKIPPABLE = (CONNECT, *DESTINATIONS)
 _RELAY_RUNS = "a relay runs on the outbox: stop it first"
-# The tables beside the outbox, by suffix. A column tells each from an application's table of the same name.
+# The auxiliary tables by suffix, each with a column that distinguishes it from an application's table.
 _AUXILIARY = {
     "dedup": "key_hash",
     "dead_letter": "blocks",
@@ -88,8 +88,8 @@ def plan(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple
 def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
     """Raise Refused if an object of `removals` cannot be removed. Changes nothing.
 
-    This role may lack the privileges, an operator may manage the connector, or an external connector may
-    still read the slot.
+    Possible causes are missing privileges, a connector that an operator manages, and an external connector
+    that is still reading the slot.
     """
     conn, definition = pipeline.conn, pipeline.definition
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
@@ -132,9 +132,9 @@ def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tu
 
     The function holds the pipeline's lock, runs all checks before removing anything, and is safe to rerun
     after an interruption. Raises Refused if privileges are missing, and Failed at the first object that
-    cannot be removed. One that turns out to be in use elsewhere is no error: it is returned as kept.
+    cannot be removed. An object that turns out to be in use elsewhere is reported as kept, without an error.
 
-    It waits up to two minutes for the lock. In the end it erases the recorded identity of the database,
+    The function waits up to two minutes for the lock. Finally, it erases the database's recorded identity,
     unless a system was skipped or the relay's settings remain.
     """
     with pipeline.hold_lock():
@@ -164,7 +164,7 @@ def remove_shard(shard: Pipeline) -> None:
 
 
 def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
-    """Plan a step afresh and carry it out. An object that something else still uses is kept."""
+    """Plan a step again and execute it. An object that is still in use elsewhere is kept."""
     planned = step.plan()
     title = f"{planned.kind} {planned.name}"
     if not planned.removes:
@@ -188,7 +188,7 @@ def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
 def _steps(pipeline: Pipeline, data: bool, skip: Collection[str]) -> Iterator[RemovalStep]:
     """Yield the steps in the order of removal, without running them.
 
-    Raises Refused if the definition has no Kafka although a slot reads its outbox.
+    Raises Refused if a slot reads the outbox although the definition's destination is not Kafka.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shards = _read_all_shards(conn, definition)
@@ -228,7 +228,7 @@ def _destination_steps(
 
 
 def _kept_for_relay(step: RemovalStep) -> RemovalStep:
-    """Keep an object that a running relay publishes to, as its tables are kept."""
+    """Keep an object that a running relay publishes to. The relay's tables are kept too."""
 
     def plan() -> Removal:
         planned = step.plan()
@@ -284,7 +284,7 @@ def _plan_connector(shard: Pipeline) -> Removal:
 
 
 def _remove_connector(shard: Pipeline) -> None:
-    """Delete the connector and, where Connect can, its stored offset. Waits until the connector is gone."""
+    """Delete the connector and, if supported, its stored offset. Waits until the connector is gone."""
     if shard.client.is_older_than(CHANGES_OFFSETS):
         shard.on_progress(
             f"warning: this Kafka Connect keeps the offset: do not reuse the name {shard.connector}"
@@ -303,7 +303,7 @@ def _plan_slot(shard: Pipeline) -> Removal:
 
 
 def _remove_slot(shard: Pipeline) -> None:
-    # This writes only if the database still names the relay as the publisher.
+    # This writes only if the database still records the relay as the publisher.
     publisher.store_connector(shard.conn, shard.definition, publisher.Why.DESTROYED)
     slots.drop(shard.conn, shard.slot)  # waits up to 30 s for a reader to release it, then raises Failed
 
@@ -363,7 +363,7 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
-    """Yield a step for the outbox and each table beside it. One reason to keep them holds for them all."""
+    """Yield a step for the outbox and each auxiliary table. If one must be kept, all are kept."""
     outbox = definition.outbox.table
     names = [outbox]
     for suffix, column in _AUXILIARY.items():
@@ -388,7 +388,7 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
 
 
 def _find_other_publisher(conn: Connection, definition: Definition, our_tables: Collection[str]) -> str:
-    """Say who else still publishes the outbox; empty if nobody does."""
+    """Describe what else still publishes the outbox, or return "" if nothing does."""
     own = [shard.postgres.publication for shard in _read_all_shards(conn, definition)]
     values = {"table": tables.identifier(definition.outbox.table).as_string(None), "own": own}
     statement = catalog.publication_statement("publication_find_other", server_major(conn))
@@ -405,7 +405,7 @@ def _find_other_publisher(conn: Connection, definition: Definition, our_tables: 
 def _plan_table(conn: Connection, definition: Definition, name: TableName, keep: str) -> Removal:
     planned = removal_of(tables.KIND, str(name), live_table.read(conn, name) is not None, keep)
     if planned.removes and name == definition.outbox.table:
-        # Nobody chose the outbox for such a publication, so it is no reason to keep it.
+        # Such a publication includes the outbox only implicitly, which is no reason to keep the table.
         for other in wide_publications.read(conn, name).publications:
             live = catalog.read_publication(conn, other, name)
             if other != definition.postgres.publication and live is not None and live.covers_table:
@@ -414,9 +414,9 @@ def _plan_table(conn: Connection, definition: Definition, name: TableName, keep:
 
 
 def _remove_table(conn: Connection, definition: Definition, name: TableName) -> None:
-    """Drop one table with its rows, and with the outbox also the functions of its triggers.
+    """Drop a table. For the outbox, also drop its trigger functions.
 
-    Tries again while another session holds a lock on the table, and in the end raises TableBusy.
+    Retries while another session holds a lock on the table, and eventually raises TableBusy.
     """
     table, names = tables.identifier(name), relay_names(definition)
 

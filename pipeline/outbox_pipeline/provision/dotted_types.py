@@ -1,9 +1,9 @@
-"""Make the outbox table refuse an aggregate type whose topic would collide with that of another type.
+"""Make the outbox table reject an aggregate type whose topic would collide with another type's topic.
 
-Kafka does not create a topic whose name differs from an existing one only by '.' against '_'
+Kafka does not create a topic whose name differs from an existing one only in '.' versus '_'
 (`org.apache.kafka.common.internals.Topic.hasCollision`), and the connector stops at such a row. A CHECK
-constraint cannot look at other rows, so it lists the types that may contain a dot. It refuses every other
-type with a dot, and the listed ones spelled with '_'. Existing rows are not checked against it.
+constraint cannot look at other rows, so it lists the types that may contain a dot. It rejects all other types
+with a dot, and the listed types spelled with '_'. Existing rows are not checked.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ def with_check(
 ) -> ObjectPlan:
     """Return `planned`, the plan of the outbox table, with the constraint added or extended if necessary.
 
-    The constraint lists the dotted types of `kafka.aggregates` and those that the table has or allows
-    already, so that no type that works is taken from the application. Reads the whole table if the constraint
-    has to change.
+    The constraint lists the dotted types in `kafka.aggregates`, plus those that the table already contains or
+    allows, so that the application can keep writing them. If the constraint has to change, the whole table is
+    read.
 
     An adopted table, an outbox with a single topic and one for RabbitMQ get no constraint.
     """
@@ -83,7 +83,7 @@ def with_check(
 
 
 def first_check(definition: Definition) -> tuple[sql.Composed, ...]:
-    """Return the statement that gives a new, empty outbox the constraint, if it needs one. Pure."""
+    """Return the statement that gives a new, empty outbox the constraint, if it needs one. No I/O."""
     if not _needs_check(definition):
         return ()
     dotted = sorted(name for name in definition.kafka.aggregates if "." in name)

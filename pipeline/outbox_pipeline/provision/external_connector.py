@@ -1,7 +1,7 @@
-"""Provisioning for `connect.managed_by: external`: a connector that somebody else runs, without a REST API.
+"""Provision a connector that runs in an external service without a REST API (`managed_by: external`).
 
-Its state, configuration and stored offset cannot be read. The evidence is in PostgreSQL and Kafka instead:
-who reads the slot, and whether a canary arrives.
+The connector's state, configuration and stored offset cannot be read. Instead, this module relies on
+PostgreSQL and Kafka: whether the slot is being read, and whether a canary arrives.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def config(shard: Pipeline) -> dict[str, str]:
 
 
 def is_reading(shard: Pipeline) -> bool:
-    """Return whether the slot is in use. Whether its reader is a stranger is part of the slot's plan."""
+    """Return whether the slot is in use. The slot's own plan checks who is using it."""
     slot = catalog.read_slot(shard.conn, shard.slot)
     return slot is not None and slot.active
 
@@ -55,9 +55,9 @@ def compare(shard: Pipeline) -> ObjectPlan:
 
 
 def has_lost_slot(shard: Pipeline) -> bool:
-    """Return whether the slot is gone although it has existed.
+    """Return whether the slot once existed and is now gone.
 
-    With an API, the stored offset tells. Here the gap table does, which `apply` creates after the slot.
+    The stored offset cannot be read, so the evidence is the gap table, which `apply` creates after the slot.
     """
     conn, definition = shard.conn, shard.definition
     if catalog.read_slot(conn, shard.slot) is not None:
@@ -68,7 +68,7 @@ def has_lost_slot(shard: Pipeline) -> bool:
 
 
 def check_start(shard: Pipeline) -> None:
-    """Raise Refused if `apply` would replace a lost slot, which hides the events that it held."""
+    """Raise Refused if `apply` would recreate a lost slot, because that would hide the loss of events."""
     if has_lost_slot(shard):
         raise Refused(
             "no longer exists, and a new one would skip the events that were written meanwhile",
@@ -78,7 +78,7 @@ def check_start(shard: Pipeline) -> None:
 
 
 def findings(shard: Pipeline) -> Iterator[Finding]:
-    """Yield what `doctor` can say about the connector from its definition, and what it cannot check."""
+    """Yield `doctor`'s findings about the connector's definition, and a note on what was not checked."""
     definition, wanted, major = shard.definition, config(shard), postgres.server_major(shard.conn)
     yield from profile.protected_overrides(definition, debezium=ASSUMED, postgres_major=major)
     yield from checks.check(

@@ -1,4 +1,4 @@
-"""The statements for the columns of optional headers: the standard ones and `outbox.header_columns`.
+"""Build the DDL for optional header columns: the standard ones, and those in `outbox.header_columns`.
 
 None of them reads or rewrites a row, so each holds its lock only for a moment.
 """
@@ -27,7 +27,7 @@ def check_name(column: Column) -> str:
 
 
 def set_default(table: TableName, column: Column) -> sql.Composed:
-    """Return the statement after which Debezium sends an empty header for NULL."""
+    """Return the statement that sets a column's default, so that Debezium sends an empty header for NULL."""
     return statements.compose(
         "set_column_default", table=table, column=sql.Identifier(column.name), default=column.unset
     )
@@ -36,7 +36,7 @@ def set_default(table: TableName, column: Column) -> sql.Composed:
 def add(table: TableName, column: Column) -> list[sql.Composed]:
     """Return the statements that add a column with its default and its limit, or complete an existing one.
 
-    The relay's dead letters and history get a declared column too, so that a row keeps its headers there.
+    A declared column is also added to the relay's dead letter and history tables, so rows keep their headers.
     """
     name = sql.Identifier(column.name)
     limit = record.MAX_HEADERS_BYTES if column.name == "headers" else record.MAX_TRACE_TEXT

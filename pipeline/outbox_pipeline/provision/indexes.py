@@ -1,8 +1,8 @@
-"""Plan an index on a table that is being written; `pipeline.build_index` executes the statements.
+"""Plan an index on a table that is in use. `pipeline.build_index` executes the statements.
 
-PostgreSQL cannot build the index of a partitioned table CONCURRENTLY. Its documented way is followed instead:
-declare the index on the parent only, build one on each partition, and attach these (PostgreSQL docs,
-"Partition Maintenance"). A plan continues whatever an interrupted build has left.
+PostgreSQL cannot build an index on a partitioned table CONCURRENTLY. The documented workaround is to create
+the index on the parent only, build an index on each partition, and attach these (PostgreSQL docs, "Partition
+Maintenance"). If a build was interrupted, the next plan resumes it.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def of_new_table(table: TableName, name: str) -> IndexPart:
 
 
 def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = False) -> ObjectPlan:
-    """Plan the statements that make the index valid. `columns` may hold expressions too. Pure."""
+    """Plan the statements that make the index valid. `columns` may hold expressions too. No I/O."""
     # Every query reads the pages that a BRIN index has not summarized, so they must not wait for a VACUUM.
     key = sql.SQL("USING brin ({}) WITH (autosummarize = on)" if brin else "({})").format(columns)
     root = parts[0]
@@ -94,7 +94,7 @@ def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = Fa
 
 
 def is_concurrent(statement: sql.Composed) -> bool:
-    """Return whether a planned statement must run outside a transaction. Such a one blocks no writer."""
+    """Return whether a planned statement must run outside a transaction. These do not block writers."""
     return _CONCURRENT.match(statement.as_string(None)) is not None
 
 
@@ -150,7 +150,7 @@ class WantedIndex:
 
 
 def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
-    """Yield the indexes by which new and old rows are found, unless their columns are somebody else's."""
+    """Yield the indexes for finding new and old rows. Existing columns of an adopted table get none."""
     yield from _position_index(outbox, outbox.table)
     # A BRIN index would not do: once the space of pruned rows is reused, every range seems to have old rows.
     if outbox.columns is None and outbox.partition is Partitioning.NONE:
@@ -158,7 +158,7 @@ def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
 
 
 def history_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
-    """Yield the indexes by which the relay's archived rows are found: by position, by id and by age."""
+    """Yield the indexes on the relay's history table: by position, by id and by age."""
     history = auxiliary_tables.name(outbox.table, "history")
     if outbox.columns and outbox.columns.position not in ("", outbox.column("id")):
         yield WantedIndex(history, "position", outbox.columns.position, brin=True)

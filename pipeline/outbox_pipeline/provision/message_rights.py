@@ -1,4 +1,4 @@
-"""Report that every role may write logical messages, and revoke that right if the definition asks for it.
+"""Report that every role may write logical messages, and optionally revoke that privilege.
 
 By default, PostgreSQL lets every role call `pg_logical_emit_message`. The connector publishes no such
 message, but it receives each one, and one of 200 MB exhausts the memory of the Connect worker (measured on
@@ -67,7 +67,7 @@ def plan(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def findings(live: LiveMessageRights) -> Iterator[Finding]:
-    """Yield a warning for `doctor` if PUBLIC is allowed to execute `pg_logical_emit_message`. Pure."""
+    """Yield a warning for `doctor` if PUBLIC is allowed to execute `pg_logical_emit_message`. No I/O."""
     if live.public:
         yield Finding(
             "messages_public",

@@ -1,7 +1,7 @@
 """Plan the roles of `watch.roles` and their grants.
 
-A monitoring role can read the events and write what the watch remembers. It can neither write nor delete an
-event, and has no REPLICATION. `auxiliary` lets it write heartbeats.
+A monitoring role can read events and write the watch's state. It cannot write or delete events, and does not
+have REPLICATION. The module `auxiliary` grants it the privileges to write heartbeats.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, read_row
 from outbox_pipeline.servers.postgres.catalog import Rights
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
-# The tables beside the outbox, by suffix.
+# The auxiliary tables, by suffix.
 _PLANNED: Final = ("checkpoint", "write_off")  # created by an earlier step
 _WRITTEN: Final = ("checkpoint", "gap")
 _READ: Final = ("write_off", "publisher", "relay", "relay_batch", "dead_letter", "history")
@@ -88,7 +88,7 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
 
 
 def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan a role's grants. One that the current role may not give is a warning: events flow without it."""
+    """Plan a role's grants. A grant that the current role cannot make only causes a warning."""
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     lacking = [
         (what, sql.SQL("GRANT {} TO {}").format(grant, sql.Identifier(name)), allowed or rights.superuser)
@@ -132,7 +132,7 @@ def _lacking(
 
 
 def _planned(live: LiveWatcher, definition: Definition) -> list[str]:
-    """List what earlier steps create, so that the script of `plan --sql` grants on it too."""
+    """List the objects that earlier steps create, so that `plan --sql` includes their grants too."""
     outbox = definition.outbox.table.name
     new = [] if outbox in live.privileges else [outbox, f"{outbox}_position_seq"]
     return [*new, *_tables(definition, _PLANNED)] if definition.ownership.our_connector else new

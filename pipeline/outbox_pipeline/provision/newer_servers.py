@@ -1,4 +1,4 @@
-"""The one note that `apply` and `doctor` give about servers that are newer than those tested."""
+"""The note that `apply` and `doctor` print if a server is newer than the tested versions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from outbox_pipeline.servers.postgres import server_major
 
 
 def check(conn: Connection, client: ConnectClient | None = None) -> list[Finding]:
-    """Return at most one finding, which changes no exit code. A silent Connect is left out."""
+    """Return at most one finding, which does not affect the exit code. An unreachable Connect is skipped."""
     debezium = connect = None
     if client is not None:
         with suppress(OutboxError):

@@ -117,9 +117,9 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
 
 
 def table_steps(pipeline: Pipeline, *, pruned: bool = False) -> Iterator[ProvisioningStep]:
-    """Yield the steps that connector and relay both need: the outbox, writers' grants, further tables.
+    """Yield the steps that connector and relay share: the outbox, the writers' grants and auxiliary tables.
 
-    An outbox that is `pruned` also gets the index for that. A relay removes the rows itself.
+    With `pruned`, the outbox also gets the index that `prune` uses. The relay removes rows itself.
     """
     definition = pipeline.definition
     step = partial(_sql_step, pipeline)
@@ -129,7 +129,7 @@ def table_steps(pipeline: Pipeline, *, pruned: bool = False) -> Iterator[Provisi
     for writer in definition.outbox.writers:
         yield step(roles.GRANTS, writer, partial(roles.plan_writer_grants, writer))
 
-    # An adopted pipeline gets dedup keys once it names its writers.
+    # An adopted pipeline gets dedup keys only if it lists its writers.
     if definition.outbox.writers or (definition.ownership.our_table and definition.ownership.our_connector):
         yield step(auxiliary.DEDUP, f"{definition.outbox.table}_dedup", auxiliary.plan_dedup)
 
@@ -141,7 +141,7 @@ def table_steps(pipeline: Pipeline, *, pruned: bool = False) -> Iterator[Provisi
 
 
 def upgrade_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
-    """Yield a step for each table beside the outbox that an earlier release created with fewer columns."""
+    """Yield a step for each auxiliary table that an earlier release created with fewer columns."""
     outbox = pipeline.definition.outbox.table
     for suffix in auxiliary_tables.CREATE_STATEMENTS:
         if auxiliary.find_missing_columns(pipeline.conn, outbox, suffix):
@@ -160,7 +160,7 @@ def index_step(pipeline: Pipeline, index: indexes.WantedIndex) -> ProvisioningSt
 
 
 def monitoring_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
-    """Yield the steps for the monitoring roles. They follow those of the tables that these use."""
+    """Yield the steps for the monitoring roles. Run them after the steps that create the tables."""
     for role in pipeline.definition.watch.roles:
         yield _sql_step(pipeline, roles.KIND, role, partial(monitoring.plan_role, role))
         yield _sql_step(pipeline, roles.GRANTS, role, partial(monitoring.plan_grants, role))
@@ -194,8 +194,8 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     Warnings about missing events and heartbeats are attached to the first slot, and those about versions to
     the first connector.
 
-    If the pipeline was set up on another database, the plan has only one blocked object, which says so.
-    Raises Unsupported if `apply` would.
+    If the pipeline was set up on another database, the plan consists of one blocked object that reports this.
+    Raises Unsupported if Debezium or Kafka Connect is too old.
     """
     if difference := origin.read(pipeline.conn, pipeline.definition).difference:
         error = identity.refusal(pipeline.conn, pipeline.definition, difference)
@@ -232,7 +232,7 @@ def _with_warnings(
 
 
 def _seen_connector(objects: Iterable[ObjectPlan]) -> ObjectPlan | None:
-    """Return the plan of the first connector, if Kafka Connect has answered."""
+    """Return the plan of the first connector, if Kafka Connect responded."""
     for planned in objects:
         if planned.kind == debezium_connector.KIND and not planned.unreachable:
             return planned
@@ -243,7 +243,7 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Compare every object of the pipeline with the definition, and return the plan. Changes nothing.
 
     PostgreSQL, Kafka and Connect are queried concurrently, so that their time-outs do not add up. If
-    Kafka or Connect does not answer, the plan marks that service's objects as blocked and `unreachable`.
+    Kafka or Connect does not respond, the plan marks that service's objects as blocked and `unreachable`.
 
     If the shards that exist in PostgreSQL differ from those in the definition, no change is safe. The plan
     then reports only this mismatch.
@@ -299,8 +299,8 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
     with pipeline.hold_lock():
-        # If a slot exists, this does not refuse, but stores the connector as the publisher instead of the
-        # relay. That write stays even if a check below fails.
+        # If a slot exists, this records the connector as the publisher instead of raising an error. That
+        # write is not undone if a check below fails.
         publisher.refuse_connector_while_relayed(pipeline.conn, definition)
         check(pipeline, add_partitions=add_partitions)
         for shard in pipeline.shards:
@@ -366,7 +366,7 @@ def apply_while_stopped(pipeline: Pipeline) -> None:
 
 
 def create_missing_topics(pipeline: Pipeline) -> None:
-    """Create those topics of the definition that do not exist, and leave the others as they are."""
+    """Create the definition's missing topics, and leave existing topics unchanged."""
     for step in _topic_steps(pipeline.definition, add_partitions=False):
         if step.plan().state is State.MISSING:
             _apply_step(step, pipeline)
@@ -389,7 +389,7 @@ def apply_postgres(pipeline: Pipeline) -> Plan:
     `conn` must be in autocommit mode and connected to the connector's database.
 
     Waits up to two minutes for the pipeline's lock, unless this session holds it. Existing objects are
-    updated too. The checks of `apply` are not made, so a slot that has vanished is simply created again.
+    updated too. The checks of `apply` are skipped, so a lost slot is simply created again.
     """
     with pipeline.hold_lock():
         shard_layout.refuse_other(pipeline.conn, pipeline.definition)
@@ -425,7 +425,7 @@ def check(
       connector's role to validate it, so this check is skipped until they are ready.
     - AccessDenied or Failed is raised if Kafka would not create or change a topic.
     - Unsupported is raised if Debezium or Kafka Connect is too old.
-    - Unreachable is raised if a server does not answer.
+    - Unreachable is raised if a server does not respond.
     """
     definition = pipeline.definition
     objects = compare(pipeline, add_partitions=add_partitions).objects
@@ -457,8 +457,8 @@ def check(
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
     """Raise a single error that lists all blocked objects, or do nothing if none is blocked.
 
-    The first of them decides the class: Unreachable if it could not be read, Refused if a safeguard blocks
-    it, and otherwise `error`.
+    The first blocked object determines the exception class: Unreachable if it could not be read, Refused if a
+    safeguard blocks it, and otherwise `error`.
     """
     blocked_objects = [planned for planned in objects if planned.state is State.BLOCKED]
     if not blocked_objects:
@@ -522,9 +522,9 @@ def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
 
 
 def plan_after_change(step: ProvisioningStep, seconds: float) -> ObjectPlan:
-    """Plan a changed object again, for up to `seconds` until it matches the definition.
+    """Plan a changed object again, retrying for up to `seconds` until it matches the definition.
 
-    In a cluster, this question may reach a broker or worker that has not heard of the change yet.
+    In a cluster, the request may reach a broker or worker that has not received the change yet.
     """
     for _ in backoff.pace_attempts(seconds, 0.2):
         after = (step.plan_afterwards or step.plan)()
@@ -562,9 +562,9 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
 
 
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
-    """Execute the statements of `indexes.plan`, each of which commits alone.
+    """Execute the statements of `indexes.plan`, committing each one separately.
 
-    Raises TransactionStaysOpen. A second run continues.
+    Raises TransactionStaysOpen. Running it again resumes the build.
     """
     if any(map(indexes.is_concurrent, planned.sql)):
         pipeline.on_progress(
@@ -581,7 +581,7 @@ def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
 
 @contextmanager
 def _limit_wait_for_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[None]:
-    """Limit how long the block's statements wait for open transactions, and name the oldest if they fail."""
+    """Limit how long the block's statements wait for open transactions, and report the oldest on timeout."""
     limit = statements.get("set_lock_timeout")
     conn.execute(limit, {"milliseconds": f"{open_writers.PATIENCE_SECONDS * 1000:.0f}"})
     try:

@@ -43,11 +43,12 @@ def check_before_cutover(
     creates_topics: bool = False,
     changes_slots: bool = True,
 ) -> None:
-    """Check what a recovery or a switch needs, and raise the first error with the others in its message.
+    """Check the preconditions of a recovery or a switch. Raise the first error, and list the others in it.
 
-    `rights` is as for `check_table_rights`. `new_tables` are the suffixes of tables that the command may
-    create; it is refused if one of them would stop a subscriber.
-    The check of the topics scans the rows that the stored checkpoint has not seen.
+    For `rights`, see `check_table_rights`. `new_tables` are the suffixes of tables that the command may
+    create. The check fails if one of these tables would stop a subscriber.
+
+    The topic check scans the rows that the stored checkpoint does not cover yet.
     """
     conn, definition, outbox = pipeline.conn, pipeline.definition, pipeline.definition.outbox
 
@@ -145,9 +146,9 @@ def check_event_topics(
 ) -> None:
     """Check that all event topics are readable, and that `known_topics` and those of `types` are writable.
 
-    A missing topic is accepted only if the caller `creates` it or the broker does, or if it cannot exist: the
-    rows of such a type are refused one by one. Raises Refused for any other missing topic, AccessDenied for
-    a missing ACL, and Unreachable.
+    A missing topic is accepted if the caller `creates` it or the broker creates it automatically. A topic
+    that cannot exist is accepted too, because its rows are rejected individually. Raises Refused for any
+    other missing topic, AccessDenied for a missing ACL, and Unreachable.
     """
     admin = open_administrator(definition.kafka)
     names = TopicNames(admin)
@@ -181,7 +182,7 @@ def check_event_topics(
 
 
 def _may_create(kafka: Kafka, names: Sequence[str]) -> bool:
-    """Return whether this user has the ACL without which a broker creates no topic for its producer."""
+    """Return whether this user has the ACL that automatic topic creation requires."""
     try:
         validate_creation(kafka, [TopicSpec(name, BROKER_DEFAULT, BROKER_DEFAULT, {}) for name in names])
     except AccessDenied:

@@ -110,7 +110,7 @@ def needs_root(definition: Definition) -> bool:
 
 
 def _plan_left_out(live: Publication, definition: Definition) -> ObjectPlan:
-    """Block a publication that `contains` the outbox, but by PostgreSQL's answer does not publish it."""
+    """Return a blocked plan for a publication that `contains` the outbox but does not actually publish it."""
     name, outbox = definition.postgres.publication, str(definition.outbox.table)
     if outbox in live.excluded:
         why = f"has {outbox} in its EXCEPT list, which only a superuser may change"
@@ -155,7 +155,7 @@ def _missed_rows_warnings(
     """
     database = definition.postgres.database
     if slot is None or slot.lost or (slot.plugin, slot.database) != (PLUGIN, database):
-        return  # the slot does not decode this publication; its own plan says what is wrong with it
+        return  # the slot does not decode this publication; the slot's own plan reports the problem
 
     rows = f"rows of {definition.outbox.table} that were written while the table was not published"
     period = (
@@ -206,7 +206,7 @@ def _filter_on_outbox(live: Publication, definition: Definition) -> FieldChange 
 
 
 def _safe_changes(live: Publication, definition: Definition) -> Iterator[Change]:
-    """Yield the changes that `apply` makes to an existing publication. None removes a table or operation."""
+    """Yield the changes that `apply` makes to an existing publication. Nothing is ever removed."""
     publication = sql.Identifier(definition.postgres.publication)
     if not contains(live, definition):
         change = FieldChange("tables", other_tables(live, definition) or "none", str(definition.outbox.table))

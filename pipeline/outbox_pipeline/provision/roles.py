@@ -251,15 +251,15 @@ def _plan_grants(
 ) -> ObjectPlan:
     """Plan what a role lacks in order to use the outbox with `privilege`, which is SELECT or INSERT.
 
-    Without `live`, the role is yet to be created: all three grants are planned, and the right to grant them
-    is not checked.
+    If `live` is None, the role does not exist yet. All three grants are then planned, without checking that
+    the current role may make them.
     """
     table, database = definition.outbox.table, definition.postgres.database
     rights = catalog.read_rights(conn, table.schema)
     names = grant_places(definition, role)
     on_table = {"SELECT": "grant_select", "INSERT": "grant_insert"}[privilege]
 
-    # Each has its description, its field of LiveGrants, its statement, and the field that permits granting.
+    # (description, field of LiveGrants, statement, field that permits granting)
     wanted = (
         (f"CONNECT on {database}", "connect", "grant_connect", "owns_database"),
         (f"USAGE on schema {table.schema}", "usage", "grant_usage", "owns_schema"),

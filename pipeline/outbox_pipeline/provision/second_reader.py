@@ -1,7 +1,7 @@
 """Keep `apply` from creating a second connector that publishes the same outbox to the same topics.
 
-Slot, publication and connector are named after the pipeline. Once `pipeline:` is changed they all seem to be
-missing, while the old ones go on delivering. With a new set, every event would be on Kafka twice.
+The slot, publication and connector are named after the pipeline. If `pipeline:` is changed, they all appear
+to be missing, although the old ones are still delivering. Creating new ones would publish every event twice.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ _REMEDY: Final = (
 
 
 def block(shard: Pipeline, planned: ObjectPlan) -> ObjectPlan:
-    """Return the plan of a connector, blocked if it is missing and another one does or may do its work.
+    """Block the plan for a missing connector if another connector may already publish the same events.
 
-    For a missing connector it asks PostgreSQL and Kafka Connect. `guarded` makes `apply` raise Refused.
+    `apply` then raises Refused. The check queries PostgreSQL and Kafka Connect, but only if the connector is
+    missing.
     """
     why = _find(shard) if planned.state is State.MISSING else None
     if why is None:
@@ -58,7 +59,7 @@ def note_slot(conn: Connection, definition: Definition) -> None:
 
 
 def _find(shard: Pipeline) -> str | None:
-    """Say why a new connector would or could publish every event twice; None if nothing suggests that."""
+    """Explain why a new connector might publish every event twice, or return None if it would not."""
     definition, table = shard.definition, shard.definition.outbox.table
     slots = [
         name
@@ -76,7 +77,7 @@ def _find(shard: Pipeline) -> str | None:
                 f"topics, from slot {config.get('slot.name', 'debezium')}"
             )
 
-    # Where Kafka Connect cannot tell who reads a slot, its topics are not known.
+    # If Kafka Connect does not list a slot's reader, the topics that it writes to are unknown.
     known = {config.get("slot.name", "debezium") for config in connectors.values()}
     own = definition.whole.postgres  # `CaptureShard.named` recognises our own names, with or without shards
     values = {
@@ -95,9 +96,9 @@ def _find(shard: Pipeline) -> str | None:
 
 
 def _read_connectors_of(shard: Pipeline, slots: Collection[str]) -> dict[str, dict[str, str]]:
-    """Return the configurations of the connectors that name one of `slots`, and no other database.
+    """Return the configurations of the connectors that use one of `slots` and may read this database.
 
-    The result is empty without the REST API of Kafka Connect, or if that refuses to list the connectors.
+    The result is empty if Kafka Connect has no REST API, or denies access to the list of connectors.
     """
     if shard.definition.connect.has_api:
         with suppress(AccessDenied):  # a proxy may offer our own connector only

@@ -3,12 +3,12 @@
 A change is safe if it does not affect applications that write to the table:
 
 - adding the column of an optional header, or its default;
-- adding the outbox's triggers, as the definition asks;
+- adding the outbox's triggers, as the definition requires;
 - setting storage parameters;
 - adding a partition.
 
 If any other change is needed, the plan marks the table as blocked and shows the SQL statement to
-run by hand. The exceptions are what `outbox.add_position` and `outbox.add_constraints` ask for.
+run by hand. The exceptions are the changes requested by `outbox.add_position` and `outbox.add_constraints`.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ def identifier(table: TableName) -> sql.Identifier:
 
 
 def block_renamed(conn: Connection, definition: Definition) -> ObjectPlan | None:
-    """Return a blocked plan if the missing outbox table lives on under another name, otherwise None.
+    """Return a blocked plan if the outbox table is missing because it was renamed, otherwise None.
 
-    An empty table in its place would look healthy while the application writes to the other one.
+    A new, empty table would look healthy while the application writes to the renamed one.
     """
     names = relay_names(definition)
     known_by = {
@@ -129,7 +129,7 @@ def plan(
 
     Daily partitions are created DAYS_AHEAD days in advance. Every midnight, one more partition becomes
     due, and it is missing until maintenance next runs. If only that partition is missing, the table
-    counts as up to date, unless `require_spare` is set. The days in `taken` get no partition; see
+    is up to date, unless `require_spare` is set. The days in `taken` get no partition; see
     `read_days_in_default`.
 
     A table with `outbox.columns` is adopted, and its structure is not compared.
@@ -377,7 +377,7 @@ def _safe_changes(live: LiveTable, outbox: Outbox, today: date, taken: frozenset
 def missing_partitions(
     live: LiveTable, outbox: Outbox, today: date, taken: frozenset[str]
 ) -> Iterator[Change]:
-    """Yield the changes that create the missing daily partitions, except for the days in `taken`. Pure."""
+    """Yield the changes that create the missing daily partitions, except for the days in `taken`. No I/O."""
     for name in expected_partitions(outbox, today):
         table = TableName(outbox.table.schema, name)
         if name not in live.partitions and name.rpartition("_")[2] not in taken:
@@ -415,14 +415,14 @@ def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
 
 
 def adds_position(live: LiveTable | None, outbox: Outbox) -> bool:
-    """Return whether `apply` would add the column `position` to an adopted table. Pure."""
+    """Return whether `apply` would add the column `position` to an adopted table. Performs no I/O."""
     if live is None or outbox.columns is None or not outbox.add_position:
         return False
     return all(column["name"] != "position" for column in live.columns)
 
 
 def check_added_position(conn: Connection, outbox: Outbox, planned: ObjectPlan) -> ObjectPlan:
-    """Return a plan that adds `position` with a warning about its duration, and blocked if it would fail."""
+    """Add a warning about the duration to a plan that adds `position`. Block the plan if it would fail."""
     estimate = position_column.estimate_rewrite(conn, outbox.table)
     planned = replace(planned, warnings=(*planned.warnings, estimate))
 
@@ -435,13 +435,13 @@ def check_added_position(conn: Connection, outbox: Outbox, planned: ObjectPlan) 
 
 
 def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:
-    """Return the statement that adds `position`, and numbers the existing rows as they were written."""
+    """Return the statement that adds `position`, and numbers the existing rows in the order of writing."""
     types = {column["name"]: column["base_type"] for column in live.columns}
     time_column = outbox.column("occurred_at")
     has_times = types.get(time_column, "").startswith("timestamp")
 
     tag = "position"
-    while f"${tag}$" in f"{outbox.table} {time_column}":  # no name may end the block that it stands in
+    while f"${tag}$" in f"{outbox.table} {time_column}":  # a name must not close the dollar quote
         tag += "_"
 
     return statements.compose(
@@ -454,7 +454,7 @@ def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:
 
 
 def _header_columns(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
-    """Yield what the header columns lack. A declared column is added to the relay's tables too."""
+    """Yield the missing parts of the header columns. A declared column is added to the relay's tables too."""
     defaults = {column["name"]: column["default"] for column in live.columns}
     declared = header_columns.declared(outbox)
     for column in (*header_columns.STANDARD, *declared):

@@ -1,4 +1,4 @@
-"""Find out what registering a configuration would do, and what speaks against it. Changes nothing."""
+"""Determine what registering a configuration would do, and whether that is safe. Changes nothing."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _SLOT_RELEASE_SECONDS: Final = 10.0  # for the task of a connector that has just
 
 @dataclass(frozen=True, slots=True)
 class _Database:
-    """What a configuration finds in its database. If that was not read, only `problem` may be set."""
+    """The state of a configuration's database. If it could not be read, only `problem` may be set."""
 
     login: Secret | None = None
     source: SourceDatabase | None = field(default=None, repr=False)
@@ -50,12 +50,11 @@ class _Database:
 
 
 def review(target: Target, config: Mapping[str, str]) -> Registration:
-    """Have Connect validate `config`, compare it with its database, and judge what it changes.
+    """Validate `config` with Connect, check it against its database, and assess the changes it makes.
 
-    If Connect rejects it, the result has the errors and the findings, and no change is judged. For an
-    update, the result's `login` is for the database of the live configuration, to which the offset belongs.
-
-    Raises Failed if it needs Debezium's connector for PostgreSQL, and the worker lacks that.
+    If Connect rejects the configuration, the result contains the errors and findings, but changes are not
+    assessed. For an update, the result's `login` connects to the live configuration's database, which the
+    stored offset belongs to. Raises Failed if Debezium's PostgreSQL connector is needed but not installed.
     """
     client = target.client
     debezium = registration.require_debezium(client) if View(config).reads_postgres else None
@@ -72,7 +71,7 @@ def review(target: Target, config: Mapping[str, str]) -> Registration:
 def _review_creation(
     target: Target, plan: Registration, login: ChosenLogin, debezium: Version | None
 ) -> Registration:
-    """Add the findings about a new connector to its plan, and object to those that are critical."""
+    """Add the findings about a new connector to its plan, with an objection if any are critical."""
     for _ in backoff.pace_attempts(_SLOT_RELEASE_SECONDS, registration.POLL_SECONDS):
         database = _read_database(login, plan.config, debezium)
         if database.source is None or not database.source.is_slot_active:
@@ -94,7 +93,7 @@ def _review_creation(
 def _review_update(
     target: Target, plan: Registration, login: ChosenLogin, debezium: Version | None
 ) -> Registration:
-    """Add the findings about an existing connector to its plan, and object to what it does not have yet."""
+    """Add the findings about an existing connector to its plan, with objections to any new problems."""
     client, config, live = target.client, plan.config, plan.live or {}
     database = _requiring_added_tables(_read_database(login, config, debezium), live)
     tables = database.source.tables if database.source else None
@@ -107,7 +106,7 @@ def _review_update(
         return plan
 
     is_readdressed = not source_server.is_same_server(live, config)
-    # A new address counts as another server unless it is shown to be the same one, which takes a login.
+    # A new address is treated as a different server, unless a database connection shows that it is the same.
     is_other_server = is_readdressed and not source_login.is_shown_to_reach(plan.login, config, live, client)
     is_other_database = is_other_server or live.get("database.dbname") != config.get("database.dbname")
     live_login = source_login.for_config(live, client, target.definition) if is_other_database else login
@@ -137,7 +136,7 @@ def _review_update(
 def review_without_connect(
     name: str, config: Mapping[str, str], definition: Definition | None = None
 ) -> Registration:
-    """Check a configuration by itself, and against its database if the operator has a login for that."""
+    """Check a configuration without Kafka Connect, and against its database if credentials are available."""
     database = _read_database(source_login.for_config(config, None, definition), config, None)
     checked = _check(config, database, ConnectorState(is_updated=True), None, None)
     return Registration(name, config, None, (), (*checked.of_config, *checked.of_database))
@@ -188,8 +187,8 @@ def _has_run(target: Target) -> bool:
     except NotOffered:
         return True
     except OutboxError:
-        # What has failed the task, such as a wrong login for Kafka, fails this request too. If the worker
-        # does not track topics either, nothing shows that the connector is new.
+        # The cause of the task's failure, such as wrong Kafka credentials, makes this request fail too. If
+        # the worker does not track topics either, there is no evidence that the connector is new.
         return topics is None
 
 
@@ -209,7 +208,7 @@ def _read_database(login: ChosenLogin, config: Mapping[str, str], debezium: Vers
 
 
 def _requiring_added_tables(database: _Database, live: Mapping[str, str]) -> _Database:
-    """Mark the tables that an update adds as required, also if it adds them by a pattern or their schema."""
+    """Mark the tables that an update adds as required, even if it adds them by pattern or by schema."""
     source = database.source
     if source is None or not understands_filters(live):
         return database
@@ -275,7 +274,7 @@ def _added_tables(
 
 
 def _publication_states(view: View, database: CapturedTables | None) -> dict[str, str]:
-    """Say for each table that the connector asks for whether PostgreSQL sends its changes."""
+    """Describe, for each table that the connector includes, whether PostgreSQL sends its changes."""
     if database is None:
         entries = [entry.replace("\\.", ".") for entry in view.names("table.include.list")]
         return dict.fromkeys(entries, "but the publication was not checked")

@@ -1,7 +1,7 @@
-"""Create or update any connector, unless that could break one that works.
+"""Create or update any connector, unless that could break a working connector.
 
-`target.pipeline` is None unless the connector is one of the definition's. `plan.login` is None unless a login
-is known to lead to the database to which the stored offset belongs.
+`target.pipeline` is None unless the connector belongs to the definition. `plan.login` is None unless we have
+connection settings for the database that the stored offset belongs to.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ _NOT_VERIFIED: Final = (
 
 
 def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
-    """Return the configuration of the pipeline's own connector; of any other, what Kafka Connect has.
+    """Return the configuration that the definition specifies, or for any other connector its live one.
 
-    For the pipeline's own, raises if Debezium is missing, if it or Connect is too old, or if PostgreSQL has
-    other shards than the definition.
+    For the pipeline's own connector, raises an error if Debezium is missing, if Debezium or Connect is too
+    old, or if the shards in PostgreSQL differ from the definition.
     """
     definition = target.definition
     if definition is None or target.name != definition.shards[0].connect.connector:
@@ -87,7 +87,7 @@ def refuse_change(target: Target, plan: Registration, others: Mapping[str, Mappi
 def _find_conflicts(
     target: Target, plan: Registration, others: Mapping[str, Mapping[str, str]]
 ) -> Iterator[str]:
-    """Yield what the connector would begin to compete for with another, each as a phrase after "would"."""
+    """Yield the new conflicts with other connectors over a slot or publication, worded to follow "would"."""
     stored: Mapping[str, Mapping[str, str]] = {}
     with suppress(Unreachable):  # a proxy may offer only one connector
         stored = target.client.stored_configs()
@@ -119,7 +119,7 @@ def _find_conflicts(
 def refuse_restart(target: Target, plan: Registration) -> None:
     """Raise Refused if the update would restart the task at a moment when that could lose rows.
 
-    Asks Connect for the stored offset and, if that does not settle it, PostgreSQL for open transactions.
+    Reads the stored offset from Connect. If that is inconclusive, checks PostgreSQL for open transactions.
     """
     if plan.action != "update" or not View(plan.live or {}).reads_postgres or target.status().stopped:
         return
@@ -137,7 +137,7 @@ def refuse_restart(target: Target, plan: Registration) -> None:
 
 
 def restart_failed(target: Target, plan: Registration, *, force: bool) -> Finding | None:
-    """Restart what has failed of an unchanged connector, or return why that is not known to be safe."""
+    """Restart a failed connector or task without changing it, or return why a restart may be unsafe."""
     has_position = plan.has_run and View(plan.config).reads_postgres
     try:
         control.restart(
@@ -164,7 +164,8 @@ def save_previous(target: Target, plan: Registration, folder: Path | None, optio
 
     The copy is a local file, and includes literal secrets.
 
-    `options` lead outboxctl to the same cluster. Raises Failed if a `folder` is given and cannot be written.
+    `options` are the outboxctl options that select this cluster. Raises Failed if `folder` is given and
+    cannot be written.
     """
     state_folder = local_state.path_of(os.environ, "connectors", target.client.url)
     try:
@@ -181,11 +182,11 @@ def save_previous(target: Target, plan: Registration, folder: Path | None, optio
 
 
 def create(target: Target, plan: Registration, options: Sequence[str]) -> Finding | None:
-    """Create the connector, and return a finding if it inherits the offset of a deleted namesake.
+    """Create the connector. Return a finding if it inherits the offset of a deleted one with the same name.
 
-    Connect shows an offset only for a connector that exists, so it is created STOPPED. It stays so if the
-    finding is critical. If an offset does not matter or cannot be checked, the connector starts at once; in
-    the latter case the finding says so.
+    Connect shows offsets only for existing connectors, so the connector is created STOPPED. It stays stopped
+    if the finding is critical. If the offset is irrelevant, the connector starts immediately. It also starts
+    if the offset cannot be checked, and the finding then reports that.
     """
     client, view = target.client, View(plan.config)
     if not view.reads_postgres or view.get("snapshot.mode") == "always":
@@ -208,7 +209,7 @@ def create(target: Target, plan: Registration, options: Sequence[str]) -> Findin
 
 
 def _judge_inherited_offset(target: Target, plan: Registration, options: Sequence[str]) -> Finding:
-    """Judge the offset that a deleted connector has left. A critical finding keeps the new one stopped."""
+    """Check the offset left by a deleted connector. A critical finding keeps the new connector stopped."""
     cause = "the connector inherits the stored offset of a deleted connector with the same name"
     if doubt := _doubt_offset(target, plan):
         step = _start_afresh(target, plan, options)

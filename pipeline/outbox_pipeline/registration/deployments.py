@@ -19,7 +19,7 @@ from outbox_pipeline.servers import OnProgress
 
 @dataclass(slots=True)
 class ConnectorDeployment:
-    """One connector on its way through `register`."""
+    """The state of one connector during `register`."""
 
     target: Target
     plan: Registration
@@ -31,7 +31,7 @@ class ConnectorDeployment:
 
     @property
     def start_findings(self) -> list[Finding]:
-        """What was found while the connector was stored and started."""
+        """The findings from storing and starting the connector."""
         return [finding for finding in (self.diagnosis, self.finding) if finding is not None]
 
 
@@ -121,9 +121,9 @@ def store_all(
 def watch_tasks(deployments: Sequence[ConnectorDeployment], seconds: float, on_progress: OnProgress) -> None:
     """Watch the starting tasks for at most `seconds`, and record each status in its deployment.
 
-    A connector counts as starting if its configuration was stored, or if it needed no change but is not
-    working, as on a worker that has only just started. Each is watched until it fails, is stopped or paused,
-    or has been running for 15 seconds.
+    A connector is treated as starting if its configuration was stored, or if it needed no change but is not
+    working yet, for example because its worker has just started. Each connector is watched until it fails, is
+    stopped or paused, or has been running for 15 seconds.
     """
     starting = {}
     for deployment in deployments:

@@ -22,8 +22,8 @@ from outbox_pipeline.watch.rules.slot_progress import LET_CONNECT_CREATE
 STANDSTILLS = ("connector_down", "kafka_not_acking", "slot_missing")
 # Those that explain why a task has not started. Debezium opens or creates its slot before it reports RUNNING.
 _DELAYS_OF_THE_START = ("pinned_by_transaction", "slot_lost", "slot_foreign", "slot_taken", *STANDSTILLS)
-# The warnings by which a table or a feature that the configuration asks for does not work, or by which the
-# connector may drop changes unnoticed.
+# Warnings that mean that a configured table or feature does not work, or that the connector may silently drop
+# changes.
 _INCOMPLETE = (
     "errors_tolerance",
     "event_failures",
@@ -38,7 +38,7 @@ _INCOMPLETE = (
 
 
 def is_advice(finding: Finding) -> bool:
-    """Return whether a finding of the review leaves the registration a full success."""
+    """Return whether a finding is only advice, so that the registration is still a full success."""
     if finding.severity is Severity.WARNING:
         return finding.is_precaution or finding.code not in _INCOMPLETE
     return finding.severity is Severity.OK
@@ -50,13 +50,13 @@ def diagnose(
     options: Sequence[str],
     wait_seconds: float,
 ) -> Finding | None:
-    """Ask `outboxctl status` about a connector that has failed, has not started, or has written no record."""
+    """Run `outboxctl status` for a connector that has failed, has not started, or has written no record."""
     target, status, view = deployment.target, deployment.status, View(deployment.plan.config)
     if status is None or not view.reads_postgres:
         return None
 
     if status.failed:
-        # A verdict such as slot_lost knows more than the trace. One about our own access does not.
+        # A verdict such as slot_lost is more informative than the trace, unless it is about our own access.
         for finding in ask_status(target).findings:
             if finding.severity is Severity.CRITICAL and not finding.code.endswith("_unreachable"):
                 return finding
