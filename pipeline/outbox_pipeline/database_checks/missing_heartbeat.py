@@ -66,7 +66,7 @@ def _why_none_on_standby(live: CapturedTables) -> str:
     """Return "" if a heartbeat table is captured. Only the primary can write to it."""
     if any("heartbeat" in table.name.lower() for table in live.captured):
         return ""
-    return "it reads a standby, where a heartbeat query cannot write, and captures no heartbeat table"
+    return "it captures no heartbeat table and reads a standby, where a heartbeat query cannot write"
 
 
 def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:

@@ -94,7 +94,7 @@ def _plan(
         live, foreign = read(conn, outbox, suffix)
         if foreign:
             why = "is a table that apply did not create"
-            return blocked(kind, str(table), why, "give that table another name")
+            return blocked(kind, str(table), why, "rename that table")
         if live is None:
             missing.append(suffix)
 
@@ -185,8 +185,8 @@ def plan_heartbeat(conn: Connection, definition: Definition) -> ObjectPlan:
         if (live is not None and live.covers_heartbeat) or name in wide.publications:
             continue
         if wide.is_subscribed(name) and not wide.harm:  # with `harm`, `_plan` blocks it for that reason
-            why = f"would be added to publication {name}, which a subscriber reads too and would stop at"
-            return blocked(HEARTBEAT, str(table), why, "give the subscriber a publication of its own")
+            why = f"would be added to publication {name}, which would stop a subscriber that also reads it"
+            return blocked(HEARTBEAT, str(table), why, "give the subscriber a separate publication")
 
         if live is not None and not live.ours and not obstacle:
             role = catalog.read_rights(conn, outbox.schema).role
@@ -336,4 +336,4 @@ def read_loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
         cause = describe_recorded_loss(pipeline)
     except UnknownFormat as error:
         return (str(error),)
-    return (f"{cause}; then: {RECOVER}",) if cause else ()
+    return (f"{cause}; run {RECOVER}",) if cause else ()

@@ -66,8 +66,8 @@ def change_role(shard: Pipeline, execute: Callable[[ObjectPlan], None], planned:
     raise Failed(
         "Kafka Connect cannot log in with role_password, so the role keeps its former password",
         where=f"role {user}",
-        remedy="set postgres.connector.role_password to the workers' password, or first give the workers the "
-        "new one as docs/how-to/rotate-the-password.md describes",
+        remedy="set postgres.connector.role_password to the workers' password, or first update the password "
+        "on the workers (see docs/how-to/rotate-the-password.md)",
     )
 
 
@@ -95,8 +95,8 @@ def restart(shard: Pipeline) -> None:
     except (ReadOnlyConnect, AccessDenied) as error:
         clear_restart_pending(shard)  # the restart is left to the operator, and the next apply cannot see it
         raise Failed(
-            f"role {shard.definition.postgres.connector.user} has a new password, and Kafka Connect refuses "
-            "to restart the task, which still has the former one",
+            f"role {shard.definition.postgres.connector.user} has a new password, but Kafka Connect refuses "
+            "to restart the task, which still uses the old password",
             where=f"connector {shard.connector}",
             remedy="give the connector that password and restart it, then run outboxctl apply again",
         ) from error

@@ -62,8 +62,8 @@ HALTED = ("PAUSED", "STOPPED")
 # If one of these differs, the connector reads a different source, and its stored offset is not valid.
 _IDENTITY = ("connector.class", "database.dbname", "slot.name")
 _ENABLE_EXACTLY_ONCE: Final = (
-    "set exactly.once.source.support on every worker to preparing, restart them, then to enabled and restart "
-    "them again; or remove connect.exactly_once"
+    "set exactly.once.source.support=preparing on every worker and restart the workers. Then set it to "
+    "enabled and restart them again. Alternatively, remove connect.exactly_once"
 )
 _EXACTLY_ONCE: Final = "exactly.once.support"
 _KAFKA_CLIENTS: Final = ("admin.override.", "consumer.override.", "producer.override.")
@@ -88,7 +88,7 @@ def plan(
         return blocked(
             KIND,
             name,
-            f"reads another source: {first.field} is {first.have}, expected {first.want}",
+            f"reads a different source: {first.field} is {first.have}, expected {first.want}",
             "choose another connect.connector: the existing connector of that name may belong to another "
             "pipeline",
             changes=changes,
@@ -98,7 +98,7 @@ def plan(
         return blocked(
             KIND,
             name,
-            f"is {status.state} because somebody requested it",
+            f"is {status.state} at a user's request",
             shell.command("outboxctl connectors resume {}", name),
             changes=(*changes, FieldChange("state", status.state, "RUNNING")),
         )
@@ -381,8 +381,8 @@ def refuse_wrong_password(definition: Definition, complaints: Sequence[FieldErro
                 f"Kafka Connect cannot log in as {login.user}, so the task fails when it next connects: "
                 f"{complaint.message}",
                 where=f"connector {definition.connect.connector}",
-                remedy="set postgres.connector.role_password to the workers' password, which apply gives the "
-                "role if it runs as a superuser, or give the workers the role's password; then run "
+                remedy="set postgres.connector.role_password to the workers' password (apply sets it on the "
+                "role if it runs as a superuser), or give the workers the role's password. Then run "
                 + shell.command("outboxctl {} apply", definition.selected_by),
             )
 
@@ -395,7 +395,7 @@ def _refuse_invalid(pipeline: Pipeline, wanted: Mapping[str, str]) -> None:
         first = complaints[0]
         more = f" (and {len(complaints) - 1} more)" if len(complaints) > 1 else ""
         raise Failed(
-            f"Connect refuses {first.field}: {first.message}{more}",
+            f"Connect rejects {first.field}: {first.message}{more}",
             where=client.where,
             remedy="correct the definition; nothing was registered",
         )
@@ -442,7 +442,7 @@ def _check_acls(definition: Definition) -> tuple[str, ...]:
         if AclOperation(acl.operation) in (AclOperation.WRITE, AclOperation.ALL)
     ]
     name = forbidden_id(writable, definition.connect.connector)
-    return (f"no ACL allows WRITE on transactional id {name}: the task fails at its start",) if name else ()
+    return (f"no ACL allows WRITE on transactional id {name}: the task will fail at startup",) if name else ()
 
 
 def forbidden_id(writable: Collection[str], connector: str) -> str:

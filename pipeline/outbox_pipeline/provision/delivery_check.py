@@ -63,8 +63,8 @@ def check_login(pipeline: Pipeline, done: Plan) -> None:
         if not has_changed_password(pipeline.definition, done):
             return
         raise Failed(
-            f"role {pipeline.definition.postgres.connector.user} has a new password, and Kafka Connect "
-            "cannot be asked to log in with it",
+            f"role {pipeline.definition.postgres.connector.user} has a new password, but outboxctl cannot "
+            "check that Kafka Connect can log in with it",
             where=where,
             remedy="give the connector that password and restart it, then run outboxctl apply again",
         ) from error
@@ -88,7 +88,7 @@ def check_after_apply(pipeline: Pipeline, done: Plan) -> DeliveryCheck:
         pipeline.on_progress("waiting until the task runs")
         return check_delivery(pipeline, steady_seconds=0.0)
 
-    pipeline.on_progress(f"waiting until the task runs {STEADY_SECONDS:.0f} s without a break")
+    pipeline.on_progress(f"waiting until the task runs for {STEADY_SECONDS:.0f} s without interruption")
     return check_delivery(pipeline, steady_seconds=STEADY_SECONDS)
 
 

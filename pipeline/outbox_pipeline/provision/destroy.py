@@ -51,7 +51,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 
 CONNECT = "connect"
 SKIPPABLE = (CONNECT, *DESTINATIONS)
-_RELAY_RUNS = "a relay runs on the outbox: stop it first"
+_RELAY_RUNS = "a relay is running on the outbox: stop it first"
 # The auxiliary tables by suffix, each with a column that distinguishes it from an application's table.
 _AUXILIARY = {
     "dedup": "key_hash",
@@ -287,7 +287,7 @@ def _remove_connector(shard: Pipeline) -> None:
     """Delete the connector and, if supported, its stored offset. Waits until the connector is gone."""
     if shard.client.is_older_than(CHANGES_OFFSETS):
         shard.on_progress(
-            f"warning: this Kafka Connect keeps the offset: do not reuse the name {shard.connector}"
+            f"warning: this Kafka Connect cannot delete offsets, so do not reuse the name {shard.connector}"
         )
     else:
         shard.client.stop(shard.connector)
@@ -409,7 +409,9 @@ def _plan_table(conn: Connection, definition: Definition, name: TableName, keep:
         for other in wide_publications.read(conn, name).publications:
             live = catalog.read_publication(conn, other, name)
             if other != definition.postgres.publication and live is not None and live.covers_table:
-                return replace(planned, why=f"publication {other} has it too, like every table of its schema")
+                return replace(
+                    planned, why=f"publication {other} also includes it, along with its whole schema"
+                )
     return planned
 
 

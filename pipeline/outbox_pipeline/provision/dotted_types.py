@@ -56,13 +56,13 @@ def with_check(
         spellings.setdefault(collision_key(name), name)
     for name in declared:
         if (first := spellings[collision_key(name)]) != name:
-            why = f"has the aggregate type {first}, and Kafka cannot tell its topic from that of {name}"
+            why = f"contains the aggregate type {first}, whose Kafka topic would collide with that of {name}"
             return blocked(planned.kind, planned.name, why, f"write {first} in kafka.aggregates")
 
     dotted = sorted(n for n in spellings.values() if "." in n and re.fullmatch(AGGREGATE_TYPE_PATTERN, n))
     statement = _statement(table, dotted)
     if live is not None and not live.ours:
-        warning = f"to refuse types whose topics collide, run as {live.owner}: {text_of([statement])}"
+        warning = f"to reject types whose topics collide, run as {live.owner}: {text_of([statement])}"
         return replace(planned, warnings=(*planned.warnings, " ".join(warning.split())))
 
     ddl = (*planned.sql, statement)
@@ -72,8 +72,8 @@ def with_check(
 
     if allowed is None:  # a relay or `prune` may have removed every row of a type that is in use
         warning = (
-            f"the outbox will refuse aggregate types with a dot (allowed: {', '.join(dotted) or 'none'}): "
-            "list every other one that the application writes in kafka.aggregates, and run apply"
+            f"the outbox will reject aggregate types with a dot (allowed: {', '.join(dotted) or 'none'}). "
+            "If the application writes other such types, add them to kafka.aggregates and run apply"
         )
         planned = replace(planned, warnings=(*planned.warnings, warning))
 

@@ -71,7 +71,7 @@ def check_start(shard: Pipeline) -> None:
     """Raise Refused if `apply` would recreate a lost slot, because that would hide the loss of events."""
     if has_lost_slot(shard):
         raise Refused(
-            "no longer exists, and a new one would skip the events that were written meanwhile",
+            "no longer exists, and a new slot would skip the events that were written in the meantime",
             where=f"slot {shard.slot}",
             remedy=f"run {RECOVER}",
         )
@@ -90,14 +90,14 @@ def findings(shard: Pipeline) -> Iterator[Finding]:
     yield Finding(
         "connector_external",
         Severity.OK,
-        f"somebody else runs connector {shard.connector}: {_NOT_CHECKED}, so they were not checked",
-        NextStep("compare its configuration with this one", ("outboxctl render",)),
+        f"connector {shard.connector} is managed externally: {_NOT_CHECKED}, so they were not checked",
+        NextStep("compare its configuration with the output of this command", ("outboxctl render",)),
     )
 
 
 def plan_removal(shard: Pipeline) -> Removal:
     """Return what `destroy` does with the connector."""
-    return Removal(KIND, shard.connector, "keep", "somebody else runs it: delete it there, with its offset")
+    return Removal(KIND, shard.connector, "keep", "it is managed externally: delete it and its offset there")
 
 
 def check_removal(shard: Pipeline) -> None:

@@ -25,8 +25,8 @@ KIND = "function"
 NAME = "pg_logical_emit_message"
 REASON = "allows any role that can connect to stop the connector permanently with one large logical message"
 AFFECTED = (
-    "other tools in this database that call the function will then need their own grant, and pg_upgrade "
-    "from PostgreSQL 16 or earlier needs the right restored"
+    "other tools in this database that call the function will then need their own grant. Before a "
+    "pg_upgrade from PostgreSQL 16 or earlier, the privilege must be restored"
 )
 
 

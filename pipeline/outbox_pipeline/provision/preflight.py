@@ -175,7 +175,7 @@ def check_event_topics(
         lacking = [operation.name for operation in wanted if operations and operation not in operations]
         if lacking:
             raise AccessDenied(
-                f"Kafka refuses {' and '.join(lacking)} on topic {name}",
+                f"Kafka denies {' and '.join(lacking)} on topic {name}",
                 where=admin.servers,
                 remedy="grant the operation to the user of kafka.client",
             )
@@ -254,7 +254,7 @@ def check_room_for_ids(conn: Connection, definition: Definition, *, free_bytes: 
     free = shutil.disk_usage(place).free if free_bytes is None else free_bytes
     if needed > free:
         raise Refused(
-            f"the ids of rows and records may take {needed:,} bytes, but only {free:,} are free",
+            f"temporary files of row and record ids may take {needed:,} bytes, but only {free:,} are free",
             where=place,
             remedy="free disk space, or set TMPDIR to a folder with more space",
         )

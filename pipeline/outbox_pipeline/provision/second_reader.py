@@ -27,8 +27,8 @@ from outbox_pipeline.servers.plan import ObjectPlan, State, blocked
 from outbox_pipeline.servers.postgres import catalog, server_major
 
 _REMEDY: Final = (
-    "if you have renamed the pipeline, write its former names into postgres.slot, postgres.publication, "
-    "connect.connector and connect.topic_prefix; otherwise remove the other pipeline first"
+    "if you have renamed the pipeline, set postgres.slot, postgres.publication, connect.connector and "
+    "connect.topic_prefix to their former names. Otherwise, remove the other pipeline first"
 )
 
 

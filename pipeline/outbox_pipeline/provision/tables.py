@@ -82,7 +82,7 @@ def block_renamed(conn: Connection, definition: Definition) -> ObjectPlan | None
         return None
     why = f"does not exist: this pipeline's outbox is now called {row[0]}"
     return blocked(
-        KIND, str(definition.outbox.table), why, "rename it back, or write that name into outbox.table"
+        KIND, str(definition.outbox.table), why, "rename it back, or set outbox.table to the new name"
     )
 
 

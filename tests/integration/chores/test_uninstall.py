@@ -61,7 +61,7 @@ def test_with_a_relay_that_runs_at_first_and_no_connect(untouched: Pipeline) -> 
     with service(shop, "relay"):
         delivered = deliver(shop)
         before = left(untouched)
-        assert re.search(r"keep +topic .* a relay runs", follow(shop, destroy))
+        assert re.search(r"keep +topic .* a relay is running", follow(shop, destroy))
         assert (left(untouched), set(on_kafka(shop))) == (before, set(delivered))
 
     follow(shop, "outboxctl replay --aggregate-type order --reason test")

@@ -64,7 +64,7 @@ def test_apply_takes_no_type_from_the_application(site: Site) -> None:
         conn.execute(f"ALTER TABLE outbox DROP CONSTRAINT {CHECK}")
         for name in ("order_line", "a_b.c", "order.line"):
             conn.execute(INSERT, [name])
-    with pytest.raises(OutboxError, match="has the aggregate type order_line"):
+    with pytest.raises(OutboxError, match="contains the aggregate type order_line"):
         apply(site, "order.line")
     apply(site)
     assert accepted(site) == {"order", "order_line", "a_b.c"}

@@ -126,7 +126,7 @@ def test_a_publication_of_all_tables_is_named_and_its_subscriber_protected(place
             shared = replace(
                 place.definition, postgres=replace(place.definition.postgres, publication="other")
             )
-            assert "a subscriber reads too" in planned(conn, shared).why
+            assert "would stop a subscriber" in planned(conn, shared).why
             subscriber.pgconn.finish()
         assert conn.execute("SELECT FROM pg_tables WHERE schemaname = 'public'").rowcount == 0
         assert found.state is State.BLOCKED

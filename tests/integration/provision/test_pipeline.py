@@ -202,7 +202,7 @@ def test_a_connector_of_another_slot_is_not_taken_over(pipeline: Pipeline) -> No
     other = pipeline.changed(postgres={"slot": f"{pipeline.site.definition.pipeline}_other"})
     answer = other.run("apply", "--no-wait")
     assert answer.code == 1
-    assert "reads another source: slot.name is" in answer.err
+    assert "reads a different source: slot.name is" in answer.err
     pipeline.run("destroy", "--yes")
     other.run("destroy", "--yes")
 

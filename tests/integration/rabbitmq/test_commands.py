@@ -173,7 +173,7 @@ def test_an_outbox_that_somebody_else_publishes_is_not_ours(to_rabbitmq: ToRabbi
         conn.execute(
             "SELECT pg_advisory_lock_shared(hashtext('outbox-relay public.outbox'), 0)"
         )  # as a worker
-        assert "a relay runs" in why_kept()
+        assert "a relay is running" in why_kept()
     assert site.carry() == 3
 
 
