@@ -192,16 +192,16 @@ class ConnectorLogin:
     database: str = key(types.IDENTIFIER, None, "Database that holds the outbox.")
     user: str = key(types.IDENTIFIER, None,
         "Role that Connect logs in as. apply creates it with LOGIN, REPLICATION and SELECT on the outbox. "
-        "REPLICATION can read all data of the server: see docs/how-to/secure.md.")
+        "A role with REPLICATION can read all data on the server: see docs/how-to/secure.md.")
     password: str = key(types.REFERENCE, None,
         "Reference that Connect resolves on its worker: ${env:VARIABLE} or ${file:/path:key}. A literal "
-        "password is refused, because Connect's REST API would show it. Required unless there is a client "
+        "password is rejected, because Connect's REST API would show it. Required unless there is a client "
         "certificate or the connector is adopted.",
         unless="postgres.connector.ssl.sslcert")
     role_password: Secret = key(SECRET, "",
-        "Password that apply gives the role, as a SCRAM verifier. It must be the one that the workers have. "
-        "Run as a superuser, apply also replaces another password of an existing role. If this is empty, "
-        "the role must exist, and keeps its password.")
+        "Password that apply sets for the role, as a SCRAM verifier. It must match the password on the "
+        "Connect workers. If apply runs as a superuser, it also updates the password of an existing role. "
+        "If this key is empty, the role must already exist, and its password is not changed.")
     sslmode: str = key(types.SSL_MODE, "prefer",
         "TLS mode for the database. The mode prefer does not verify the server; use verify-full in "
         "production.")
@@ -214,8 +214,8 @@ class Postgres:
 
     admin: Secret = key(SECRET, "",
         "libpq connection string of a role that may create the objects. If it is empty, libpq's PG* "
-        "environment variables apply. In the keyword=value form, a relative passfile starts at the folder "
-        "of this file.")
+        "environment variables apply. In the keyword=value form, a relative passfile is resolved from the "
+        "folder of this file.")
     database: str = key(TEXT, "",
         "Database that holds the outbox. Only for RabbitMQ, where it replaces the postgres.connector "
         "section.")
@@ -243,7 +243,7 @@ class OutboxColumns:
     """The section `outbox.columns`. An empty field means the standard name, if the table has that column."""
 
     id: str = _column("the event's id: uuid, bigint, integer, text or varchar")
-    aggregate_type: str = _column("the aggregate type, which names the topic")
+    aggregate_type: str = _column("the aggregate type, which determines the topic")
     aggregate_id: str = _column("the aggregate's id, which becomes the record's key")
     event_type: str = _column("the event's type")
     event_version: str = _column("the version of the payload")
@@ -272,16 +272,18 @@ class Outbox:
         "How long rows are kept. Choose a time longer than the longest outage that you want to recover from "
         "and shorter than the topics' retention.ms.")
     rows: RowPolicy = key(types.one_of(RowPolicy), "kept",
-        "With kept, a trigger rejects any DELETE but those of outboxctl, and the relay moves published rows "
-        "to a history table, so that a lost event can be found. With deleted, your application may delete "
-        "rows, and the relay deletes published rows; the best verdict for Kafka is then unverified. With "
-        "outbox.columns or connect.adopted, the default is deleted, but the relay still keeps a history.")
+        "With kept, a trigger rejects every DELETE that does not come from outboxctl, and the relay moves "
+        "published rows to a history table, so that a lost event can be found. With deleted, your "
+        "application may delete rows, and the relay deletes published rows. Delivery to Kafka is then at "
+        "best reported as unverified. With outbox.columns or connect.adopted, the default is deleted, but "
+        "the relay still keeps a history.")
     prune_expired: bool = key(FLAG, "false",
-        "Let prune delete rows whose records have expired if the checkpoint says that they were delivered. "
-        "Whoever may write the checkpoint, as the monitoring role may, can then have old rows deleted. "
-        "The relay's history is always pruned in this way, so there it only turns off the warning.")
+        "Let prune delete rows whose Kafka records have expired, if the checkpoint shows that they were "
+        "delivered. Any role that can write the checkpoint, such as the monitoring role, can then cause old "
+        "rows to be deleted. The relay's history is always pruned in this way, so for the relay this key "
+        "only turns off the warning.")
     header_columns: tuple[str, ...] = key(types.HEADER_COLUMNS, "",
-        "Further text columns that apply adds, such as tenant_id. Each becomes a header of the same name.")
+        "Additional text columns that apply adds, such as tenant_id. Each becomes a header of the same name.")
     columns: OutboxColumns | None = none_if_absent(key(section(OutboxColumns), "",
         "Column names of an existing table that apply did not create. Omit this for a standard outbox."))
     owner: str = key(TEXT, "",
@@ -317,7 +319,7 @@ class RecordFormat:
     context_headers: bool = types.key(FLAG, "false",
         "Put Debezium's four __debezium.context headers before the id header.")
     timestamp: str = types.key(TEXT, "",
-        "Column of type timestamp that becomes the record's timestamp. Empty: the time of publishing.")
+        "Column of type timestamp to use as the record's timestamp. By default, the publishing time is used.")
     tombstone_on_empty: bool = types.key(FLAG, "false", "Publish a NULL or blank payload as a tombstone.")
 
 
@@ -391,7 +393,7 @@ class Connect:
     connector: str = key(types.CONNECT_NAME, "<pipeline>-outbox", "Name of the connector.")
     topic_prefix: str = key(types.CONNECT_NAME, "<pipeline>",
         "Debezium's topic.prefix; stored offsets are keyed by it.")
-    auth: ConnectAuth = key(section(ConnectAuth), "", "Authentication at the REST API. Empty: none.")
+    auth: ConnectAuth = key(section(ConnectAuth), "", "Authentication for the REST API, if it needs any.")
     config: Mapping[str, str] = key(types.PROPERTIES, "",
         "Connector properties. They override those that apply sets.")
     adopted: bool = key(FLAG, "false",
@@ -439,7 +441,7 @@ class RabbitMQ:
         "The user's password: ${VARIABLE}, or a reference that is resolved for each new connection: "
         "${env:VARIABLE}, ${file:/path} or ${file:/path.properties:key}.")
     tls: bool
-    ca_file: str = key(TEXT, "", "CA certificate to verify the broker with. Empty: the system's.")
+    ca_file: str = key(TEXT, "", "CA certificate for the broker. By default, the system's CAs are used.")
     cert_file: str = key(TEXT, "", "Client certificate. Used to log in if url contains no user.")
     key_file: str = key(TEXT, "", "Key of the client certificate.")
     exchange: str = key(types.EXCHANGE, "outbox.event", "Exchange to which every event is published.")
@@ -447,8 +449,8 @@ class RabbitMQ:
         "Routing key of an event; may contain {aggregate_type}, {aggregate_id} and {event_type}.")
     declare: bool = key(FLAG, "true", "Let apply and relay --init declare a durable topic exchange.")
     queues: tuple[str, ...] = key(types.TEXTS, "",
-        "Queues that must be bound to the exchange. The relay waits while one does not exist; with "
-        "management_url, status also reports one that is not bound.")
+        "Queues that must be bound to the exchange. The relay waits until all of them exist. If "
+        "management_url is set, status also reports queues that are not bound.")
     management_url: str = key(replace(TEXT, parse=lambda url: url.rstrip("/")), "",
         "Management API, such as http://host:15672. With it, status and watch show the bound queues.")
 
@@ -476,9 +478,9 @@ class Disk:
     """The section `watch.disk`. `size` is in bytes, None for unknown."""
 
     size: int | None = key(types.DISK_SIZE, "unknown",
-        "Size of the server's disk, such as 200GB. What the databases and the WAL use is subtracted from it.")
+        "Size of the server's disk, such as 200GB. Free space is this size minus the databases and the WAL.")
     free_from: str = key(types.DISK_PATH, "unknown",
-        "On the server itself: an absolute path on the disk of the WAL, whose free space is used instead.")
+        "Absolute path on the WAL's disk, whose free space is used instead. Works only on the server itself.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -492,8 +494,8 @@ class WatchSection:
         "Roles that run `outboxctl watch` and `status`. `apply` creates them if they are missing, and grants "
         "what monitoring needs. If empty, the roles in outbox.writers may send heartbeats.")
     role_password: Secret = key(SECRET, "",
-        "Password for the roles of watch.roles that `apply` creates. Run as a superuser, `apply` also "
-        "replaces another password of a role that it has created.")
+        "Password for the roles in watch.roles that `apply` creates. If `apply` runs as a superuser, it also "
+        "updates the password of a role that it created earlier.")
     warn_left: timedelta = key(types.DURATION, "4h", _LEFT,
         inside=("warn", "Warning threshold."), name="seconds_left")
     critical_left: timedelta = key(types.DURATION, "1h", _LEFT,
@@ -518,11 +520,11 @@ class Definition:
         "it. At most 56 characters of a-z, 0-9 and _.",
     )
     source: str  # path of the file, for messages
-    postgres: Postgres = key(section(Postgres), None, "The database side.")
+    postgres: Postgres = key(section(Postgres), None, "The PostgreSQL settings.")
     captured: Outbox | Capture = key(section(Outbox), "", "The outbox table.", name="outbox")
     record: RecordFormat = key(section(RecordFormat), "", "The Kafka record that a row becomes.")
     destination: DestinationSettings = key(
-        section(Kafka), None, "The Kafka side.", name="kafka", unless="relay.url"
+        section(Kafka), None, "The Kafka settings.", name="kafka", unless="relay.url"
     )
     connect: Connect = key(section(Connect), "", "Kafka Connect and the connector.")
     relay: ClassVar[None] = none_if_absent(key(_RELAY, "", "Where `outboxctl relay` publishes."))

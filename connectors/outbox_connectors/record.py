@@ -66,7 +66,7 @@ class Column:
 
 COLUMNS: Final = (
     Column("id", "uuid", False, Place.HEADER, "UUIDv7 set by the writer; the deduplication key"),
-    Column("aggregate_type", "text", False, Place.TOPIC, "names the topic"),
+    Column("aggregate_type", "text", False, Place.TOPIC, "determines the topic"),
     Column("aggregate_id", "text", False, Place.KEY, "order is kept per aggregate"),
     Column("event_type", "text", False, Place.HEADER, "chooses the handler"),
     Column("event_version", "integer", False, Place.HEADER, "version of the payload's shape"),

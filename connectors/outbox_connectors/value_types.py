@@ -218,7 +218,7 @@ def check_base_url(url: str) -> str | None:
 
 def _connect_url(text: str) -> str:
     if "@" in text:
-        raise BadValue("contains a login", "put it under connect.auth")
+        raise BadValue("contains credentials", "move them to connect.auth")
     if remedy := check_base_url(text.rstrip("/")):
         raise BadValue("is not usable: {}", remedy)
     return text.rstrip("/")
@@ -263,7 +263,7 @@ def disk_size(text: str) -> int:
     """Parse the size of a disk into bytes. Raises ValueError."""
     size = quantities.size(text)
     if not 0 < size < 2**63:
-        raise ValueError(f"no disk has the size {text!r}")
+        raise ValueError(f"not a valid disk size: {text!r}")
     return size
 
 

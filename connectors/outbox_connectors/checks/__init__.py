@@ -187,10 +187,10 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     cause = f"Debezium {debezium} can lose rows without an error: {'; '.join(losses)}. "
     remedy = f"upgrade to {FIXES_COPY_PAGES} or later"
     if has_outbox:
-        cause += "The reconciliation names such rows, and outboxctl recover publishes them"
+        cause += "The reconciliation detects such rows, and outboxctl recover publishes them"
         remedy += "; until then, let outboxctl watch send the heartbeats and keep the outbox's row trigger"
     else:
-        cause += "Without an outbox, such rows cannot be named"
+        cause += "Without an outbox, such rows cannot be identified"
     return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
 
 
@@ -207,7 +207,7 @@ def retention(
         return []
 
     effect = "a row whose record has expired is never pruned"
-    accept = "let prune believe the checkpoint, with outbox.prune_expired: true"
+    accept = "make prune rely on the checkpoint by setting outbox.prune_expired: true"
     if relayed:
         effect = "prune has to rely on the checkpoint, and keeps any row whose record expired unverified"
         accept = "accept this with outbox.prune_expired: true"

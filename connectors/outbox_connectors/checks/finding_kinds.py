@@ -149,8 +149,8 @@ _OFFSETS: Final = (
     "if the stored offset is not older than the slot's restart_lsn"
 )
 _PUBLICATION: Final = (
-    "find out whether the publication exists and has the table (psql: \\dRp+): "
-    "publication.autocreate.mode=disabled is safe only if it does"
+    "check that the publication exists and includes the table (psql: \\dRp+). Otherwise, "
+    "publication.autocreate.mode=disabled is not safe"
 )
 _NAME: Final = "leave it for an existing connector; for a new one, {advice}"
 _HEARTBEAT: Final = (
@@ -158,7 +158,7 @@ _HEARTBEAT: Final = (
     "the value converter can write a Struct; then {{advice}}"
 )
 _FAILING: Final = (
-    "look for rows that fail in the worker's log, then {advice}; from then on, such a row stops the connector"
+    "check the worker's log for failing rows, then {advice}. From then on, such a row stops the connector"
 )
 _LARGE_EVENTS: Final = (
     "an event that exceeds the limit stops the connector, and smaller events are not affected. If the limit "
@@ -219,14 +219,14 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "topic_prefix": (
         None,
-        "for a new connector, {advice}; an existing one needs the prefix that its offset is stored under",
+        "for a new connector, {advice}. An existing one must keep its prefix, or it loses its offset",
     ),
     "slot_name": (None, _NAME),
     "publication_name": (None, _NAME),
     "snapshot_mode": (
         None,
         "find out whether an offset is stored (outboxctl connectors offsets show): if so, "
-        "snapshot.mode={no_snapshot} changes nothing; if not, it skips the rows that the table contains",
+        "snapshot.mode={no_snapshot} changes nothing; if not, it skips the table's existing rows",
     ),
     "slot_retry_delay": (
         None,
@@ -253,7 +253,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "bare_heartbeat": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
     "heartbeat_query": (
         None,
-        "find out whether the connector captures the query's writes; nothing to do if so",
+        "check that the connector captures the table that the query writes to. If it does, do nothing",
     ),
     "heartbeat_query_unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
     "excluded_heartbeats": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),
@@ -264,7 +264,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "no_row_trigger": (
         Severity.WARNING,
-        "nothing to do on Debezium 3.7.1 or later, or if the table is never written with COPY; else upgrade",
+        "upgrade to Debezium 3.7.1 or later, unless you already have or the table is never written with COPY",
     ),
 }
 # These findings are harmless with a custom format: they concern only our own format, or a workable default.

@@ -81,8 +81,8 @@ def _other_converter(key: str, converter: str) -> str:
         return f"{_TURN_OFF}, or use a converter that accepts a Struct, which changes the format of records"
     return (
         f'set {key}="{DELEGATING_CONVERTERS[0]}" and {key}.delegate.converter.type="{JSON_CONVERTER}", which '
-        "write the same bytes and accept heartbeats (an update needs --accept-change for that); or do "
-        "without heartbeat.interval.ms"
+        "write the same bytes and accept heartbeats (an update needs --accept-change for that). "
+        "Alternatively, remove heartbeat.interval.ms"
     )
 
 

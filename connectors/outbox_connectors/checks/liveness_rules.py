@@ -22,8 +22,8 @@ from outbox_connectors.findings import Finding
 _QUERY: Final = "heartbeat.action.query"
 _INTERVAL: Final = "heartbeat.interval.ms"
 _TABLE: Final = (
-    f"capture a heartbeat table, and let {_QUERY} write to it with {_INTERVAL}=10000; or leave that to "
-    "outboxctl adopt, apply and watch"
+    f"capture a heartbeat table, and let {_QUERY} write to it with {_INTERVAL}=10000. Alternatively, "
+    "set this up with outboxctl adopt, apply and watch"
 )
 
 

@@ -78,7 +78,7 @@ def _router_options(view: View) -> Iterator[Finding]:
 def _values(view: View) -> Iterator[Finding]:
     for (key, value), (release, new) in VALUES.items():
         if view.get(key).lower() == value and _has_happened(view, release):
-            cause = f"{key}={value} was removed in Debezium {release}, which refuses it"
+            cause = f"{key}={value} was removed in Debezium {release}, and is now rejected"
             # A worker whose version is not known may well be older than a recent release.
             may_work = view.debezium is None and Version.parse(release) > PROVISIONING.debezium
             yield mistake("renamed_option", W if may_work else C, cause, f"it is now {key}={new}", SOURCE)
@@ -88,13 +88,13 @@ def _classes(view: View) -> Iterator[Finding]:
     """Report converters and transformations whose class Debezium has removed."""
     for key in ("key.converter", "value.converter", "header.converter"):
         if view.get(key) == CONVERTER and _has_happened(view, "2.0"):
-            cause = f"{key}={CONVERTER} was removed in Debezium 2.0, and Connect refuses a missing class"
+            cause = f"{key}={CONVERTER} was removed in Debezium 2.0, and Connect rejects a missing class"
             remedy = f"it is now {CONVERTER_NOW}, which needs {key}.{_DELEGATE}"
             yield mistake("renamed_option", C, cause, remedy, SOURCE)
     for alias in view.names("transforms"):
         key = f"transforms.{alias}.type"
         if view.get(key) == _UNWRAP:
-            cause = f"{key}={_UNWRAP} was removed, and Connect refuses a missing class"
+            cause = f"{key}={_UNWRAP} was removed, and Connect rejects a missing class"
             yield mistake("renamed_option", C, cause, f"it is now {_EXTRACT}", SOURCE)
 
 
@@ -109,7 +109,7 @@ def _finding(view: View, key: str, release: str, new: str) -> Finding:
     severity = W
     if new == "topic.prefix":
         severity = C
-        cause += ", and Connect refuses a configuration that lacks its replacement"
+        cause += ", and Connect rejects a configuration that lacks its replacement"
 
     value = view.get(key)
     if key == "sanitize.field.names":

@@ -146,7 +146,7 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
     tables = {_ESCAPED.sub(_PLAIN, entry) for entry in listed}
     routed = sorted(table for table in tables if router_of(view, table) == alias)
     if len(routed) > max(len(_named_as_outbox(view)), 1):
-        cause = f"predicate {name} lets {some_of(routed)} reach EventRouter, which fails on any but an outbox"
+        cause = f"predicate {name} lets {some_of(routed)} reach EventRouter, which accepts only outbox rows"
         yield replace(_no_predicate(view, alias), cause=cause)
 
 
@@ -276,7 +276,7 @@ def _routing(view: View) -> Iterator[Finding]:
 
         replacement = view.option(alias, "route.topic.replacement")
         if replacement.endswith(".") and "$" not in replacement:
-            cause = f"route.topic.replacement={replacement} looks as if envsubst or a shell had cut it short"
+            cause = f"route.topic.replacement={replacement} appears to be truncated by envsubst or a shell"
             remedy = f"set transforms.{alias}.route.topic.replacement={replacement}${{routedByValue}}"
             yield mistake("route_regex", W, cause, remedy, any_format=True)
         for group in re.findall(r"\$\{(\w+)\}", replacement):
@@ -326,8 +326,8 @@ _WITH_DELEGATE: Final = (
 )
 _TEXT_TYPES: Final = ("json", "jsonb", "text", "character varying")
 _ASK_TYPE: Final = (
-    "find out the type of the payload column: StringConverter destroys a bytea (its value becomes the name "
-    "of a Java buffer), so bytea needs BinaryDataConverter; also check which format consumers expect"
+    "check the type of the payload column, and which format consumers expect. A bytea column needs "
+    "BinaryDataConverter, because StringConverter destroys its value (it writes the name of a Java buffer)"
 )
 
 

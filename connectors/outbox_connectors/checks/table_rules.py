@@ -129,9 +129,9 @@ def router_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
                 f"the Event Router needs column {name} ({option}) as {types[0]}, but in {where} it is "
                 f"{column.sql_type}: the first row fails the task"
             )
-            advice = f"name a column of type {types[0]} in {key}"
+            advice = f"set {key} to a column of type {types[0]}"
             if option == _TIMESTAMP:
-                advice = f"remove {key}, or name a column of type {types[0]}"
+                advice = f"remove {key}, or set it to a column of type {types[0]}"
             yield mistake("column_type", C, cause, advice, "EventRouter", assumes=(key,))
 
 
@@ -170,7 +170,7 @@ def _other_column(key: str, missing: str, table: CapturedTable) -> str:
     names = [column.name for column in table.columns]
     alike = [name for name in names if name.replace("_", "").lower() == missing.replace("_", "").lower()]
     if not alike:
-        return f"add the column, or name one of these in {key}: {', '.join(names)}"
+        return f"add the column, or use one of these in {key}: {', '.join(names)}"
     if key.endswith(_PLACEMENT):
         return f"write {alike[0]} instead of {missing} in {key}"
     return f"set {key}={alike[0]}"

@@ -62,7 +62,7 @@ EXPECTATIONS: Final = (
     Expectation("tasks_max", "tasks.max", ("1",), "1", W, "has no effect: a slot has one reader"),
     Expectation(
         "plugin_name", "plugin.name", ("pgoutput",), "decoderbufs", C,
-        "names an output plug-in that is not part of PostgreSQL",
+        "selects an output plug-in that is not part of PostgreSQL",
     ),
     Expectation(
         "slot_drop_on_stop", "slot.drop.on.stop", ("false",), "false", C,
@@ -187,7 +187,7 @@ def _identity(view: View) -> Iterator[Finding]:
 
     slot = view.get("slot.name")
     if slot and not re.fullmatch(r"[a-z0-9_]{1,63}", slot):
-        cause = f"slot.name={slot} is not a slot name"
+        cause = f"slot.name={slot} is not a valid slot name"
         yield mistake(
             "slot_name", C, cause, "use lower-case letters, digits and '_'", "PostgreSQL", any_format=True
         )
@@ -204,7 +204,7 @@ def _include_list(view: View) -> Iterator[Finding]:
     # A connector that excludes all tables takes its events from logical messages.
     if not names and ".*" not in view.names("table.exclude.list"):
         cause = "table.include.list is absent: a published table is captured unless another list excludes it"
-        remedy = "name the outbox, as in table.include.list=public.outbox"
+        remedy = "list the outbox table, for example table.include.list=public.outbox"
         yield mistake("table_include_list", W, cause, remedy, assumes=("table.include.list",))
 
     for name in names:

@@ -23,7 +23,7 @@
 - key: exactly.once.support
   value: "{exactly_once}"
   set_by: connect.exactly_once
-  why: Connect refuses the connector unless its workers write records and offsets in one Kafka transaction (KIP-618).
+  why: Connect rejects the connector unless its workers write records and offsets in one Kafka transaction (KIP-618).
 
 # -- the database --
 - {key: database.hostname, value: "{host}", set_by: postgres.connector.host, why: "The database's host, as Connect's workers reach it."}
@@ -62,7 +62,7 @@
   why: If this is true, every rebalance, update and restart drops the slot. Rows written before it is recreated are lost.
 - key: slot.max.retries
   value: "15"
-  why: After a restart, the previous connection may still hold the slot. Fifteen attempts, 2 s apart, give it half a minute to end.
+  why: After a restart, the previous connection may still hold the slot. Fifteen attempts, 2 s apart, give it half a minute to close.
 - key: slot.retry.delay.ms
   value: "2000"
   why: If the previous connection still holds the slot after a restart, the connector tries again after 2 s. The default is 10 s.
@@ -121,7 +121,7 @@
   form: connector
   until: "3.7"
   protects: true
-  why: Before Debezium 3.7, a restart can lose rows of a transaction that wrote directly after the last stored commit. A short interval soon stores a later one.
+  why: Before Debezium 3.7, a restart can lose rows of a transaction that wrote directly after the last stored commit. With a short interval, a later offset is stored quickly.
 - key: heartbeat.interval.ms
   value: "10000"
   form: connector
@@ -136,7 +136,7 @@
 - key: message.prefix.exclude.list
   value: (?s).*
   protects: true
-  why: By default, the connector publishes every logical message that any tool writes to this database, and stops at one that Kafka refuses.
+  why: By default, the connector publishes every logical message that any tool writes to this database, and stops at one that Kafka rejects.
 
 # -- errors stop the connector instead of losing events --
 - key: errors.tolerance
@@ -174,7 +174,7 @@
   why: This interval delays every event, by half a second with the default. A shorter one costs CPU while the connector is idle.
 - key: producer.override.linger.ms
   value: "2"
-  why: Events wait this long for others, by default 5 ms. With 0, a backlog was delivered up to a quarter more slowly.
+  why: The producer waits this long to batch events. The default is 5 ms. With 0, a backlog was delivered up to a quarter more slowly.
 - key: max.queue.size.in.bytes
   value: "67108864"
   why: By default, the queue is limited only by its number of rows, and 8,192 large payloads can take 8 GB.
@@ -281,7 +281,7 @@
 - key: transforms.outbox.table.op.invalid.behavior
   value: fatal
   protects: true
-  why: An UPDATE of an append-only table is a bug worth stopping for.
+  why: The outbox is append-only, so an UPDATE indicates a bug and should stop the connector.
 - key: transforms.outbox.table.fields.additional.placement
   value: "{placement}"
   protects: true
@@ -295,7 +295,7 @@
   value: "false"
   needs: header_columns
   protects: true
-  why: The same setting under the name that Debezium 2.7 and 3.0 know.
+  why: The same setting under its name in Debezium 2.7 and 3.0.
 
 # -- the content type --
 - key: transforms.contentType.type
@@ -323,7 +323,7 @@
 - key: transforms.contentType.negate
   value: "true"
   needs: content_type
-  why: Applies the transformation to the records that are no tombstones.
+  why: Applies the transformation to all records except tombstones.
 - key: predicates.isTombstone.type
   value: org.apache.kafka.connect.transforms.predicates.RecordIsTombstone
   needs: content_type

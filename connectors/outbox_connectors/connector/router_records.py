@@ -148,7 +148,9 @@ def _inner_array_schema(arrays: Sequence[list[Any]]) -> ConnectSchema:
     with suppress(_NotExpandable):
         if first and all(_schema_of(array, "") in (first, None) for array in arrays[1:]):
             return first
-    raise NoRecord("the payload has nested arrays of different shapes, on which Debezium's versions disagree")
+    raise NoRecord(
+        "the payload has nested arrays of different shapes, whose output varies by Debezium version"
+    )
 
 
 def _fitted(value: Any, schema: ConnectSchema) -> Any:

@@ -169,7 +169,7 @@ def newer_than_tested(postgres: int, debezium: Version | None, connect: Version 
 
     if not newer:
         return None
-    return f"{' and '.join(newer)} {'are' if len(newer) > 1 else 'is'} newer than this outboxctl knows"
+    return f"{' and '.join(newer)} {'are' if len(newer) > 1 else 'is'} newer than the tested versions"
 
 
 def topic_prefix(config: Mapping[str, str]) -> str:

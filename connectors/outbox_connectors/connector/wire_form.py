@@ -60,7 +60,7 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     # Preserved secrets exist only in Kafka Connect and are missing from `config`, but may affect records.
     view = View({**dict.fromkeys(definition.connect.unknown_properties, HIDDEN), **config})
     by_key = {
-        key: _deviation(view, key, "only the worker knows its value")
+        key: _deviation(view, key, "only the worker can resolve its value")
         for key, value in config.items()
         if holds_reference(value) and _may_affect_records(view, key)
     }
@@ -153,7 +153,10 @@ def _converters(view: View, definition: Definition) -> _Mismatches:
         if wanted is Encoding.OTHER:
             yield f"{part}.converter", f"record.{part} is 'other', an encoding that only Kafka Connect writes"
         elif encoding_of(view.config, part, binary=binary and part == "value") is not wanted:
-            yield f"{part}.converter", f"the {part} is not encoded as record.{part} says ({wanted}){effect}"
+            yield (
+                f"{part}.converter",
+                f"the {part} is not encoded as specified in record.{part} ({wanted}){effect}",
+            )
 
     # Without the property the worker's setting applies; `adopt` and `switch` compare records to check it.
     default = "" if definition.ownership.our_connector else _SIMPLE_HEADERS
@@ -233,7 +236,7 @@ def _expected_options(definition: Definition) -> Iterator[tuple[str, str, str, s
     for name, (option, default) in COLUMN_OPTIONS.items():
         yield option, default, definition.outbox.column(name), _OTHER_COLUMN[name]
     yield "table.field.event.timestamp", "", record.timestamp, "records have a different timestamp"
-    yield "table.field.event.schema.version", "", "", "the value has a schema of its own"
+    yield "table.field.event.schema.version", "", "", "the value has a custom schema"
     yield "tracing.span.context.field", "", "", "tracing adds headers"
     yield "tracing.with.context.field.only", "true", "true", "tracing adds headers"
 

@@ -44,7 +44,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
         with path.open("rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
-        remedy = "run outboxctl init PIPELINE, or name another file with -f FILE or $OUTBOX_FILE"
+        remedy = "run outboxctl init PIPELINE, or specify another file with -f FILE or $OUTBOX_FILE"
         raise DefinitionError("no such file", where=where, remedy=remedy) from None
     except IsADirectoryError:
         raise DefinitionError("is a directory", where=where, remedy="specify a file in it") from None
@@ -265,7 +265,7 @@ def _files_in(folder: Path) -> list[Path]:
     except OSError as error:
         raise DefinitionError(f"cannot be read: {error.strerror}", where=str(folder)) from None
     if not files:
-        remedy = "name a definition file, or the folder that holds them"
+        remedy = "specify a definition file, or a folder that contains some"
         raise DefinitionError("has no *.yaml or *.yml file", where=str(folder), remedy=remedy)
     return sorted(files)
 
@@ -278,7 +278,9 @@ def _claim_names(definition: Definition, owners: dict[tuple[str, str], str]) -> 
     names = list(_unique_names(definition))
     for name, server in names:
         if owner := owners.get((name, server)):
-            remedy = "remove one of the two files, or choose another name in the one that was never applied"
+            remedy = (
+                "remove one of the two files, or change the name in the file that has not been applied yet"
+            )
             raise DefinitionError(
                 f"{name} is also defined in {owner}", where=definition.source, remedy=remedy
             )

@@ -145,8 +145,8 @@ def _database(section: Section) -> str:
     # Sessions always connect to `database`, which would surprise a user who specified a copy of it.
     if _named_database(section.value("admin").value) not in (None, "postgres", database):
         key = "database" if section.value("database") else "connector.database"
-        problem = f"names another database than postgres.{key}, which is {database}"
-        raise section.fault("admin", problem, "let both name the same, or leave it out of postgres.admin")
+        problem = f"specifies a different database than postgres.{key} ({database})"
+        raise section.fault("admin", problem, "use the same database in both, or omit it from postgres.admin")
     return database
 
 
@@ -221,11 +221,11 @@ def _outbox(section: Section, adopted: bool) -> Outbox:
 
     names = outbox.header_columns
     if names and outbox.columns is not None:
-        problem = "is for the table that apply creates"
+        problem = "applies only to a table that apply creates"
         raise section.fault("header_columns", problem, "list the columns of your table in record.headers")
     if len(names) > MAX_HEADER_COLUMNS:
         problem = f"has {len(names)} names, the limit is {MAX_HEADER_COLUMNS}"
-        raise section.fault("header_columns", problem, "pass what no filter needs in headers=")
+        raise section.fault("header_columns", problem, "use headers= for values that you do not filter on")
     for name in names:
         if names.count(name) > 1:
             raise section.fault("header_columns", f"has {name} twice", "remove one")
@@ -283,7 +283,7 @@ def _kafka(section: Section, may_have_one_topic: bool) -> Kafka:
 
     if section.value("only_aggregates") and not aggregates:
         raise section.fault(
-            "only_aggregates", "would exclude all topics", "name the types in kafka.aggregates"
+            "only_aggregates", "would exclude all topics", "list the types in kafka.aggregates"
         )
     return section.read(Kafka, defaults=defaults, aggregates=aggregates)
 
@@ -312,9 +312,9 @@ def _connect(section: Section) -> Connect:
     if auth.bearer and auth.user:
         raise fault("bearer", "and user are both given", "keep one")
     if bool(auth.user) != bool(auth.password):
-        raise fault("user" if auth.user else "password", "is given alone", "give user and password")
+        raise fault("user" if auth.user else "password", "cannot be used alone", "set both user and password")
     if auth.key_file and not auth.cert_file:
-        raise fault("key_file", "is given alone", "give cert_file too")
+        raise fault("key_file", "cannot be used alone", "set cert_file too")
 
     if connect.preserve and not connect.adopted:
         raise section.fault("preserve", "applies only to an adopted connector", "remove it")
@@ -383,11 +383,13 @@ def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
     """Raise DefinitionError unless the user, the password and the certificates are a valid combination."""
     password = rabbitmq.password.value
     if not rabbitmq.user and (password or not rabbitmq.cert_file):
-        raise section.fault("url", "names no user", "write amqp://user@host, or log in with cert_file alone")
+        raise section.fault(
+            "url", "has no user name", "write amqp://user@host, or log in with cert_file alone"
+        )
     if refers_to_provider(password) and not secret_reference.REFERENCE.fullmatch(password):
         raise section.fault("password", "cannot be resolved", f"write {secret_reference.FORMS}")
     if rabbitmq.key_file and not rabbitmq.cert_file:
-        raise section.fault("key_file", "is given alone", "give cert_file too")
+        raise section.fault("key_file", "cannot be used alone", "set cert_file too")
     if not rabbitmq.tls and (rabbitmq.ca_file or rabbitmq.cert_file):
         raise section.fault("url", "does not use TLS, although certificates are set", "write amqps://")
 
@@ -395,6 +397,8 @@ def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
 def _check_management(section: Section, rabbitmq: RabbitMQ) -> None:
     url = rabbitmq.management_url
     if url and ("@" in url or value_types.check_base_url(url)):
-        raise section.fault("management_url", "is not usable", "write http://host:15672, without a login")
+        raise section.fault("management_url", "is not usable", "write http://host:15672, without credentials")
     if url and not rabbitmq.user:
-        raise section.fault("management_url", "needs a login", "put a user name in url, and set a password")
+        raise section.fault(
+            "management_url", "needs credentials", "put a user name in url, and set a password"
+        )

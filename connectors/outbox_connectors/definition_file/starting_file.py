@@ -87,7 +87,7 @@ def write(path: Path, content: str) -> None:
             file.write(content)
     except FileExistsError:
         raise UsageError(
-            "the file exists already",
+            "the file already exists",
             where=str(path),
             remedy="choose another file name with -f, or remove the file",
         ) from None

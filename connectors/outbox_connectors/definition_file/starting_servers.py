@@ -113,7 +113,7 @@ def refuse_existing(folder: Path) -> None:
     for name in (COMPOSE_FILE, *_OTHER_COMPOSE_FILES, PRIVATE_FOLDER):
         if os.path.lexists(folder / name):
             raise UsageError(
-                "exists already", where=str(folder / name), remedy="run init --compose in an empty folder"
+                "already exists", where=str(folder / name), remedy="run init --compose in an empty folder"
             )
 
 

@@ -135,7 +135,7 @@ def check_round_trip(value: object, text: str) -> None:
     """
     cls: type = type(value)
     if (read := _own_reader(cls)) and (path := _first_changed_path(value, read(text), "$")):
-        raise InvalidPayload(f"{path}: would arrive with another value")
+        raise InvalidPayload(f"{path}: would be decoded as a different value")
 
 
 @cache
@@ -282,7 +282,7 @@ def _dataclass(cls: type, known: dict[type, _Convert]) -> _Convert:
         hints = typing.get_type_hints(cls)
     except NameError as error:
         raise UsageError(
-            f"the types of {cls.__name__} are unknown: {error}", remedy="import it at run time"
+            f"cannot resolve the types of {cls.__name__}: {error}", remedy="import that name at run time"
         ) from None
 
     for field in given:

@@ -58,7 +58,7 @@ def test_what_the_definition_cannot_say_is_kept_and_named(existing: ExistingOutb
     }
     existing.start(DEBEZIUM_DEFAULT, stamp)
     assert "transforms.stamp.type" in existing.adopt()["limits"][0]
-    assert "exists already" in existing.run("adopt", "--connector", existing.name, exits=ExitCode.USAGE).err
+    assert "already exists" in existing.run("adopt", "--connector", existing.name, exits=ExitCode.USAGE).err
 
     findings = existing.run("--json", "doctor", exits=None).document()["findings"]
     (step,) = (finding["next_step"] for finding in findings if finding["code"] == "no_heartbeat")

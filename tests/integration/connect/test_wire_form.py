@@ -120,7 +120,7 @@ def test_events_in_another_form_are_found_and_not_published_again(own_pipeline: 
         done = pipeline.run(*command)
         assert done.code == ExitCode.REFUSED, (command, done.err)
         assert "key.converter = " in done.err
-        assert "the key is not encoded as record.key says" in done.err
+        assert "the key is not encoded as specified in record.key" in done.err
         assert "extended.headers.enabled" in done.err
     assert sorted(map(repr, map(as_written, records(pipeline)))) == before
     assert pipeline.sql("SELECT active FROM pg_replication_slots WHERE slot_name = {slot}") == state
@@ -167,7 +167,7 @@ def test_a_harmless_difference_changes_no_byte_and_is_not_refused(own_pipeline: 
 def test_a_reference_is_refused_by_its_name(own_pipeline: Pipeline) -> None:
     with own_pipeline.site.admin() as conn:
         changed = own_pipeline.changed(connect={"config": {"key.converter": "${file:/converters:key}"}})
-        with pytest.raises(Refused, match=r"key.converter = .*only the worker knows its value"):
+        with pytest.raises(Refused, match=r"key.converter = .*only the worker can resolve its value"):
             replay.replay(
                 handle.Pipeline(conn, changed.site.definition), Selection(aggregate_type="order"), "x"
             )

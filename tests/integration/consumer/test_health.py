@@ -54,7 +54,7 @@ def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
         assert get(port, "/health")[0] == 503  # it has ended
         assert get(port, "/nowhere")[0] == 404
         with (
-            pytest.raises(Unreachable, match="choose another --listen"),
+            pytest.raises(Unreachable, match="choose another address with --listen"),
             open_health_port(app._monitored(), "127.0.0.1", port),
         ):
             pass

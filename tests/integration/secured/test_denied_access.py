@@ -66,8 +66,8 @@ def refusal(shop: SecuredShop, command: str) -> str:
         ("PGSSLROOTCERT", "{}/authority/ca.crt", "point sslrootcert to the authority"),
         ("PGSSLROOTCERT", "{}/expired/ca.crt", "expiry dates"),
         ("PGSSLCERT", "{}/client/shop_owner.crt", "renew the client certificate"),
-        ("PGSSLCERT", "{}/none.crt", "give sslcert and sslkey"),
-        ("PGHOST", "localhost", "a name that is in the server's certificate"),
+        ("PGSSLCERT", "{}/none.crt", "set sslcert and sslkey"),
+        ("PGHOST", "localhost", "a host name that is listed in the server's certificate"),
         ("PGPASSWORD", MARK, "check the user and password"),
     ],
 )

@@ -501,7 +501,7 @@ def test_a_reference_does_not_hide_a_password_in_the_same_value() -> None:
 
 
 def test_a_reference_does_not_hide_a_finding_whose_text_contains_its_name() -> None:
-    fires("slot_name", GOOD, {"slot.name": "Not-Valid", "name": "${env:NAME}"})  # "is not a slot name"
+    fires("slot_name", GOOD, {"slot.name": "Not-Valid", "name": "${env:NAME}"})  # "is not a valid slot name"
 
 
 @pytest.mark.parametrize(

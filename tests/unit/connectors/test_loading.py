@@ -61,7 +61,7 @@ def test_the_shipped_file_loads_without_any_variable() -> None:
 def test_the_administrator_may_not_name_another_database(admin: str, is_refused: bool) -> None:
     text = (ROOT / "connectors/outbox.yaml").read_text()
     if is_refused:
-        assert "names another database" in failure(text, OUTBOX_PG_ADMIN=admin).problem
+        assert "specifies a different database" in failure(text, OUTBOX_PG_ADMIN=admin).problem
     else:
         assert (
             loads(text, source="outbox.yaml", environ={"OUTBOX_PG_ADMIN": admin}).postgres.database == "shop"
@@ -149,7 +149,7 @@ def changed(old: str, new: str) -> str:
         ("a: " + "[" * 2000 + "\n", None, "nested too deeply"),
         (MINIMAL + "pipeline: other\n", 10, "pipeline is given twice, first on line 1; remove one"),
         (MINIMAL + "outbx: {}\n", 10, "unknown key outbx; did you mean outbox?"),
-        (MINIMAL + "slot: x\n", 10, "unknown key slot; known here: connect, kafka"),
+        (MINIMAL + "slot: x\n", 10, "unknown key slot; expected one of: connect, kafka"),
         (
             changed("    user:", "    usr: x\n    user:"),
             6,
@@ -199,10 +199,10 @@ def changed(old: str, new: str) -> str:
         (changed('{bootstrap.servers: "kafka:9092"}', "{}"), 9, "has no bootstrap.servers"),
         (changed('"kafka:9092"', "[a, b]"), 9, "must be a single value, not a list"),
         (MINIMAL + "connect: {url: connect}\n", 10, "write http://host:8083"),
-        (MINIMAL + "connect: {url: 'http://u:" + SECRET + "@h'}\n", 10, "put it under connect.auth"),
-        (MINIMAL + "connect: {auth: {user: u}}\n", 10, "give user and password"),
+        (MINIMAL + "connect: {url: 'http://u:" + SECRET + "@h'}\n", 10, "move them to connect.auth"),
+        (MINIMAL + "connect: {auth: {user: u}}\n", 10, "set both user and password"),
         (MINIMAL + "connect: {auth: {user: u, password: p, bearer: b}}\n", 10, "keep one"),
-        (MINIMAL + "connect: {auth: {key_file: k}}\n", 10, "give cert_file too"),
+        (MINIMAL + "connect: {auth: {key_file: k}}\n", 10, "set cert_file too"),
         (MINIMAL + "connect: {config: {a: }}\n", 10, "write '' for an empty value"),
         (MINIMAL + "connect: {config: {database.password: " + SECRET + "}}\n", 10, "let Connect resolve it"),
         (MINIMAL + "watch: {heartbeat_interval: 10}\n", 10, "or off"),
@@ -269,7 +269,7 @@ def test_a_client_certificate_needs_no_password() -> None:
         (
             "missing.yaml",
             None,
-            "no such file; run outboxctl init PIPELINE, or name another file with -f FILE or $OUTBOX_FILE",
+            "no such file; run outboxctl init PIPELINE, or specify another file with -f FILE or $OUTBOX_FILE",
         ),
         (".", None, "is a directory"),
         ("bad\0name", None, "cannot be read"),

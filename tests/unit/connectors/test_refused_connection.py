@@ -12,7 +12,7 @@ from outbox_connectors.shared.clients.postgres_connection import unreachable
     ("message", "remedy"),
     [
         ("connection refused", "check host and port (the dsn, PGHOST, PGPORT) and that the server is up"),
-        ('role "x" does not exist', "create the role, or give another user in the dsn or PGUSER"),
+        ('role "x" does not exist', "create the role, or set another user in the dsn or PGUSER"),
         ('database "x" does not exist', "create the database, or correct the dsn's dbname"),
         ("never heard of", "ask"),
     ],

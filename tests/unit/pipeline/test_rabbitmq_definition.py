@@ -111,12 +111,12 @@ def test_the_sections_for_kafka_are_not_used() -> None:
         ("url", "amqp://app:hunter2@broker:port", "relay.url is not usable"),
         ("url", "amqp://app:1/hunter2@broker", "relay.url is not usable"),
         ("url", "amqp://app@a..b", "relay.url is not usable"),
-        ("url", "amqp://broker", "names no user"),
+        ("url", "amqp://broker", "has no user name"),
         ("password", "${vault:hunter2}", "cannot be resolved"),
         ("ca_file", "ca.crt", "write amqps://"),
         ("routing_key", "{aggregate_type.upper}", "relay.routing_key is not usable"),
         ("exchange", "", "relay.exchange is not usable"),
-        ("management_url", "http://app:hunter2@broker", "without a login"),
+        ("management_url", "http://app:hunter2@broker", "without credentials"),
     ],
 )
 def test_a_mistake_is_named_without_the_password(key: str, value: str | None, problem: str) -> None:

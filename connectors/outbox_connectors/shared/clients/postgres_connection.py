@@ -111,9 +111,12 @@ def _query_backend_pid(conn: psycopg.Connection[Any], patience_seconds: float | 
 # the connection string.
 _REMEDIES: Final = (
     ("certificate expired", "renew the client certificate (sslcert in {dsn}, PGSSLCERT)"),
-    ("valid client certificate", "give sslcert and sslkey in {dsn}, or PGSSLCERT and PGSSLKEY"),
+    ("valid client certificate", "set sslcert and sslkey in {dsn}, or PGSSLCERT and PGSSLKEY"),
     ("alert unknown ca", "use a client certificate (sslcert) signed by an authority that the server trusts"),
-    ("does not match host name", "connect by a name that is in the server's certificate ({dsn}, PGHOST)"),
+    (
+        "does not match host name",
+        "use a host name that is listed in the server's certificate ({dsn}, PGHOST)",
+    ),
     ("server does not support SSL", "check that this is the right server, and enable TLS on it"),
     (
         "certificate verify failed",
@@ -121,12 +124,12 @@ _REMEDIES: Final = (
     ),
     ("root certificate file", "point sslrootcert to the authority that signed the server's certificate"),
     ("password authentication failed", "check the user and password ({dsn}, PGUSER, PGPASSWORD)"),
-    ("no password supplied", "give a password in {dsn}, PGPASSWORD or a .pgpass file"),
+    ("no password supplied", "set a password in {dsn}, PGPASSWORD or a .pgpass file"),
     # With sslmode=prefer, libpq tries again without TLS after the errors above, and adds this one.
     ("no encryption", "the server requires TLS: add sslmode=verify-full and sslrootcert"),
     ("no pg_hba.conf entry", "add a line for this user, database and address to pg_hba.conf and reload"),
     ("permission denied for database", "GRANT CONNECT ON DATABASE to this role"),
-    ("role ", "create the role, or give another user in {dsn} or PGUSER"),
+    ("role ", "create the role, or set another user in {dsn} or PGUSER"),
     ("database ", "create the database, or correct {database}"),
     ("too many clients", "close sessions or raise max_connections"),
     ("remaining connection slots", "close sessions or raise max_connections"),

@@ -49,7 +49,7 @@ def open_health_port(shown: Monitored, host: str, port: int) -> Iterator[int]:
         server = HttpPort(host, port, reply)
     except OSError as error:
         raise Unreachable(
-            f"cannot listen on {host}:{port}: {error.strerror}", remedy="choose another --listen"
+            f"cannot listen on {host}:{port}: {error.strerror}", remedy="choose another address with --listen"
         ) from None
     with server:
         yield server.port

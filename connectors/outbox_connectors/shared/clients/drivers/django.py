@@ -52,7 +52,7 @@ def warn_of_missing_atomic(held: BaseDatabaseWrapper, caller: str) -> None:
     """Issue a MissingAtomicWarning if only a TestCase keeps the connection out of autocommit mode."""
     if held.settings_dict["AUTOCOMMIT"] and _is_in_block_of_test_case(held):
         warnings.warn(
-            f"{caller}: only the test's own transaction is open, and without it this call is refused; "
+            f"{caller}: only the test's own transaction is open, so this call would fail in production; "
             "call it inside `with transaction.atomic():`",
             MissingAtomicWarning,
             stacklevel=4,  # above this function, join_transaction and the public function

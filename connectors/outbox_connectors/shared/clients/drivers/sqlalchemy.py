@@ -200,8 +200,8 @@ def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> Non
     session.info[_UNCOMMITTED] = None
     if sys.exception() is None:  # an exception that leaves the session's block is as good as a rollback
         log.warning(
-            "what %s wrote is lost: its session was closed without a commit; call it before the commit "
-            "of your data, or call rollback() if it is meant to be discarded",
+            "what %s wrote is lost, because its session was closed without a commit. Call it before you "
+            "commit your data, or call rollback() to discard the write on purpose",
             write.caller,
         )
 
