@@ -1,7 +1,7 @@
 """`outboxctl`, the command line. Only this package uses click.
 
-A command parses, calls and returns its result. Commands are imported only when they are called, so that
-`outboxctl --help` is fast.
+Each command parses its arguments, calls an operation and returns the result. Commands are imported only when
+they are called, so that `outboxctl --help` is fast.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
 COMMANDS = {name: command for group in _GROUPS.values() for name, command in group.items()}
 
 _OF_A_CLUSTER = ("status", "watch")  # with --url alone, these show all of its connectors
-# Whoever repeats one of these means all of the values, and does not mean to override the first.
+# A user who repeats one of these options expects all the values to be used, not just the last one.
 _SELECTING_OPTIONS = (
     *(
         "--aggregate",
@@ -112,7 +112,7 @@ _OWN_FILE_OPTION = frozenset({"connectors", "adopt"})  # these commands have the
 
 @dataclass(frozen=True, slots=True)
 class Project:
-    """What `manage.py outboxctl` knows of its project, such as the defaults of --dsn, -f and --table."""
+    """Django project settings for `manage.py outboxctl`, such as the defaults of --dsn, -f and --table."""
 
     dsn: Secret  # also replaces postgres.admin
     definition_file: Path | None
@@ -120,10 +120,10 @@ class Project:
     consumers: tuple[str, ...]  # as MODULE:APP
 
     def with_login(self, definition: Definition) -> Definition:
-        """Return the definition with the project's login. Raises UsageError if their databases differ."""
+        """Return the definition with the project's DSN. Raises UsageError if the database names differ."""
         from psycopg.conninfo import conninfo_to_dict
 
-        database = conninfo_to_dict(self.dsn.value).get("dbname")  # None: a service file names it
+        database = conninfo_to_dict(self.dsn.value).get("dbname")  # None if it is set in a service file
         if database not in (None, definition.postgres.database):
             raise UsageError(
                 f"the project's database is {database}, the definition's {definition.postgres.database}",
@@ -151,8 +151,8 @@ class Invocation:
     def several(self) -> bool:
         """Whether the command was given several pipelines.
 
-        That is so if -f names a folder or more than one file, or if `status` or `watch` has --url alone. It
-        is never so with --connector or --slot.
+        True if -f specifies a folder or more than one file, or if `status` or `watch` is run with --url
+        alone. Always false with --connector or --slot.
         """
         if self.connector or self.slot:
             return False
@@ -181,11 +181,11 @@ class Invocation:
                 raise UsageError(f"{option} works on one pipeline", remedy="name one with -f or --connector")
 
     def load_definition(self) -> Definition:
-        """Return the definition, which the first call loads.
+        """Return the definition, loading it on the first call.
 
-        With --connector, --url or --slot it is derived from what the servers answer. The login of a Django
-        project and --disk-size override its values. Raises an error if the command needs Kafka, and the
-        pipeline has another destination.
+        With --connector, --url or --slot, the definition is derived by querying the servers. A Django
+        project's DSN and --disk-size override its values. Raises an error if the command requires Kafka but
+        the pipeline has another destination.
         """
         if self._definition is None:
             from outbox_connectors.definition_file import loading
@@ -213,7 +213,7 @@ class Invocation:
         )
 
     def show(self, result: CommandResult) -> None:
-        """Print a result. A command calls this itself only for what must appear before it returns."""
+        """Print a result now. Commands use this only for output that must appear before they return."""
         output.show(result, as_json=self.json)
 
     def tell(self, text: str) -> None:
@@ -223,8 +223,8 @@ class Invocation:
     def ask_consent(self, question: str, what: str) -> bool:
         """Ask `question` on the terminal, and return whether the answer is yes.
 
-        Without a terminal or with --json, raise a UsageError that names the command `what`: a script must not
-        hang, or confirm by accident.
+        Raises UsageError without a terminal or with --json, so that a script cannot hang or confirm by
+        accident. `what` is the name of the command, for the error message.
         """
         if self.json or not sys.stdin.isatty():
             problem = f"{what} cannot ask for confirmation without a terminal or with --json"
@@ -238,7 +238,7 @@ class Invocation:
 
     @property
     def observes(self) -> bool:
-        """Whether the command looks at somebody else's connector or slot, and must not write there."""
+        """Whether the command inspects an externally managed connector or slot, and must not write to it."""
         return bool(self.connector or self.slot or (self.url and self.command not in ("connectors", "adopt")))
 
     def observer(self) -> Observer:
@@ -251,9 +251,9 @@ class Invocation:
 
     @cached_property
     def definition_for_logins(self) -> Definition | None:
-        """The file's definition, for a command that needs none but must respect its logins.
+        """The definition, for commands that do not require a file but use its connection settings.
 
-        It is None without a file, and after a warning if the file is invalid.
+        None if there is no file. If the file is invalid, a warning is printed and the value is None.
         """
         from outbox_connectors.definition_file import loading
 
@@ -275,13 +275,13 @@ class Invocation:
 
 
 def project_of(context: click.Context) -> Project | None:
-    """Return the project whose manage.py has started the command, if any."""
+    """Return the Django project if the command was started through manage.py, or else None."""
     invocation = context.find_object(Invocation)
     return None if invocation is None else invocation.project
 
 
 def _refuse_unsupported(definition: Definition, what: str) -> None:
-    """Raise an error if the command or option `what` needs Kafka, and the destination does not offer it."""
+    """Raise an error if the command or option `what` is not supported by the pipeline's destination."""
     from outbox_pipeline.destinations import destination_of
     from outbox_pipeline.destinations.protocol import NEED_KAFKA
 
@@ -308,14 +308,14 @@ class LazyGroup(click.Group):
         return command
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments, but first refuse a repeated option of which only one value would count."""
+        """Parse the arguments, rejecting a repeated option that takes only one value."""
         names = [word.partition("=")[0] for word in takewhile("--".__ne__, args)]
         if not ctx.resilient_parsing and any(names.count(option) > 1 for option in _SELECTING_OPTIONS):
             self._refuse_repetition(ctx, args)
         return super().parse_args(ctx, args)
 
     def _refuse_repetition(self, ctx: click.Context, args: list[str]) -> None:
-        """Raise UsageError where click would keep only the last of several values, and drop the others."""
+        """Raise UsageError if click would silently discard all but the last value of a repeated option."""
         command: click.Command = self
         seen = set()
         words = takewhile("--".__ne__, args)
@@ -432,7 +432,7 @@ def cli(
         )
 
     project: Project | None = ctx.obj
-    # A file that the user has named must exist: another pipeline's state is no answer about that one.
+    # A file that the user specified must exist. Falling back to the URL could report on the wrong pipeline.
     has_file = ctx.get_parameter_source("files") is not ParameterSource.DEFAULT or os.path.lexists(files[0])
     if ctx.invoked_subcommand in ("status", "doctor") and not (url or slot or project or has_file):
         url = os.environ.get("OUTBOX_CONNECT_URL") or None
@@ -498,14 +498,14 @@ def _as_usage_error(error: click.ClickException) -> UsageError:
 
 
 def main(argv: list[str] | None = None) -> None:
-    """Run `outboxctl` and raise SystemExit, in a process that may keep running afterwards."""
+    """Run `outboxctl` and raise SystemExit. Use this if the process may keep running afterwards."""
     sys.exit(run(sys.argv[1:] if argv is None else argv, Interruption()))
 
 
 def run(argv: list[str], interruption: Interruption, project: Project | None = None) -> int:
     """Run `outboxctl` and return its exit code.
 
-    A command that fails after Ctrl-C is reported as interrupted. `tail` and `watch` end normally on it.
+    A command that fails after Ctrl-C is reported as interrupted. `tail` and `watch` exit normally on Ctrl-C.
     """
     output.begin()
     arguments = _with_global_options_first(argv)
@@ -541,9 +541,10 @@ def report_interruption(*, as_json: bool) -> int:
 
 
 def as_own_error(error: Exception) -> Exception:
-    """Convert an exception of psycopg or confluent-kafka to an OutboxError, and return any other as it is.
+    """Convert a psycopg or confluent-kafka exception to an OutboxError. Return others unchanged.
 
-    Neither library is loaded for this: one that has not been imported cannot have raised the error.
+    This does not load either library, because a library that has not been imported cannot have raised the
+    error.
     """
     if isinstance(error, ImportError) and "no pq wrapper" in str(error):
         return Failed(
@@ -573,7 +574,7 @@ def as_own_error(error: Exception) -> Exception:
 
 
 def _report_error(error: Exception, as_json: bool) -> int:
-    """Print the error that has ended a command, and return the exit code.
+    """Print the error that a command raised, and return the exit code.
 
     An unexpected error, or a failure to write the result, is printed as text even with --json.
     """

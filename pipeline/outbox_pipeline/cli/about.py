@@ -79,7 +79,7 @@ def support_bundle(invocation: Invocation, offline: bool) -> CommandResult:
 
 
 def _load_for_output(invocation: Invocation) -> object:
-    """Return the definition, with only those values of the connector's properties that are harmless."""
+    """Return the definition, hiding every connector property value that is not known to be harmless."""
     from outbox_connectors.connector.harmless_values import shown, with_shown_names
     from outbox_connectors.definition_file.preserved_properties import ABSENT, SECRET
 
@@ -114,7 +114,7 @@ def _result_or_error(collect: Callable[[], object]) -> object:
 
 
 def _entry(field: str, value: object) -> tuple[str, object]:
-    """Name a field of the definition as the file does, and a destination after its kind."""
+    """Return a field and its value, using the key from the definition file (such as `kafka`)."""
     names = {"captured": "outbox", "login": "connector", "destination": type(value).__name__.lower()}
     return names.get(field, field), value
 

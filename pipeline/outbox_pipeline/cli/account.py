@@ -1,4 +1,4 @@
-"""Give a consumer's account what only the pipeline knows: the delivered events, and its groups' offsets."""
+"""Collect the delivered events and the consumer group offsets that are needed to audit a consumer."""
 
 from __future__ import annotations
 
@@ -38,15 +38,16 @@ from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader, Partition
 
 EVENTS_PER_QUERY: Final = 20_000
-# A delivery on disk: its id in the outbox, two ids for the inbox, whether it is that of an earlier event, the
-# number of its interest, type and topic, and then its partition, offset and timestamp.
+# The on-disk format of a delivery: the outbox id, two inbox ids, a flag for an earlier event with the same
+# id, an index for its (interest, type, topic), and its partition, offset and timestamp.
 _SPOOLED: Final = struct.Struct("=16s16s16s?Iiqq")
 
 
 class AuditedInbox:
-    """Reads the facts about one consumer from its database and from Kafka, with the pipeline's login.
+    """Reads a consumer's state from its database, and from Kafka using the pipeline's credentials.
 
-    `groups` are those that the inbox remembers. `offsets_problem` says why Kafka did not show their offsets.
+    `groups` lists the consumer groups stored in the inbox. If their offsets could not be read from Kafka,
+    `offsets_problem` contains the reason.
     """
 
     def __init__(self, conn: Connection, consumer: AuditedConsumer, definition: Definition) -> None:
@@ -63,7 +64,7 @@ class AuditedInbox:
             self._consumer = replace(consumer, jobs_name=WEBHOOKS_CONSUMER)
 
         self.subscription = consumer.subscription
-        if consumer.reference is None and self.groups:  # without its code, go by what the consumer has stored
+        if consumer.reference is None and self.groups:  # no application, so use the types in the inbox
             stored = _with_stored_types(consumer.subscription, self.groups)
             self.subscription = replace(stored, ignored=stored.ignored - stored.types)
 
@@ -86,11 +87,11 @@ class AuditedInbox:
             return account.read_entries(self._conn, self._consumer.table, self._consumer.names, ids)
 
     def read_progress(self, topics: Collection[str]) -> ConsumerProgress:
-        """Read how far the consumer has come in these topics. Of several groups, the furthest counts."""
+        """Read the consumer's progress in these topics. If it has several groups, use the highest offset."""
         return self._read_progress(self._consumer.name, self.groups, topics)
 
     def read_consumers(self, topics: Collection[str]) -> list[StoredConsumer]:
-        """Read each consumer of these topics, unless the audit is of one consumer."""
+        """Return the consumers of these topics, or an empty list if a single consumer is being audited."""
         if self._consumer.name:
             return []
 
@@ -146,7 +147,7 @@ class AuditedInbox:
         topic: TopicOffsets,
         began: Sequence[object],
     ) -> Iterator[tuple[Partition, range]]:
-        """Yield the offsets that a group has passed in a topic. `began` is as for `first_offset`."""
+        """Yield the offset range that a group has read in each partition. See `first_offset` for `began`."""
         if group_id not in self._readers:
             self._readers[group_id] = OffsetReader(self._definition.kafka, group_id)
         partitions = [(name, number) for number in range(len(topic.starts))]
@@ -154,7 +155,7 @@ class AuditedInbox:
         if began[0] != topic.id and not committed:
             return  # the group may read a copy of the topic in another cluster
 
-        # Only the name's first start passes events over on purpose. A later group that skips some loses them.
+        # Only a consumer's first group skips events on purpose. Events skipped by a later group are lost.
         beginnings = [began, *(other.starts[name] for other in groups if name in other.starts)]
         for partition in partitions:
             number = partition[1]
@@ -176,7 +177,7 @@ class _DeliveredEvent:
 
 
 class DeliveredEvents:
-    """Keeps on disk the events that an audit finds (see `audit.Deliveries`), and makes their account."""
+    """Stores the events that an audit finds on disk (see `audit.Deliveries`), and counts them by state."""
 
     def __init__(self, inbox: AuditedInbox, spool: Spool) -> None:
         self.ids_valid_since = -inf
@@ -214,7 +215,7 @@ class DeliveredEvents:
         return _SPOOLED.pack(outbox_id, first, second, earlier, kind, *numbers)
 
     def await_account(self, seconds: float) -> Account:
-        """Make the account again and again until no event waits or is missing, or `seconds` have passed."""
+        """Recount the events until none is waiting or missing, or until `seconds` have passed."""
         deadline = time.monotonic() + seconds
         while True:
             with rare_collections(20 * EVENTS_PER_QUERY):

@@ -1,4 +1,4 @@
-"""Say which events lack their effect, and what to do, for `audit`, `inbox status` and `check`."""
+"""Report unapplied events and how to fix them, for `audit`, `inbox status` and `check`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _MAY_BE_BEHIND: Final = (
     "could not determine how far the consumer has read. If it is behind, let it catch up and audit again"
 )
 _REWIND: Final = "stop all consumer processes, rewind the consumer, and restart the processes"
-# For the reasons that no single command ends.
+# Advice for the problems that cannot be fixed with a single command.
 _ADVICE: Final = {
     StateReason.JOB: "start the workers if none are running, or increase --settle to wait longer for them",
     StateReason.NOT_READ_YET: (
@@ -49,7 +49,7 @@ _ADVICE: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Repairs:
-    """Writes the findings about an inbox. `reference` is the consumer as MODULE:APP, if that is known."""
+    """Builds the findings about an inbox. `reference` is the consumer as MODULE:APP, if that is known."""
 
     options: InboxOptions
     groups: Sequence[StoredGroup]
@@ -57,7 +57,7 @@ class Repairs:
     reference: str | None = None
 
     def of_account(self, account: Account) -> Iterator[Finding]:
-        """Yield a finding for each halted group, and for each reason why audited events lack their effect."""
+        """Yield a finding for each halted group, and for each reason why audited events were not applied."""
         yield from self._halted(lambda _: self.reference)
         is_shared = len({group.consumer for group in self.groups}) > 1
         for reason in StateReason:
@@ -76,7 +76,7 @@ class Repairs:
     def of_tables(
         self, counts: Iterable[EntryCount], find_reference: Callable[[str], str | None]
     ) -> Iterator[Finding]:
-        """Yield the findings that the tables alone show. Jobs that wait are their ordinary content.
+        """Yield the findings that can be derived from the tables alone. Waiting jobs are not a problem.
 
         `find_reference` returns MODULE:APP for a consumer's name, if that is known.
         """
@@ -136,7 +136,7 @@ class Repairs:
         return NextStep(advice, rewind)
 
     def _after_topic_advice(self, step: NextStep, reason: StateReason, account: Account) -> NextStep:
-        """Without the application, it is not known which topics the consumer reads. Suggest that first."""
+        """Add advice to check the consumer's topics, which are unknown if no application was given."""
         topics = account.topics[reason]
         if self.reference or not topics:
             return step
@@ -179,7 +179,7 @@ class Repairs:
 
 
 def unread_topic_advice(topics: Collection[str]) -> str:
-    """Say what to do about a handler for a type that occurs only in `topics`, which are not read."""
+    """Return advice for a handler whose event type occurs only in `topics`, which are not consumed."""
     return (
         f"add {some_of(sorted(topics), TYPES_SHOWN)} to topics=[...] and deploy the consumer, "
         "or remove the handler if these events are not meant for it"
@@ -189,7 +189,7 @@ def unread_topic_advice(topics: Collection[str]) -> str:
 def rewind_reminder(
     groups: Sequence[StoredGroup], handled: Collection[object], now: datetime, reference: str
 ) -> str | None:
-    """Say how to bring back the events that a consumer's groups have skipped, and its code now handles."""
+    """Return instructions for redelivering skipped events that now have a handler, if there are any."""
     skipped = {type_text(name) for group in groups for name in group.unknown_types if name in handled}
     if not skipped:
         return None
@@ -201,7 +201,7 @@ def rewind_reminder(
 
 
 def _rewind(since: datetime, groups: Iterable[StoredGroup], now: datetime, reference: str | None) -> str:
-    """Return a rewind that also covers what the groups wait for, so that one is enough."""
+    """Return one rewind command that covers `since`, and also the groups' skipped events and lost commits."""
     times = [since]
     for group in groups:
         times += [rewind_time(milliseconds, now) for milliseconds in group.unknown_types.values()]

@@ -1,4 +1,4 @@
-"""`outboxctl alerts`, `dashboard` and `runbook`: rules for Prometheus, a dashboard, and what to do."""
+"""`outboxctl alerts`, `dashboard` and `runbook`: print Prometheus rules, the dashboard and the runbooks."""
 
 from __future__ import annotations
 

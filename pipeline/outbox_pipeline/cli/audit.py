@@ -172,7 +172,7 @@ def _open_inbox(consumer: AuditedConsumer, definition: Definition, opened: ExitS
 
 
 def _read_listed_ids(pipeline: Pipeline, account: Account) -> dict[EventState, list[str]]:
-    """Return, as the outbox has them, the listed ids of each state that needs attention."""
+    """Return the event ids to list for each state that needs attention, in the outbox's id format."""
     shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
     return {
         state: audit.read_id_texts(pipeline.conn, shape, account.listed.get(state, ()))
@@ -227,7 +227,7 @@ def _account_warnings(inbox: AuditedInbox, account: Account) -> Iterator[str]:
 
 
 def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
-    """Return the counts of an audit after `prefix`, then the first ids and what needs attention."""
+    """Yield the audit's counts, preceded by `prefix`, followed by the first ids and any warnings."""
     always = {"written": report.written, "delivered": report.delivered, "missing": report.missing}
     if not report.limits:
         always |= {"duplicated": report.duplicated, "unexpected": report.unexpected}
@@ -275,7 +275,7 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
 
 
 def id_lines(what: str, ids: Sequence[str], count: int, shown: int = SHOWN) -> Lines:
-    """Return the first of `count` ids, one a line."""
+    """Yield the first `shown` of `count` ids, one per line."""
     yield from (f"{what} {one}" for one in ids[:shown])
     if len(ids) > shown:
         yield f"and {count - shown:,} more {what}. Use --json to list them"

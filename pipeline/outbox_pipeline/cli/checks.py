@@ -61,7 +61,7 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
 
 
 def _examine_setup(definition: Definition) -> Report:
-    """Check the set-up. Which checks run depends on whether there is an outbox, and who publishes it."""
+    """Run the setup checks that apply to this pipeline's outbox (if any) and publisher."""
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
     with open_for_provisioning(definition, waits_for_locks=False) as pipeline:

@@ -31,7 +31,7 @@ class ConnectTarget:
     url: str | None
 
     def load_definition(self) -> Definition | None:
-        """Return the definition, or None with --connector, or with `url` and no definition file."""
+        """Return the definition, or None if --connector is given, or if `url` is set and no file exists."""
         if self.invocation.connector or (self.url is not None and not self.invocation.file.exists()):
             return None
         return self.invocation.load_definition()
@@ -40,13 +40,13 @@ class ConnectTarget:
         if definition := self.load_definition():
             return ConnectClient(connect_login.choose(self.url, definition.connect, os.environ))
 
-        # With --connector, only the login applies, and nothing else that the file says about its connector.
+        # With --connector, use only the file's credentials, and ignore its other connector settings.
         of_file = self.invocation.definition_for_logins
         login = connect_login.choose(self.url, of_file.connect if of_file else None, os.environ)
         return ConnectClient(Connect(url=login.url, auth=login.auth))
 
     def options(self) -> tuple[str, ...]:
-        """Return the options that lead a suggested command to the same cluster. They hold no password."""
+        """Return the options that select this cluster in a suggested command. They contain no password."""
         definition = self.load_definition() or self.invocation.definition_for_logins
         options = definition.selected_by if definition else ()
         if self.url is None or without_passwords(self.url) != self.url:
@@ -91,7 +91,7 @@ class ConnectTarget:
 
     @contextmanager
     def open_target_to_change(self, name: str | None) -> Iterator[Target]:
-        """Yield the target of a command that changes it. Raises Refused on a copy of its database."""
+        """Yield the connector to be changed. Raises Refused if the database is a copy of the original."""
         with self.open_target(name) as target:
             target.refuse_copy(output.print_warning)
             yield target
@@ -99,7 +99,7 @@ class ConnectTarget:
     def _find_admin_login(self, definition: Definition | None, name: str) -> Secret:
         """Return the connection string for the database of the connector `name`.
 
-        Unless that is the definition's connector, it depends on the configuration in Kafka Connect.
+        For a connector that is not in the definition, it is derived from the configuration in Kafka Connect.
         """
         if definition is not None and name == definition.connect.connector:
             return definition.postgres.admin
@@ -111,8 +111,8 @@ class ConnectTarget:
 def each_shard(command: Callable[..., CommandResult]) -> Callable[..., CommandResult]:
     """Make a command run once for each shard's connector, unless the user names a connector or a file.
 
-    If one run fails, the remaining runs still take place. The lines of each are printed at once, and their
-    documents form one array.
+    If one run fails, the remaining runs still take place. Each run's text output is printed immediately. The
+    JSON documents are combined into one array.
     """
 
     @wraps(command)

@@ -223,8 +223,8 @@ def _read_outcome(
 ) -> CommandResult:
     """Read the connector's status after `action`, and return the command's result.
 
-    An action that starts the task gives `watch_seconds`. The task is then watched for at most that long
-    first, and the exit code is 1 if it or the connector has failed. A dry run asks Kafka Connect nothing.
+    Pass `watch_seconds` for an action that starts the task. The task is then monitored for up to that long,
+    and the exit code is 1 if the task or the connector has failed. A dry run does not query Kafka Connect.
     """
     if dry_run:
         line = f"{target.name}: would {action} (now {before.state})"

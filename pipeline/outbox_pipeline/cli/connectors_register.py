@@ -99,11 +99,12 @@ def validate(
 def _validate(
     connect: ConnectTarget, name: str | None, config: dict[str, str] | None, everything: bool
 ) -> CommandResult:
-    """Validate one connector, print its findings, and return the result with its closing line.
+    """Validate one connector, print its findings, and return the result with a summary line.
 
-    If `config` is None, the pipeline's own connector is validated as the definition describes it, and any
-    other as Kafka Connect has it. Connect's own validation is skipped if its address is unknown, or if its
-    REST API is absent or read-only. Either way, the review logs in to the connector's database if it can.
+    If `config` is None, it is taken from the definition for the pipeline's own connector, and from Kafka
+    Connect for any other connector. Connect's own validation is skipped if its address is unknown, or if its
+    REST API is unavailable or read-only. The connector's database is checked in either case, if it is
+    reachable.
     """
     if name and config and connect.url is None and not connect.invocation.file.exists():
         plan = connector_review.review_without_connect(name, config)
@@ -219,7 +220,7 @@ def register(
     if connect.invocation.json:
         return result
 
-    # The errors, which are the notes, and the other outcomes come before all details.
+    # Print the errors (stored in `notes`) and the other outcomes before the details.
     lines = [*result.notes, *(result.lines or ()), *_detail_lines(deployments, dry_run)]
     return replace(result, lines=lines, notes=())
 
@@ -232,9 +233,9 @@ def _prepare(
     """Review one connector's configuration. Changes nothing.
 
     If `config` is None, it comes from the definition for the pipeline's own connector, and from Kafka Connect
-    for any other. An error of `check` is not raised, but kept in the result, so that the other connectors are
-    reviewed too. Raises Refused on a copy of the database. The review has Kafka Connect validate the
-    configuration, and logs in to the connector's database if it can.
+    for any other. An error from `check` is stored in the result instead of being raised, so that the other
+    connectors are still reviewed. Raises Refused if the database is a copy. The review includes Kafka
+    Connect's validation, and checks the connector's database if it is reachable.
     """
     config = config or connector_update.read_wanted_config(target, output.print_warning)
     target.refuse_copy(output.print_warning)
@@ -248,7 +249,7 @@ def _prepare(
 
 
 def _ask_status(connect: ConnectTarget, target: Target) -> StatusAnswer:
-    """Do what `outboxctl status` does. The answer is empty if that command would fail."""
+    """Run the checks of `outboxctl status`. Return an empty result if they cannot be run."""
     try:
         if target.pipeline is not None:
             definition = connect.invocation.load_definition()
@@ -266,7 +267,7 @@ def _ask_status(connect: ConnectTarget, target: Target) -> StatusAnswer:
 
 
 def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float) -> CommandResult:
-    """Return the line with the outcome, the document and the findings of one connector."""
+    """Return one connector's result: its summary line, JSON document and findings."""
     plan, status = deployment.plan, deployment.status
     plan = replace(plan, findings=(*deployment.start_findings, *plan.findings))
     changes = [asdict(change) for change in plan.changes]
@@ -294,7 +295,7 @@ def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float
             line += "; its task is running"
         elif status.stopped and deployment.finding is not None:
             outcome = ExitCode.WARNING
-            line += "; STOPPED"  # the finding knows more about its slot than the status does
+            line += "; STOPPED"  # the finding describes the slot in more detail
         elif wait_seconds >= registration.SETTLED_SECONDS or status.state in ("PAUSED", "STOPPED"):
             outcome = ExitCode.WARNING
             line += f"; {status.state}: {registration.explain(status)}"
@@ -325,7 +326,7 @@ def _action_taken(deployment: ConnectorDeployment, dry_run: bool) -> str:
 
 
 def _combined(results: Sequence[CommandResult], files: Sequence[Path]) -> CommandResult:
-    """Join the results. A folder gives an array even if it holds one connector, so scripts can rely on it."""
+    """Combine the results. For a folder, the JSON output is always an array, even with one connector."""
     if len(results) == 1 and len(files) <= 1 and not any(map(os.path.isdir, files)):
         return results[0]
 
@@ -370,7 +371,7 @@ def _problem_lines(
     everything: bool = False,
     marks_advice: bool = False,
 ) -> Lines:
-    """Yield Connect's errors, the findings about the task's start, and the others by their importance.
+    """Yield Connect's errors, the findings about the task's start, and then the rest by importance.
 
     Harmless differences from our settings are included only with `everything`. With `marks_advice`, a
     heading precedes the warnings that do not affect the exit code of `register`.
@@ -391,7 +392,7 @@ def _problem_lines(
 
 
 def _importance(finding: Finding) -> tuple[int, bool, bool]:
-    """Return a key that sorts by severity, with the reason for exit code 4 first and general advice last."""
+    """Return a sort key: by severity, then findings that affect the exit code, with general advice last."""
     is_general = finding.kind in (FindingKind.EXPOSES, FindingKind.SLOW, FindingKind.DIFFERS)
     return -rank(finding.severity), is_advice(finding), is_general
 

@@ -1,4 +1,4 @@
-"""Reach a consumer's database, and tell which events its inbox must contain."""
+"""Connect to a consumer's database, and determine which events its inbox must contain."""
 
 from __future__ import annotations
 
@@ -94,14 +94,14 @@ def connect(dsn: str, command: str, table: str) -> Connection:
 
 @contextmanager
 def open_inbox_session(dsn: str, command: str, table: str) -> Iterator[Connection]:
-    """Connect as `connect` does, and report a missing inbox or a missing right in one line."""
+    """Like `connect`, but convert errors about a missing inbox or privilege to one-line messages."""
     with connect(dsn, command, table) as conn, explaining_inbox_errors(conn, table):
         yield conn
 
 
 @contextmanager
 def explaining_inbox_errors(conn: Connection, table: str) -> Iterator[None]:
-    """Report a missing inbox or a missing right in one line."""
+    """Convert database errors about a missing inbox or privilege to one-line messages."""
     try:
         yield
     except (psycopg.errors.UndefinedTable, psycopg.errors.UndefinedColumn) as error:
@@ -114,7 +114,7 @@ def explaining_inbox_errors(conn: Connection, table: str) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class InboxOptions:
-    """The arguments that lead a suggested command to an inbox. They contain no secret."""
+    """The arguments that select an inbox in a suggested command. They contain no secrets."""
 
     arguments: tuple[str, ...] = ()
     lacks_password: bool = False
@@ -122,7 +122,7 @@ class InboxOptions:
 
 
 def application_options(reference: str, *, dsn: str = "", table: str | None = None) -> InboxOptions:
-    """Return MODULE:APP, followed by the --dsn and --table with which the user has overridden it."""
+    """Return MODULE:APP, followed by --dsn and --table if the user specified them."""
     arguments = [reference]
     if dsn:
         arguments += ["--dsn", dsn]
@@ -132,7 +132,7 @@ def application_options(reference: str, *, dsn: str = "", table: str | None = No
 
 
 def inbox_options(dsn: str, table: str, given: str = "") -> InboxOptions:
-    """Return --dsn and --table, unless the defaults do. `given` is the DSN or @FILE that the user typed."""
+    """Return --dsn and --table if they differ from the defaults. `given` is the DSN or @FILE as typed."""
     project = project_of(click.get_current_context())
     default_table = (project.inbox if project else None) or DEFAULT_TABLE
     arguments = () if table == default_table else ("--table", table)
@@ -226,8 +226,8 @@ _COMMON_HEADERS: Final = RecordLayout(
 class AuditedConsumer:
     """The consumer being audited: the location of its inbox, and the events that the inbox must contain.
 
-    Several consumers can share an inbox table, and `name` selects one of them. If `name` is None, an event
-    has the most serious of its states at the consumers that read its topic.
+    Several consumers can share an inbox table, and `name` selects one of them. If `name` is None, every
+    consumer that reads an event's topic is checked, and the most serious state is reported.
     """
 
     dsn: Secret
@@ -235,14 +235,14 @@ class AuditedConsumer:
     name: str | None
     subscription: Subscription
     given_dsn: str = ""  # the connection string or @FILE, as the user has typed it
-    # The others are known only from an application.
+    # The remaining fields are set only if an application was given.
     reference: str | None = None  # MODULE:APP
     group: str | None = None
-    jobs_name: str | None = None  # the consumer in the rows of its jobs; webhooks have one of their own
+    jobs_name: str | None = None  # the consumer name in the job table, which differs for webhooks
 
     @property
     def names(self) -> list[str]:
-        """The consumer names whose rows count. Empty if all do."""
+        """The consumer names to filter rows by. An empty list selects all rows."""
         return [name for name in (self.name, self.jobs_name) if name]
 
 

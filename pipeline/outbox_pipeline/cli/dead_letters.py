@@ -49,7 +49,7 @@ _dry_run_events = dry_run_option("Show how many events are selected, and change 
 
 @dataclass(frozen=True, slots=True)
 class _Selection:
-    """The dead letters or the parked events that the options select, in an open session."""
+    """The dead letters or parked events selected by the options, with an open database connection."""
 
     conn: Connection
     table: str
@@ -239,7 +239,7 @@ def _whole_lines(letters: Iterable[dict[str, Any]]) -> Lines:
         if letter["traceback"] is not None:
             yield f"{'traceback':>16}"
             for line in letter["traceback"].split("\n"):
-                yield f"  | {line}"  # the margin keeps foreign text from passing for a field
+                yield f"  | {line}"  # the prefix stops untrusted text from imitating a field
         yield ""
 
 

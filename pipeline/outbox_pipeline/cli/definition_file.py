@@ -1,4 +1,4 @@
-"""`outboxctl init` and `schema`: a definition file to start with, and its JSON Schema."""
+"""`outboxctl init` and `schema`: write a starter definition file, and print its JSON Schema."""
 
 from __future__ import annotations
 
@@ -96,9 +96,9 @@ def init(
 
 
 def _complete_checkout(file: Path, pipeline: str, missing: dict[str, str], dry_run: bool) -> CommandResult:
-    """Write the passwords of a project that somebody else has made with `init --compose`.
+    """Write the password files for a fresh checkout of a project created with `init --compose`.
 
-    `missing` has the content of each file to write, by its path relative to the folder of `file`.
+    `missing` maps the path of each file, relative to the folder of `file`, to its content.
     """
     from outbox_connectors.definition_file import starting_servers
 

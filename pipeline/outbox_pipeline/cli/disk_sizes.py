@@ -1,4 +1,4 @@
-"""The global option --disk-size, which takes the place of `watch.disk.size`."""
+"""The global option --disk-size, which overrides `watch.disk.size`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _ANY_SERVER: Final = ""
 
 
 def with_disk_sizes(definitions: Sequence[Definition], options: Sequence[str]) -> tuple[Definition, ...]:
-    """Return the definitions with the sizes of `options`, each SIZE or HOST:PORT=SIZE. Raises UsageError."""
+    """Apply --disk-size values (SIZE or HOST:PORT=SIZE) to the definitions. Raises UsageError if invalid."""
     if not options:
         return tuple(definitions)
 
@@ -58,7 +58,7 @@ def _server(definition: Definition) -> str:
 
 
 def _spelling_in(servers: Iterable[str], server: str) -> str:
-    """Return the entry of `servers` that is another spelling of the HOST:PORT `server`, or else `server`."""
+    """Return the entry in `servers` that refers to the same HOST:PORT as `server`, defaulting to `server`."""
     from outbox_pipeline.connect.source_server import is_same_server  # slow, and rarely needed
 
     def properties(address: str) -> dict[str, str]:

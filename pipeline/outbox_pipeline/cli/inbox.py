@@ -31,7 +31,7 @@ from outbox_pipeline.cli.inbox_rename import rename_
 from outbox_pipeline.cli.options import Entries, dry_run_option, moment, yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
 
-# The states that the tables can count. For the others, an audit has to read Kafka.
+# The states that can be counted from the tables alone. The other states require an audit, which reads Kafka.
 _STORED_STATES: Final = (EventState.APPLIED, EventState.WAITING, EventState.DEAD_LETTER, EventState.DISCARDED)
 MIN_SAMPLE_BLOCKS = 8192  # 64 MB, or about a million ids
 

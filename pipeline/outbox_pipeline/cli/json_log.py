@@ -32,6 +32,6 @@ class JsonLines(logging.Formatter):
 
 
 def line(level: int, message: str, **fields: object) -> str:
-    """Format a message of outboxctl itself, with further fields."""
+    """Format one of outboxctl's own messages as a JSON log line, with additional fields."""
     record = logging.getLogger().makeRecord("outboxctl", level, "", 0, message, (), None, extra=fields)
     return JsonLines().format(record)

@@ -1,4 +1,4 @@
-"""The result of a command, and the one place that prints it: results on stdout, the rest on stderr.
+"""Command results and all printing. Results go to stdout, and everything else goes to stderr.
 
 All text is escaped here, so callers can safely pass untrusted input. Messages are also truncated at 8 kB.
 """
@@ -58,23 +58,23 @@ Lines = Iterable[str | Line]
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """What a command returns. --json prints `document`, otherwise `lines` are printed.
+    """The return value of a command. `document` is printed with --json, and `lines` otherwise.
 
     Every finding that the command prints belongs in `findings` or `advice`, which decide the exit code.
     """
 
-    document: object  # None prints nothing; an iterator becomes an array, with one element in memory
+    document: object  # None prints nothing; an iterator is streamed as a JSON array
     lines: Lines | None = None  # None prints the document even without --json
     outcome: int = ExitCode.OK  # the exit code if there are no findings
-    notes: Iterable[Line] = ()  # follow either form
-    streamed: bool = False  # one of many results, so its document takes one line
-    verbatim: bool = False  # `lines` are data or a file, so a command in them is no suggestion
+    notes: Iterable[Line] = ()  # printed after the document or the lines
+    streamed: bool = False  # one of many results, so the document is printed on one line
+    verbatim: bool = False  # `lines` are data, so commands in them are not rewritten
     findings: Sequence[Finding] = ()
     advice: Sequence[Finding] = ()  # findings that affect the exit code only if they are critical
 
     @property
     def exit_code(self) -> int:
-        """The code of the command's error, or else the most important one of its outcome and its findings."""
+        """The error's code if the command failed, or else the most important of outcome and findings."""
         if self.outcome in _ERRORS:
             return self.outcome
 
@@ -84,7 +84,7 @@ class CommandResult:
 
 
 NOTHING: Final = CommandResult(None, ())
-TOTAL_SECONDS: Final = 60.0  # between two running totals in a log, where they cannot replace each other
+TOTAL_SECONDS: Final = 60.0  # minimum interval between running totals when stderr is not a terminal
 _LEVELS: Final = {"warning: ": logging.WARNING, "error: ": logging.ERROR}
 
 
@@ -100,7 +100,7 @@ _stream: Final = _Stream()
 
 
 def begin() -> None:
-    """Forget what an earlier command of this process has chosen."""
+    """Reset the output settings left by an earlier command in this process."""
     _stream.json_log = False
     _stream.total_printed_at = None
 
@@ -125,7 +125,7 @@ def log(level: int, text: str, **fields: object) -> None:
 
 
 def show(result: CommandResult, *, as_json: bool) -> None:
-    """Print the lines of a result, or its document if `as_json` is set or `lines` is None; then its notes."""
+    """Print a result and then its notes. The result is JSON if `as_json` is set or `lines` is None."""
     _end_total()
     if result.lines is not None and not as_json:
         _print(result.lines, verbatim=result.verbatim)
@@ -147,8 +147,8 @@ def _as_invoked(line: str | Line) -> str | Line:
 def _print(lines: Lines, *, verbatim: bool = False) -> None:
     """Print lines, escaped, or log them as JSON with the level that their label implies.
 
-    Unless they are `verbatim`, the outboxctl commands in them are rewritten for the way in which the program
-    was started, such as through manage.py.
+    Unless they are `verbatim`, any outboxctl commands in them are rewritten to match how the program was
+    started, for example through manage.py.
     """
     for line in lines if verbatim else map(_as_invoked, lines):
         _end_total()
@@ -171,7 +171,7 @@ def failure(error: OutboxError) -> CommandResult:
 
 
 def most_important(codes: Iterable[int]) -> int:
-    """Return the first exit code of PRECEDENCE that any pipeline or shard has."""
+    """Return the most important of the exit codes, according to PRECEDENCE."""
     return min(codes, key=PRECEDENCE.index, default=ExitCode.OK)
 
 

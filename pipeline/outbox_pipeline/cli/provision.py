@@ -60,9 +60,9 @@ def open_for_provisioning(
 ) -> Iterator[Pipeline]:
     """Open the pipeline, and turn a psycopg error in the block into Unreachable or Failed.
 
-    Kafka Connect gets the short time limits of `plan`, and no lock is taken. Raises Refused if one of the
-    pipeline's tables would run code of an untrusted role. `only_look` puts that off until a statement uses
-    the table; it does not make the session read-only.
+    Requests to Kafka Connect use the short timeouts of `plan`, and no lock is taken. Raises Refused if one of
+    the pipeline's tables would run code written by an untrusted role. `only_look` defers that check until a
+    statement uses the table. It does not make the session read-only.
     """
     database = definition.postgres.database
     try:
@@ -114,7 +114,7 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
 
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
-    """Compare the definition with the objects of whoever publishes the outbox: connector or relay."""
+    """Compare the definition with the objects of the current publisher (the connector or the relay)."""
     with open_for_provisioning(definition, only_look=definition.has_kafka, waits_for_locks=False) as pipeline:
         if not definition.has_kafka or _is_relayed(pipeline):
             return set_up_relay(pipeline, dry_run=True, add_partitions=add_partitions)
@@ -124,7 +124,7 @@ def _plan(definition: Definition, add_partitions: bool) -> Plan:
 def _is_relayed(pipeline: Pipeline) -> bool:
     """Return whether the relay publishes the outbox.
 
-    It is False on a copy of the database and for an untrusted table, both of which `provision.plan` reports.
+    Returns False if the database is a copy or the table is untrusted. `provision.plan` reports both cases.
     """
     conn, definition = pipeline.conn, pipeline.definition
     try:
@@ -135,7 +135,7 @@ def _is_relayed(pipeline: Pipeline) -> bool:
 
 
 def _plan_of_several(invocation: Invocation, add_partitions: bool) -> CommandResult:
-    """Run `plan` for each pipeline. The lines leave out the objects that are present and have no warning."""
+    """Run `plan` for each pipeline. The text output omits up-to-date objects that have no warnings."""
     plans, errors = several_pipelines.run_each(
         invocation, lambda definition, _: _plan(definition, add_partitions)
     )
@@ -241,7 +241,7 @@ def _note_newer_servers(pipeline: Pipeline, *, ask_connect: bool = True) -> None
 
 
 def _needs_configuration(definition: Definition, done: Plan) -> bool:
-    """Return whether an external connector does not run, or cannot be capturing the heartbeat table yet.
+    """Return whether an external connector is not running, or does not capture the heartbeat table yet.
 
     `done` has the states from before `apply`, so a missing heartbeat table has only just been created.
     """
@@ -252,10 +252,10 @@ def _needs_configuration(definition: Definition, done: Plan) -> bool:
 
 
 def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
-    """Return the result of `apply` for a connector that somebody else runs, with exit code 3.
+    """Return the result of `apply` for an externally managed connector, with exit code 3.
 
-    It holds the configuration for that connector, with secrets masked, and a warning if nothing reads the
-    slot. PostgreSQL is asked for its version and about the slot.
+    The result contains the connector's configuration with secrets masked, and a warning if the slot has no
+    reader. Queries PostgreSQL for its version and the state of the slot.
     """
     major = postgres.server_major(pipeline.conn)
     config = _render_config(pipeline.definition, ASSUMED, major, show_secrets=False)
@@ -278,8 +278,8 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
 def set_up_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool = False) -> Plan:
     """Plan or create the objects of a pipeline that the relay publishes.
 
-    These include the destination's, so its broker is asked too. Creating them waits up to two minutes for the
-    pipeline's lock, commits each change, and returns the states from before the changes.
+    This includes the objects in the destination's broker. Unless `dry_run` is set, waits up to two minutes
+    for the pipeline's lock, and commits each change separately. Returns the states from before the changes.
     """
     from outbox_pipeline.operations import switch
     from outbox_pipeline.relay import relay_objects  # imports the whole relay
@@ -292,8 +292,8 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool = Fa
     with ExitStack() as paused:
         planned = relay_objects.plan(conn, definition, options).objects if add_partitions else ()
         if event_topics.adds_partitions(planned):
-            # A running producer would use the old number at first, and then move keys while events flow.
-            # A worker that has lost its session continues with new producers.
+            # A running producer would keep using the old partition count at first, and then move keys to
+            # other partitions mid-stream. A worker that has lost its database session creates new producers.
             refuse_blocked(planned)
             pipeline.on_progress("pausing any running relay, which will log a lost session and reconnect")
             paused.enter_context(pipeline.hold_lock())
@@ -302,7 +302,7 @@ def set_up_relay(pipeline: Pipeline, *, dry_run: bool, add_partitions: bool = Fa
 
 
 def _apply_result(done: Plan, delivery: delivery_check.DeliveryCheck | None = None) -> CommandResult:
-    """Return the result of `apply`: what it has changed, and what the check of delivery has shown.
+    """Return the result of `apply`: the changes made, and the outcome of the delivery check.
 
     `done` has the state of each object before `apply`. `delivery` is None if delivery was not checked.
     """
@@ -368,7 +368,7 @@ def destroy(
         removals = destruction.plan(pipeline, data=data, skip=skip)
         if _removes_outside_postgres(definition, skip):
             try:
-                identity.refuse_copy(pipeline)  # if Connect answers after all, it may know of an original
+                identity.refuse_copy(pipeline)  # a reachable Connect may reveal that this is a copy
             except Unreachable:
                 if destruction.CONNECT not in skip:
                     raise
@@ -382,7 +382,7 @@ def destroy(
         if not dry_run and any(removal.removes for removal in removals):
             if not yes and not invocation.ask_consent("Remove them?", "destroy"):
                 return CommandResult(None, [output.hint("nothing was removed")])
-            # This waits up to two minutes for the pipeline's lock, and then plans anew.
+            # This waits up to two minutes for the pipeline's lock, and then recomputes the plan.
             planned, removals = removals, destruction.destroy(pipeline, data=data, skip=skip)
             lines = list(_destroyed_lines(planned, removals))
 
@@ -402,7 +402,7 @@ def _removes_outside_postgres(definition: Definition, skip: tuple[str, ...]) -> 
 
 
 def _destroyed_lines(planned: Sequence[Removal], done: Sequence[Removal]) -> Iterator[str]:
-    """Yield what has turned out differently from the plan, which was shown, and the number removed."""
+    """Yield the objects that were kept contrary to the printed plan, and then the number removed."""
     wanted = {(removal.kind, removal.name) for removal in planned if removal.removes}
     for removal in done:
         if removal.action == "keep" and (removal.kind, removal.name) in wanted:
@@ -494,7 +494,7 @@ def render(
 def _check_resource_names(definition: Definition, clusters: dict[str, str]) -> None:
     """Raise UsageError if Kubernetes would not accept the name of a cluster or of the connector.
 
-    `clusters` maps each option to the name that it gives.
+    `clusters` maps each option name to its value.
     """
     for where, name in {**clusters, "connect.connector": definition.connect.connector}.items():
         if not strimzi.is_resource_name(name):
@@ -523,7 +523,7 @@ def _render_config(shard: Definition, version: Version, major: int, show_secrets
 
 
 def _mask_secrets(config: dict[str, str]) -> dict[str, str]:
-    """Return the configuration with only its harmless values, and print a warning that names the others."""
+    """Mask every value that is not known to be harmless, and print a warning listing the masked keys."""
     masked = shown_config(config)
     if hidden := [key for key in masked if masked[key] != config.get(key)]:
         output.print_warning(
@@ -533,7 +533,7 @@ def _mask_secrets(config: dict[str, str]) -> dict[str, str]:
 
 
 def _find_debezium_version(definition: Definition, text: str | None) -> Version:
-    """Return the version that --debezium gives as `text`, or else ask Kafka Connect for it.
+    """Parse `text`, the value of --debezium, or query Kafka Connect for the version if it is None.
 
     Without Connect's REST API, return ASSUMED. Raises Unreachable if the connector's plugin is not installed.
     """

@@ -106,7 +106,7 @@ def recover_(
 
         if moved and plan.code != Publisher.RELAY:
             output.print_warning(_left_behind(pipeline.definition))
-        # This waits for the pipeline's lock and then plans again, so it may depart from the printed steps.
+        # This waits for the pipeline's lock and then plans again, so the steps may differ from those above.
         result = recover.recover(
             pipeline,
             since=since_time,
@@ -202,16 +202,17 @@ def _write_off(
     yes: bool,
     dry_run: bool,
 ) -> CommandResult:
-    """Write off the losses that are stored in the database, and then those on this machine.
+    """Write off the losses recorded in the database, and then those recorded on this machine.
 
-    `parts` is the parsed --scope, and empty without it. Unless a scope, ids, `yes` or `dry_run` is given, the
-    losses are shown first and the user is asked. Raises Refused if they differ from what was shown.
+    `parts` is the parsed --scope option, or empty if it was not given. Unless a scope, ids, `yes` or
+    `dry_run` is given, the losses are shown and the user must confirm. Raises Refused if the losses have
+    changed since they were shown.
     """
     gaps_by_folder = {} if ids or only_unknown else _read_local_gaps(invocation.load_definition(), parts)
     local_gaps = tuple(chain.from_iterable(gaps_by_folder.values()))
 
-    # Divide the scope between this machine and the database. Its tables go with the local gaps; without
-    # any, a scope that names a table is refused as out of date.
+    # Split the scope into local and database parts. Tables in the scope belong to the local gaps. If there
+    # are no local gaps, a scope that includes a table is rejected as out of date.
     table_parts = [part for part in parts if part.kind is LossKind.TABLE and local_gaps]
     local_parts = {*table_parts, *(gap.scope for gap in local_gaps)}
     database_parts = [part for part in parts if part not in local_parts]
@@ -219,9 +220,9 @@ def _write_off(
         raise missing_rows.out_of_date()
 
     def write_off_in_database(*, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
-        """Write off the losses in the database; do nothing if it is only observed or not in the scope.
+        """Write off the losses in the database, unless it is only observed or is outside the scope.
 
-        Also in a dry run, this waits for the pipeline's lock and may compare all rows with Kafka.
+        Even in a dry run, this waits for the pipeline's lock and may compare all rows with Kafka.
         """
         if invocation.observes or (parts and not database_parts):
             return WriteOff()
@@ -237,7 +238,7 @@ def _write_off(
             )
 
     shown = None
-    if not (parts or ids or yes or dry_run):  # no lock and no snapshot is held while a person thinks
+    if not (parts or ids or yes or dry_run):  # hold no lock or snapshot while waiting for the user
         shown = write_off_in_database(dry_run=True)
         if shown != WriteOff() or local_gaps:
             invocation.show(
@@ -271,7 +272,7 @@ def _write_off_lines(
     what = f"{done.events:,} events"
     if gaps and done.events:
         what = f"{count(len(gaps), 'gap')} and {what}"
-    elif gaps or invocation.observes:  # nobody knows how many events a gap has cost, so do not say "0 events"
+    elif gaps or invocation.observes:  # a gap's size is unknown, so do not print "0 events"
         what = count(len(gaps), "gap")
 
     lines: list[str | output.Line] = [f"{what} {'would be ' if dry_run else ''}written off"]
@@ -289,7 +290,7 @@ def _read_local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict
     """Read the gaps on this machine that may be written off, by folder. An empty scope selects all.
 
     A gap that only a recovery can repair is left out, unless the pipeline is only observed. Raises
-    UnknownFormat if the file of a selected gap has another format number.
+    UnknownFormat if the file of a selected gap has a different format version.
     """
     gaps_by_folder = {}
     for shard in definition.shards:
@@ -306,8 +307,8 @@ def _write_off_here(
 ) -> list[Gap]:
     """Log the write-off in each folder on this machine, and remove its gaps. Raises Failed if it cannot.
 
-    `tables` name the changes without a record that were shown with the gaps. Returns the gaps that stay open,
-    because they were recorded again after they had been read.
+    `tables` identifies the changes without a Kafka record that were shown together with the gaps. Returns the
+    gaps that stay open because they were recorded again after being read.
     """
     newer_gaps: list[Gap] = []
     for files, gaps in gaps_by_folder.items():

@@ -109,7 +109,7 @@ def relay_(
 def _publish(
     invocation: Invocation, settings: relay.RelaySettings, address: tuple[str, int] | None
 ) -> tuple[str, ExitCode, RelayCounters]:
-    """Run the relay with its maintenance. Return why it has stopped, the exit code and its counters."""
+    """Run the relay with its maintenance. Return the reason it stopped, the exit code and its counters."""
     definition = invocation.load_definition()
     stop, waiter, began = Event(), Waiter(), time.monotonic()
 
@@ -152,10 +152,10 @@ def _log(line: relay_maintenance.LogLine) -> None:
 def _read_undelivered(
     invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters, began: float
 ) -> tuple[str, ExitCode]:
-    """Describe what a relay that found nothing more to publish has left undelivered, with the exit code."""
+    """Return a summary of the rows left undelivered after --until-empty, and the exit code."""
     with invocation.open_pipeline() as pipeline:
         blocked = dead_letters.count_blocked(pipeline.conn, pipeline.definition)
-        # The table also has those of other relays, and of workers that were killed.
+        # The table also contains dead letters from other relays and from killed workers.
         recent = dead_letters.count(pipeline.conn, pipeline.definition, seconds=time.monotonic() - began)
     see = "see outboxctl dead-letters outbox list"
     if blocked:

@@ -33,9 +33,9 @@ _URL_SECRET = re.compile(r"[@?]|(?<!/)/[^/]{20}")
 
 
 def _read_value_file(reference: str, option: str) -> str:
-    """Return the stripped text of the file that `reference`, written as `@FILE`, names.
+    """Read the file given as `@FILE` in `reference`, and return its text without surrounding whitespace.
 
-    Raises a UsageError that names `option` if the file is unreadable, empty or too large.
+    Raises UsageError, mentioning `option`, if the file is unreadable, empty or too large.
     """
     try:
         with Path(reference[1:]).open("rb") as file:
@@ -72,13 +72,13 @@ def connection_string(given: str, option: str) -> str:
 
 
 def without_secrets(dsn: str) -> str:
-    """Return a connection string as it may be printed, and given on a command line."""
+    """Remove the secrets from a connection string, so that it can be printed or used in a command."""
     settings = {name: value for name, value in conninfo_to_dict(dsn).items() if name not in _LIBPQ_SECRETS}
     return make_conninfo("", **settings)
 
 
 def consumer_dsn(given: str, option: str) -> str:
-    """Return `connection_string` for a consumer's database, as `logins.for_consumer` completes it."""
+    """Like `connection_string`, but for a consumer's database. Also applies `logins.for_consumer`."""
     dsn = connection_string(given, option)
     context = click.get_current_context(silent=True)
     invocation = context.find_object(Invocation) if context else None
@@ -99,7 +99,8 @@ def _dsn(context: click.Context, parameter: click.Parameter, given: str) -> str:
 def _webhook(context: click.Context, parameter: click.Parameter, given: str) -> str:
     """Return the URL of --notify, reading it from the file if it is given as `@FILE`.
 
-    Raises UsageError if a URL on the command line, not one in the environment, seems to contain a secret.
+    Raises UsageError if a URL given on the command line appears to contain a secret. A URL from the
+    environment is not checked.
     """
     if given.startswith("@"):
         return _read_value_file(given, "--notify")

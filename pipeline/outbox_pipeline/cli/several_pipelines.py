@@ -21,8 +21,9 @@ from outbox_pipeline.watch.run.turns import Turns
 
 SWITCH_SECONDS: Final = 0.1  # every thread that waits for the GIL wakes this often; the default is 5 ms
 OPEN_FILES: Final = 65_536
-# Each pipeline opens all its connections, within a short time limit. With more at once, or with less patience
-# before one counts as blocked, some would spend that time waiting for this process and seem unreachable.
+# Each pipeline must open all its connections within a short timeout. With more concurrency, or a shorter
+# delay before a pipeline is treated as blocked, some would time out waiting for this process and appear
+# unreachable.
 COMMANDS_AT_ONCE: Final = 4
 COMMAND_SILENT_SECONDS: Final = 2.5
 
@@ -53,8 +54,8 @@ def run_each(
 ) -> tuple[list[tuple[Definition, Answer]], dict[str, OutboxError]]:
     """Run `work` for each pipeline in its own thread, a few at a time, and wait for all of them.
 
-    Return the results with their definitions, and the errors by definition file, including those of files
-    that could not be loaded. With --debug, an error of `work` is raised instead.
+    Returns the results paired with their definitions, and a mapping from definition files to errors,
+    including load errors. With --debug, an error from `work` is raised instead.
     """
     loaded = load(invocation)
     turns = Turns(COMMANDS_AT_ONCE, COMMAND_SILENT_SECONDS)

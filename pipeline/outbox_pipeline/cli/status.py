@@ -115,15 +115,15 @@ def status(
 
 
 def assess(definition: Definition) -> Assessment:
-    """Do what `outboxctl status` does without options, and return its result."""
+    """Run the checks of `outboxctl status` with the default options, and return the assessment."""
     return _look(definition, _Options(INTERVAL_SECONDS, WAIT_SECONDS, no_history=False))
 
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
     """Assess all shards at once, and return the combined result.
 
-    It also writes where it may: the history file, the checkpoint, gaps and heartbeats. `turns` is given if
-    several pipelines are assessed.
+    Where permitted, this also writes the history file, the checkpoint, gaps and heartbeats. `turns` is given
+    if several pipelines are assessed.
     """
     file = None if options.no_history else history.file_of(os.environ, definition.pipeline, definition.source)
     store = not definition.observed  # in the database; an observed pipeline's gaps go to local files
@@ -171,7 +171,7 @@ def _assess_several(invocation: Invocation, options: _Options) -> CommandResult:
 
 
 def _during_outage(of_slot: Assessment, error: OutboxError) -> Assessment:
-    """Name Connect's outage for a logical slot without a reader, so that it does not look abandoned."""
+    """Attribute an unread logical slot to the Kafka Connect outage, so that it does not look abandoned."""
     slot = of_slot.facts.slot
     if of_slot.verdict.key != "connector_down" or slot is None or slot.kind != "logical":
         return of_slot
@@ -185,12 +185,12 @@ def _connect_outage(error: OutboxError) -> UnreachableSource:
 def _assess_slots(
     invocation: Invocation, error: ConnectIsDown, options: _Options, *, nagios: bool
 ) -> CommandResult:
-    """Report that Connect is down, with the slots of the operator's servers. Without any, raise `error`."""
+    """Report that Connect is down, and list the database servers' slots. Raise `error` if none is found."""
     definitions = invocation.observer().find_slots_most_at_risk(invocation.slot)
     if not definitions:
         raise error
 
-    # A size that is given for a server names it as the connectors do, which is not known now.
+    # HOST:PORT in --disk-size refers to the connectors' configuration, which cannot be read right now.
     sizes = [option.rpartition("=")[2] for option in invocation.disk_sizes]
     if len(definitions) == len(sizes) == 1:
         definitions = list(with_disk_sizes(definitions, sizes))
@@ -217,12 +217,12 @@ def _assess_slots(
 def _steps(assessments: list[Assessment]) -> Lines:
     """Yield the name, the figures and the next step of each pipeline that has a problem.
 
-    Pipelines for which these lines are the same share them.
+    Pipelines with identical lines are grouped together.
     """
     pipelines_by_lines: dict[tuple[str, ...], list[str]] = {}
     for assessment in assessments:
         finding = assessment.verdict.finding
-        if finding.is_precaution:  # many pipelines have the same one, whose figures would bury the faults
+        if finding.is_precaution:  # common to many pipelines, so its details would hide real problems
             finding = replace(finding, details=())
         if finding.severity is not Severity.OK:
             lines = tuple(layout.body_lines(finding, output.width()))
@@ -239,12 +239,12 @@ def _result(assessment: Assessment, report: object = None, lines: Lines = ()) ->
 
 
 def _raw_sample(assessment: Assessment) -> dict[str, Any]:
-    """Return the state of PostgreSQL and Kafka Connect for --evidence; None for one that was not seen."""
+    """Return the state of PostgreSQL and Kafka Connect for --evidence; None for an unavailable server."""
     postgres, connect = assessment.facts.postgres, assessment.facts.connect
     if connect and connect.config:
         connect = replace(connect, config=shown_config(connect.config))
     return {
-        # Without the figures of each table, of which there may be thousands.
+        # Omit the per-table statistics, because there may be thousands of tables.
         "postgres": asdict(replace(postgres, listing=None, counts={})) if postgres else None,
         "connect": asdict(connect) if connect else None,
     }
@@ -270,7 +270,7 @@ def _lines(assessment: Assessment, evidence: bool) -> Lines:
 
 
 def _verdict_lines(verdict: Verdict) -> Lines:
-    """Yield the verdict with its step. A precaution is preceded by the pipeline's present state."""
+    """Yield the verdict and its next step. For a precaution, show the pipeline's current state first."""
     finding = verdict.finding
     if verdict.present_state is not None:
         yield from finding_lines(replace(verdict.present_state, details=(), next_step=NextStep()))
@@ -280,7 +280,7 @@ def _verdict_lines(verdict: Verdict) -> Lines:
 
 
 def finding_lines(finding: Finding) -> Lines:
-    """Yield a finding from its cause to its step, with the title in the colour of its severity."""
+    """Yield the lines of a finding, with its title coloured by severity."""
     first, *rest = layout.finding_lines(finding, output.width())
     end = len(layout.title(finding))
     yield Line(first[end:], first[:end], COLOURS[finding.severity], bold=True)
@@ -387,7 +387,7 @@ def _require_postgres(sample: Sample) -> PostgresSample:
 def _cells(row: dict[str, Any], slot: Slot, nearest: SecondsLeft | None) -> list[str]:
     """Return a slot's cells for the columns of HEADER.
 
-    `row` is its JSON document, and `nearest` the forecast that leaves it the least time, if there is one.
+    `row` is its JSON document, and `nearest` is the forecast with the least time left, if there is one.
     """
     held = f"{slot.active_pid} {row['held_by'] or ''}".strip() if slot.active_pid else "nobody"
     if not slot.active_pid and slot.inactive_seconds is not None and not slot.lost:

@@ -137,7 +137,7 @@ def _read_states(
     readers: Sequence[StoredConsumer],
     event: Trace,
 ) -> list[Document]:
-    """Return the event's state at each consumer that has an entry for it or is one of its `readers`."""
+    """Return the event's state for each consumer that has an inbox entry for it or is in `readers`."""
     deliveries = []
     ids: Sequence[bytes] = [event.packed_id]
     if event.message is not None:

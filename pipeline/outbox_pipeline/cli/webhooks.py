@@ -187,7 +187,7 @@ def remove(
     change = f"remove, with {backlog['waiting']:,} waiting and {backlog['dead']:,} dead deliveries"
     if not dry_run:
         invocation.confirm(f"{name}: {change}?", "webhooks remove", yes=yes)
-        with consumer_database.connect(dsn, "webhooks", table) as conn:  # each step commits by itself
+        with consumer_database.connect(dsn, "webhooks", table) as conn:  # each step commits separately
             Endpoints(conn, table).remove(name)
     return _changed(name, change, dry_run, **backlog)
 
