@@ -1,6 +1,7 @@
 """Audit a pipeline: compare the rows of the outbox with the topics.
 
-The comparison is the reconciliation's, made anew over a chosen range. It can run on a live pipeline.
+An audit runs the same comparison as the reconciliation, but from scratch and over a chosen range. It is safe
+to run on a live pipeline.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from outbox_pipeline.servers.state.relay_names import internal_topics, relay_nam
 
 POLL_SECONDS = 0.5
 _MAY_NOT_WRITE = (psycopg.errors.InsufficientPrivilege, psycopg.errors.ReadOnlySqlTransaction)
-INBOX_SKEW_SECONDS: Final = 1.0  # by which a writer's clock may be ahead of the inbox's
+INBOX_SKEW_SECONDS: Final = 1.0  # how far a writer's clock may be ahead of the inbox's clock
 MAX_LISTED: Final = 10_000
 MAX_IDS_OF_GAP: Final = 1_000_000  # they are stored in one array
 _LIMITS = (
@@ -63,15 +64,15 @@ class AuditReport:
     written: int = 0
     delivered: int = 0
     missing: int = 0  # not on Kafka when the audit stopped waiting
-    in_flight: int = 0  # those of the missing that the publisher has not confirmed yet
+    in_flight: int = 0  # missing events that the publisher has not confirmed yet
     waiting: int = 0  # still in the outbox of a relay, and therefore not missing
     superseded: int = 0  # not in a compacted topic, which has a later record of the key
     unknown: int = 0  # not found, and may have been delivered; retention is one reason
     written_off: int = 0
     duplicated: int = 0  # further records of a delivered event
-    unexpected: int = 0  # on Kafka, without a row, and younger; counted only if published rows are kept
+    unexpected: int = 0  # like `pruned`, but newer; counted only if published rows are kept
     pruned: int = 0  # on Kafka, without a row, and older than outbox.retention
-    dead_letters: int = 0  # rows that were set aside; they count neither as written nor as missing
+    dead_letters: int = 0  # unpublishable rows; not included in `written` or `missing`
     missing_ids: list[str] = field(default_factory=list)
     unknown_ids: list[str] = field(default_factory=list)
     reasons: tuple[str, ...] = ()  # why rows are missing or unknown, where that is known
@@ -119,7 +120,7 @@ class AuditReport:
 
 @dataclass(frozen=True, slots=True)
 class ExpiredEvent:
-    """A delivered event whose record Kafka has deleted since."""
+    """An event that was delivered, but whose record has since been deleted from Kafka."""
 
     id: str
     packed_id: bytes
@@ -128,21 +129,21 @@ class ExpiredEvent:
 
 
 class Deliveries(Protocol):
-    """Receives the delivered events, to look for them at a consumer. Ids are packed into 16 bytes."""
+    """Collects delivered events so that they can be looked up in an inbox. Ids are packed into 16 bytes."""
 
-    ids_valid_since: float  # epoch seconds; an older entry of an inbox is that of another event with its id
+    ids_valid_since: float  # epoch seconds; older inbox entries belong to other events with the same id
 
     def clear(self) -> None:
-        """Forget the events that were taken so far."""
+        """Discard the events collected so far."""
 
     def add_records(self, records: Iterable[tuple[Message, bytes]], *, earlier: bool = False) -> None:
-        """Take records with their ids. `earlier` ones have the id of a row, but are not its records."""
+        """Add records with their ids. `earlier` marks records that share a row's id but do not match it."""
 
     def add_expired(self, events: Iterable[ExpiredEvent]) -> None:
-        """Take events that have no record any more."""
+        """Add events whose records have been deleted from Kafka."""
 
     def add_confirmed(self, ids: Iterable[bytes], *, handled: bool) -> None:
-        """Take events that a broker other than Kafka has confirmed, of types that are `handled` or not."""
+        """Add events confirmed by a non-Kafka broker. `handled` is set if the consumer handles them."""
 
 
 @snapshots.repeated_after_rewrite
@@ -155,15 +156,16 @@ def audit(
     settle_seconds: float = 10.0,
     by: str = "audit",
 ) -> AuditReport:
-    """Compare the events that occurred from `since` on, and lie `after` a position, and return a report.
+    """Compare the outbox with Kafka. `since` (a time) and `after` (a position) limit the range.
 
-    Waits up to `settle_seconds` each for open transactions (if there are gaps) and for rows in flight, and
-    up to 15 s for an overdue Kafka transaction. Where the role may write, it sends heartbeats and stores what
-    is missing. `deliveries` gets every event that is counted as delivered, pruned or unexpected.
+    Waits up to `settle_seconds` each for open transactions (if there are gaps) and for rows in flight, and up
+    to 15 s for an overdue Kafka transaction. If the role can write, the audit also sends heartbeats and
+    records the missing events. `deliveries` receives every event that is counted as delivered, pruned or
+    unexpected.
 
-    An audit without `since` and `after` that finds nothing missing also closes gaps, with the reason `by`:
-    those that need no repair, and either date from a time at which rows were kept or name events that have
-    all been found. Raises Unreachable.
+    A full audit that finds nothing missing also closes gaps, recording `by` as the reason. A gap is closed if
+    it needs no repair, and either rows were being kept at the time or all the events it lists have been
+    found. Raises Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -171,7 +173,7 @@ def audit(
     if since is not None:
         shape.require("outboxctl audit --since", "occurred_at")
 
-    if deliveries:  # an attempt before a rewrite has taken the records of newer rows for `earlier` ones
+    if deliveries:  # an attempt interrupted by a table rewrite may have wrongly marked records as `earlier`
         deliveries.clear()
 
     checkable_gaps = gap_table.await_checkable(conn, definition, settle_seconds)
@@ -208,7 +210,7 @@ def audit(
         # A serial id can be used again, so entries from before the oldest row do not count.
         deliveries.ids_valid_since = comparison.earliest - INBOX_SKEW_SECONDS
 
-    if report.missing:  # unknown events are named, and have a warning of their own
+    if report.missing:  # unknown events are listed in a separate warning
         report.why_open = "some events are still missing from Kafka"
     elif not complete:
         report.why_open = "the audit checked only part of the outbox"
@@ -225,7 +227,7 @@ def audit(
 
 
 def _close_gaps(pipeline: Pipeline, checked: Sequence[Gap], decided: Sequence[Gap], by: str) -> str:
-    """Close the `decided` gaps that need no repair, and return why any of the `checked` stays open, or ""."""
+    """Close the `decided` gaps that need no repair. Return the reason if a `checked` gap stays open."""
     definition = pipeline.definition
     try:
         gap_table.close(pipeline.conn, definition, (gap for gap in decided if not gap.needs_repair), by)
@@ -239,7 +241,7 @@ def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _
     if comparison.status.had_rows_at(gap.seen_at):
         return True
 
-    # Rows may have been deleted, so only the ids that were missing can tell.
+    # Rows may have been deleted, so check the ids that were recorded as missing.
     event_ids = gap_table.read_event_ids(pipeline.conn, pipeline.definition, gap)
     if event_ids is None:
         return False
@@ -248,7 +250,7 @@ def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _
 
 
 def _read_waiting(pipeline: Pipeline, comparison: Comparison) -> PositionSet:
-    """Return the rows that the relay has yet to publish; none unless it is known to be the publisher."""
+    """Return the rows waiting for the relay, or an empty set if it is not known to be the publisher."""
     if comparison.status.in_flight:
         with suppress(psycopg.errors.InsufficientPrivilege):
             if publisher.read_current(pipeline.conn, pipeline.definition) is publisher.Publisher.RELAY:
@@ -292,8 +294,8 @@ def _read_report(pipeline: Pipeline, comparison: Comparison) -> AuditReport:
 def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *, complete: bool) -> None:
     """Store the comparison's result in the checkpoint, or else record its missing events as a gap.
 
-    If the audit is `complete`, this also adds to `report` the lost events that only the checkpoint knows,
-    because their rows are gone.
+    If the audit is `complete`, this also adds lost events to `report` whose rows have been deleted. Only the
+    checkpoint has a record of those events.
     """
     conn, definition = pipeline.conn, pipeline.definition
     with Reconciler(definition, lock_holder=conn.info.backend_pid) as reconciler:
@@ -322,8 +324,8 @@ def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *
 class _Records:
     """Collects the records that have no row, and passes the delivered events on.
 
-    Creating it queries PostgreSQL, and may list Kafka's topics. With `all_topics`, or if a relay deletes the
-    rows, the topics to which no row is routed are read too.
+    The constructor queries PostgreSQL, and may list Kafka's topics. With `all_topics`, or if a relay deletes
+    published rows, topics that have no matching rows are read too.
     """
 
     def __init__(
@@ -394,7 +396,7 @@ class _Records:
             self.deliveries.add_records(map(with_id, (*unmatched, *with_row)))
 
     def note_expired(self, comparison: Comparison) -> None:
-        """Pass on the rows that count as delivered although their records are gone."""
+        """Add the delivered rows whose records have expired from Kafka to `deliveries`."""
         if not self.deliveries:
             return
 
@@ -434,7 +436,8 @@ class _Records:
     def count(self, report: AuditReport) -> None:
         """Add the records without a row to the report.
 
-        They count as pruned or unexpected, or as delivered if a relay deletes the rows that it has published.
+        They are counted as pruned or unexpected. If a relay deletes published rows, they are counted as
+        delivered instead.
         """
         distinct = sum(len(set(bucket)) for bucket in self.rowless.buckets())
         report.pruned = sum(len(set(bucket)) for bucket in self.pruned.buckets())
@@ -445,17 +448,17 @@ class _Records:
             report.delivered += distinct
 
     def _find_ids_with_rows(self, texts: list[bytes]) -> set[bytes]:
-        """Return, packed into 16 bytes, those of these ids that have a row in the outbox or its history."""
+        """Return the ids that have a row in the outbox or its history table, packed into 16 bytes."""
         encoding = self.conn.info.encoding
         ids = [text.decode(errors="replace").replace("\0", "?") for text in texts]
-        # What the database's encoding cannot hold is the id of no row, and must not fail the query.
+        # An id that the database's encoding cannot represent matches no row, and must not fail the query.
         asked = {"ids": [event_id.encode(encoding, "replace").decode(encoding) for event_id in ids]}
         rows = (row for query in self.lookups for row in self.conn.execute(query, asked))
         return {outbox_shape.packed_value(self.id_kind, event_id) for (event_id,) in rows}
 
 
 def read_id_texts(conn: Connection, shape: OutboxShape, packed: Sequence[bytes]) -> list[str]:
-    """Return packed ids as the id column has them. Text ids are looked up by a scan of the outbox."""
+    """Convert packed ids back to the id column's format. Text ids require a scan of the outbox."""
     known = outbox_shape.read_text_ids(conn, shape, packed) if shape.id_kind is IdKind.TEXT else {}
     return [outbox_shape.id_text(shape.id_kind, packed_id, known) for packed_id in packed]
 
@@ -471,8 +474,8 @@ def audit_confirms(
     """Audit a pipeline without Kafka, and return the report. Changes nothing.
 
     Only PostgreSQL is read, because reading a queue would consume its messages. A row that is still in the
-    outbox, or is a dead letter, counts as missing. While an event is missing, it looks again for up to
-    `settle_seconds`.
+    outbox, or is a dead letter, is treated as missing. While any event is missing, the check is repeated for
+    up to `settle_seconds`.
 
     `types` lists the event types that the consumer behind `deliveries` handles; empty means all.
 
@@ -532,7 +535,7 @@ def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[
 
 
 def _pass_on_confirmed(deliveries: Deliveries, written: Spool, waiting: Spool, handled: Spool) -> None:
-    """Pass on the written events that no longer wait. `handled` has those of the consumer's types."""
+    """Add the published events to `deliveries`. `handled` holds the ids that the consumer handles."""
     buckets = (map(set, ids.buckets()) for ids in (written, waiting, handled))
     for written_ids, waiting_ids, handled_ids in zip(*buckets, strict=True):
         confirmed = written_ids - waiting_ids

@@ -1,7 +1,8 @@
-"""The steps that recovery, switch and reshard share: stop the connector, establish the cutover, start it.
+"""Steps shared by recover, switch and reshard: stop the connector, establish the cutover, and restart.
 
 The cutover is a position in the WAL. The connector publishes the transactions that commit after it, and the
-relay or `recover` those before it. Finding it blocks no writer, and needs no moment without one.
+relay or `recover` publishes the earlier ones. Establishing the cutover does not block writers, and does not
+require a pause in writes.
 """
 
 from __future__ import annotations
@@ -52,8 +53,9 @@ BATCH_ROWS = 5000
 def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
     """Wait for the open transactions that a cutover would wait for. Call it before changing anything.
 
-    These are the outbox's writers. If the cutover needs a `new_slot`, they are those of the whole server,
-    because creating a slot waits for them all. Raises TransactionStaysOpen after two minutes.
+    Normally these are the transactions that write to the outbox. With `new_slot`, transactions on the whole
+    server are included, because creating a slot waits for all of them. Raises TransactionStaysOpen after two
+    minutes.
     """
     open_writers.wait(
         pipeline.conn, pipeline.definition.outbox.table, pipeline.on_progress, whole_server=new_slot
@@ -63,11 +65,12 @@ def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
 def establish(
     pipeline: Pipeline, *, check: Callable[[], None] | None = None, shards: Sequence[Definition] = ()
 ) -> int:
-    """Make the idle slots skip what has been committed, and return a `position` that no skipped row exceeds.
+    """Advance the idle slots past all commits so far. Return an upper bound on the skipped positions.
 
-    Every skipped row is visible then. Rows up to that position may also commit later, and those the slots
-    keep: see `slot_events.read_held_ids`. `check` is called while the slots still hold what would be skipped,
-    and they are advanced only if it returns. If `shards` are given, only their slots are advanced.
+    All skipped rows are visible when this function returns. Rows with a `position` up to the bound can still
+    commit later. Those rows stay in the slots (see `slot_events.read_held_ids`). `check` is called before the
+    slots are advanced, and can prevent that by raising an exception. If `shards` are given, only their slots
+    are advanced.
 
     Raises TransactionStaysOpen before a slot is advanced, Refused if a slot is in use, and Unreachable.
     """
@@ -79,7 +82,7 @@ def establish(
     await_writers(pipeline, new_slot=False)
     end = read_log_end(conn)
 
-    # A commit is in the WAL before its rows are visible, for long if it waits for a standby.
+    # A commit reaches the WAL before its rows are visible, possibly long before if it waits for a standby.
     await_writers(pipeline, new_slot=False)
     until = read_highest_position(conn, shape)
 
@@ -91,9 +94,10 @@ def establish(
 
 
 def read_log_end(conn: Connection) -> str:
-    """Return the end of the WAL, and flush it: a slot cannot be advanced beyond what is flushed.
+    """Flush the WAL and return its end position. A slot cannot be advanced past the flushed position.
 
-    The flush is the commit of a change that leaves no trace, so `conn` must be in autocommit mode.
+    The flush is forced by committing a change that has no lasting effect, so `conn` must be in autocommit
+    mode.
     """
     ((end,),) = conn.execute(statements.get("cutover_read_log_end"))
     conn.execute(statements.get("cutover_flush_log"))
@@ -113,8 +117,8 @@ def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | N
     """Start the pipeline's connectors, and wait until a canary reaches Kafka.
 
     A connector whose stored offset is `outdated` resumes from the position of its slot instead. Unless every
-    connector was stopped or paused, this also runs `provision.apply`, which takes the pipeline's lock,
-    creates or updates any of its objects, and so registers the missing connectors.
+    connector was stopped or paused, this also runs `provision.apply` to register the missing connectors. That
+    takes the pipeline's lock, and may create or update any of the pipeline's objects.
     """
     create_missing_topics(pipeline)  # a connector would wait forever for its heartbeat topic
     resumed = [resume(shard, outdated) for shard in pipeline.shards]
@@ -153,7 +157,7 @@ def _start_at_slot(pipeline: Pipeline) -> None:
 
 
 def refuse_operator(definition: Definition) -> None:
-    """Raise Refused if a Kubernetes operator manages the connector: it would restart it too early.
+    """Raise Refused if the connector is managed by a Kubernetes operator, which would restart it early.
 
     Call this before stopping the connector temporarily. An external connector cannot be stopped at all.
     """
@@ -206,11 +210,11 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
 
 
 def stop_if_slot_lacks_failover(shard: Pipeline) -> None:
-    """Stop a connector whose slot should be a failover slot and is none, so that it can become one.
+    """Stop the connector if its slot should be a failover slot but is not, so that it can be converted.
 
-    A slot that Debezium has created anew is like that. Waits until the slot is released, or raises Failed;
-    the caller changes the slot and resumes the connector. Does nothing if the slot is idle, if outboxctl
-    does not manage the connector, or if a restart could lose rows.
+    This happens when Debezium recreates the slot. Waits until the slot is released, and raises Failed on
+    timeout. The caller must then alter the slot and resume the connector. Does nothing if the slot is idle,
+    if outboxctl does not manage the connector, or if a restart could lose rows.
     """
     definition = shard.definition
     slot = catalog.read_slot(shard.conn, shard.slot)
@@ -232,7 +236,7 @@ def stop_if_slot_lacks_failover(shard: Pipeline) -> None:
 
 
 def _await_release(shard: Pipeline, again: str) -> None:
-    """Wait until the slot is idle or gone. Raises Failed, which advises to run the command `again`."""
+    """Wait until the slot is idle or gone. On timeout, raise Failed with advice to rerun `again`."""
     awaited = f"slot {shard.slot} to be released"
     for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, shard.on_progress):
         slot = catalog.read_slot(shard.conn, shard.slot)
@@ -247,7 +251,7 @@ def _await_release(shard: Pipeline, again: str) -> None:
 
 
 def _retry(action: Callable[[], None], awaited: str, on_progress: OnProgress) -> None:
-    """Call `action` until it does not raise Failed. After SLOT_DETACH seconds, a last call may raise."""
+    """Retry `action` while it raises Failed. After SLOT_DETACH seconds, let the error propagate."""
     for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, on_progress):
         with suppress(Failed):
             action()
@@ -259,8 +263,9 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
     """Return the reason why the connector's records cannot be rebuilt from the outbox table, or None.
 
     A recovery skips the slot's unread changes and publishes them from the table instead. That can lose events
-    if the connector is adopted and, for example, also captures other tables. A switch to the relay has the
-    same need. For an adopted connector, this asks all three servers. Raises Refused or Unreachable.
+    if the connector is adopted and, for example, also captures other tables. The same applies to a switch to
+    the relay. For an adopted connector, this queries PostgreSQL, Kafka Connect and Kafka. May raise Refused
+    or Unreachable.
     """
     definition = pipeline.definition
     if definition.ownership.our_connector:
@@ -273,7 +278,7 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
 
 
 def _why_records_differ(pipeline: Pipeline) -> str | None:
-    """Return why the newest records on Kafka are not known to match those made of their rows, or None."""
+    """Check that Kafka's newest records can be rebuilt from their rows. Return the problem, or None."""
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     used = filter(topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(pipeline.connector))
     sample = record_sample.read_newest(
@@ -301,7 +306,7 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
     slot = catalog.read_slot(conn, definition.postgres.slot)
     if slot is None or live_table.read(conn, definition.outbox.table) is None:
         return None
-    # If every event is known to have a row, a slot of another plug-in passes: it counts as empty below.
+    # If all events are known to have rows, a slot that uses another plugin is accepted and treated as empty.
     if slot.plugin != PLUGIN and not delivery.read_rows_kept(definition):
         return f"rows may have been deleted, and the events in a slot of {slot.plugin} cannot be listed"
 

@@ -1,4 +1,4 @@
-"""How a command asks the reconciliation whether rows were delivered, and waits for the answer."""
+"""Helpers for commands that use the reconciliation to check whether rows were delivered."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ STEP_SECONDS = 5.0  # between two lines of progress
 
 
 def heartbeat_sender(conn: Connection, definition: Definition) -> Callable[[], None]:
-    """Return a function that sends a heartbeat through each slot, so that an idle one confirms its rows.
+    """Return a function that sends a heartbeat through each slot, so that idle slots advance.
 
-    No heartbeat is written where it could harm the connector, or where the session may not write.
+    No heartbeat is written if it could harm the connector, or if the session is not allowed to write.
     """
 
     @cache
     def find_shards() -> list[Definition]:
-        """Read, at the first heartbeat only, which shards have a slot and may be sent heartbeats."""
+        """Return the shards that have a slot and can receive heartbeats. Cached after the first call."""
         live = (
             shard for shard in definition.shards if catalog.read_slot(conn, shard.postgres.slot) is not None
         )
@@ -52,11 +52,11 @@ def catch_up(
     on_progress: OnProgress,
     send_heartbeat: Callable[[], None] | None = None,
 ) -> ReconciliationStatus:
-    """Move the checkpoint to the present, and say every few seconds what that waits for.
+    """Bring the checkpoint up to date, reporting progress every few seconds.
 
-    Waits up to `seconds` for the publisher and for open transactions, and for the comparison itself as long
-    as it makes progress. Returns the last status, also if the time is up or rows cannot be compared: see its
-    `waiting_for` and `unavailable`. Raises Unreachable.
+    Waits up to `seconds` for the publisher and for open transactions. The comparison itself continues for as
+    long as it makes progress. Returns the last status, even after a timeout or if rows cannot be compared.
+    Check its `waiting_for` and `unavailable` fields for those cases. May raise Unreachable.
     """
     deadline = time.monotonic() + seconds
     began: float | None = None  # the time of the first step, by the server's clock
@@ -87,7 +87,7 @@ def read_rows_kept(definition: Definition) -> bool:
 
 
 def reasons(status: ReconciliationStatus) -> tuple[str, ...]:
-    """Return a line for each reason that is known for missing and unknown rows."""
+    """Return one line for each known cause of missing or unknown rows."""
     return tuple(
         f"{group.count:,} {group.outcome} in topic {group.topic}: {group.why}"
         for group in status.groups

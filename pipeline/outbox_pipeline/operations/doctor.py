@@ -1,7 +1,7 @@
 """Check the set-up of a pipeline for known problems: server, privileges, versions, table and connector.
 
-Unlike `plan`, `doctor` also reports risks in a pipeline that matches its definition. What the pipeline is
-doing right now is judged only by the rules of `status`; `with_status` adds their findings.
+Unlike `plan`, `doctor` also reports risks in a pipeline that matches its definition. The pipeline's current
+health is assessed by the rules of `status`, and `with_status` adds those findings to the report.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ from outbox_pipeline.servers.state import publisher
 _WORK_WHILE_BLOCKED = frozenset({event_topics.KIND, indexes.KIND, roles.GRANTS})
 _PLAN_SOURCE = "outboxctl plan"
 _STATUS_SOURCE = "outboxctl status"
-# Kinds of objects whose absence `status` reports. It knows whether events were lost with them.
+# `status` reports it if one of these objects is missing, because it can also detect whether events were lost.
 _ABSENCE_IS_A_VERDICT = frozenset({publications.KIND, slots.KIND, tables.KIND})
-# A difference of the plan, and the findings that describe the same fault with a better step.
+# Maps a difference in the plan to the findings that describe the same problem with a better next step.
 _EXPLAINED_BY: dict[str, set[str]] = {
     "server_blocked": {server.WRONG_SETTING},
     "shards_blocked": {shard_layout.SHARDS_DIFFER},
@@ -104,10 +104,10 @@ class Report:
 
 
 def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence[str] = ()) -> Report:
-    """Add the faults among the findings of one `status`, and drop the findings that they replace. Pure.
+    """Add the problems that `status` found to a report, and drop the findings they replace. No I/O.
 
-    `not_checked` is what that `status` could not check. On a copy of the database only its verdict remains,
-    because the steps of the other findings could do harm there.
+    `not_checked` lists what `status` could not check. If the database is a copy, only the findings of
+    `status` are kept, because following the other advice could do harm.
     """
     faults = [
         replace(finding, next_step=_after_doctor(finding.next_step), source=finding.source or _STATUS_SOURCE)
@@ -129,7 +129,7 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
 
 
 def _is_repeated(of_status: Finding, report: Report) -> bool:
-    """Return whether `status` only passes on findings of the connector's checks that the report has."""
+    """Return whether a finding of `status` only repeats connector checks that the report already has."""
     if of_status.code == "database_problem":
         codes = of_status.evidence["findings"]
         assert isinstance(codes, list)
@@ -141,7 +141,7 @@ def _is_repeated(of_status: Finding, report: Report) -> bool:
 
 
 def _after_doctor(step: NextStep) -> NextStep:
-    """Return the step without `outboxctl doctor`, which its reader has just run."""
+    """Return the step without `outboxctl doctor`, which the user has just run."""
     others = [command for command in step.commands if command.split()[-1] != "doctor"]
     return replace(step, commands=tuple(others))
 
@@ -206,7 +206,7 @@ def examine(pipeline: Pipeline) -> Report:
 
 
 def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
-    """Check the set-up of an outbox that the relay publishes. `plan` is that of the relay's objects."""
+    """Check the set-up of an outbox that the relay publishes. `plan` covers the relay's objects."""
     conn, definition = pipeline.conn, pipeline.definition
     findings = [finding for planned in plan.objects for finding in _plan_findings(planned, plan.command)]
     findings += _transport_findings(conn, definition)
@@ -236,9 +236,9 @@ def examine_relayed(pipeline: Pipeline, plan: Plan) -> Report:
 
 
 def examine_without_outbox(definition: Definition) -> Report:
-    """Check a connector of ordinary tables, or a slot alone. Writes nothing.
+    """Check a connector that captures ordinary tables, or a standalone slot. Writes nothing.
 
-    What cannot be read, because PostgreSQL or Kafka Connect does not answer, is listed as `unreachable`.
+    If PostgreSQL or Kafka Connect does not respond, the error is listed in `unreachable`.
     """
     findings: list[Finding] = []
     try:
@@ -274,7 +274,7 @@ def _inspect_tables(definition: Definition) -> Iterator[Finding]:
 
 
 def _check_topics(definition: Definition) -> Iterator[Finding]:
-    """Ask Kafka about replicas and retention. The callers report the retention that the definition sets."""
+    """Check the topics' replicas and retention in Kafka. Callers check the definition's retention."""
     if not definition.kafka.client:
         cause = f"the topics were not checked, because {UNKNOWN_ADDRESS}"
         yield Finding("topics_not_checked", Severity.OK, cause, NextStep(GIVE_ADDRESS))
@@ -285,7 +285,7 @@ def _check_topics(definition: Definition) -> Iterator[Finding]:
 
 
 def _position_findings(positions: offsets.Positions) -> Iterator[Finding]:
-    """Yield what `status` does not look at: a snapshot at the next start, and the time in the offset."""
+    """Yield problems that `status` misses: a pending snapshot, or an offset from a diverged history."""
     for finding in offsets.verdicts(positions):
         proven_diverged = finding.code == PositionCode.HISTORY_DIVERGED and positions.diverged
         sends_all_rows = finding.code == PositionCode.SNAPSHOT_AHEAD and finding.severity is not Severity.OK
@@ -316,7 +316,7 @@ def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
 
 
 def _plan_findings(planned: ObjectPlan, repair: str = APPLY) -> Iterator[Finding]:
-    """Report an object's warnings and how it differs, except for an absence that `status` reports.
+    """Report an object's warnings and differences. Skip missing objects that `status` reports.
 
     `repair` is the command that carries out the plan. The current role's rights affect only the advice.
     """
@@ -380,10 +380,10 @@ def _transport_findings(conn: Connection, definition: Definition) -> Iterator[Fi
 def _check_heartbeat_sender(
     conn: Connection, client: ConnectClient | None, definition: Definition
 ) -> Iterator[Finding]:
-    """Warn if the watch should send heartbeats and none does. `client` is None if Connect is unreachable.
+    """Warn if heartbeats are configured but not being sent. `client` is None if Connect is unreachable.
 
-    A sender is recognized by its session in PostgreSQL, not by its rows. If there is none, Connect and Kafka
-    are asked whether the watch would send heartbeats.
+    A sender is recognized by its session in PostgreSQL, not by its rows. If there is no sender, Connect and
+    Kafka are queried to determine whether the watch would send heartbeats.
     """
     if definition.watch.heartbeat_interval is None or slots.has_heartbeat_sender(conn):
         return

@@ -1,7 +1,8 @@
 """Decide whether a standby may be promoted without losing a change that a connector has to deliver.
 
-Three things must hold (PostgreSQL docs, "Logical Replication Failover"): the standby has a usable copy of the
-slot; the connector has got nothing that the standby lacks; and synchronized_standby_slots keeps it that way.
+Three conditions must hold (PostgreSQL docs, "Logical Replication Failover"). The standby must have a usable
+copy of the slot. The connector must not have received any change that the standby lacks. Finally,
+synchronized_standby_slots must prevent the connector from getting ahead of the standby.
 """
 
 from __future__ import annotations
@@ -53,10 +54,10 @@ class FailoverSlot:
 
 
 def check(definition: Definition, standby: str) -> list[Finding]:
-    """Return what speaks against promoting the standby; a critical finding means no-go. Changes nothing.
+    """Return the risks of promoting the standby. A critical finding means no-go. Changes nothing.
 
-    What the connection string `standby` leaves out is as for the primary. Raises UsageError if the servers
-    are not a primary and its standby, and Unreachable.
+    Parameters omitted from the connection string `standby` are taken from the primary's. Raises UsageError if
+    the servers are not a primary and its standby, and Unreachable if a server does not respond.
     """
     with ExitStack() as opened:
         primary = opened.enter_context(postgres.connect_as_admin(definition, "outboxctl", only_look=True))
@@ -81,13 +82,13 @@ def _check(
         name, connector = shard.postgres.slot, shard.connect.connector
         status = client.status(connector) if client else None
         offset = None
-        with suppress(NotOffered):  # the slot's positions are the bound then
+        with suppress(NotOffered):  # fall back to the slot's positions
             offset = client.offsets(connector) if client and status else None
         stopped = status is not None and status.stopped
         live, copy = catalog.read_slot(primary, name), catalog.read_slot(standby, name)
         retries = client is None or status is None or _retries_on_standby(client, connector)
         found.append(FailoverSlot(name, live, copy, offset.resume_at if offset else None, stopped, retries))
-    # The standby is read last: all positions advance, and it must not seem to be behind for that reason.
+    # Read the standby last. Positions keep advancing, so reading it earlier could make it appear to lag.
     first, second = (read_rows(one, FailoverServer, "failover_read_server")[0] for one in (primary, standby))
     if first.in_recovery:
         raise UsageError("the pipeline's server is a standby", remedy="connect to the primary")
@@ -97,7 +98,7 @@ def _check(
 
 
 def _retries_on_standby(client: ConnectClient, connector: str) -> bool:
-    """Ask whether the connector tries again when it reaches a standby before the promotion."""
+    """Return whether the connector retries if it connects to a standby before the promotion."""
     debezium = client.debezium_version()
     if debezium is None or debezium < FAILS_BEFORE_PROMOTION:
         return True
@@ -105,7 +106,7 @@ def _retries_on_standby(client: ConnectClient, connector: str) -> bool:
 
 
 def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) -> Iterator[Finding]:
-    """Yield what speaks against the promotion, for one slot. Pure."""
+    """Yield the risks that a promotion poses for one slot. No I/O."""
     if slot.live is None or slot.live.lost:
         step = NextStep("repair that first", ("outboxctl status",))
         yield _no_go("slot_unusable", f"slot {slot.name} is missing or lost on the primary", step)
@@ -178,7 +179,7 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[F
 
 
 def _follows(live: Slot, copy: Slot) -> bool:
-    """Return whether a slot of the standby still has all that the primary's slot has not confirmed."""
+    """Return whether the standby's slot retains every change that the primary's slot has not confirmed."""
     if copy.synced:
         return True
     here, there = live.confirmed_lsn, copy.confirmed_lsn

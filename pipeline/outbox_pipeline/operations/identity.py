@@ -1,4 +1,4 @@
-"""The check that precedes every command that changes a connector, an offset or a topic, or publishes."""
+"""Verify the database's identity before a command publishes, or changes a connector, offset or topic."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from outbox_pipeline.relay import admission
 def refuse_copy(pipeline: Pipeline, *, ask_connect: bool = True) -> None:
     """Raise Refused if this database is not the pipeline's, but for example a copy. Changes nothing.
 
-    Raises Unreachable if Kafka Connect is to be asked and does not answer.
+    Raises Unreachable if `ask_connect` is set and Kafka Connect does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
     client = pipeline.client if ask_connect and definition.has_kafka else None

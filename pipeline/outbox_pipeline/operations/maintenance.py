@@ -57,9 +57,9 @@ def run(pipeline: Pipeline, *, dry_run: bool = False) -> MaintenanceResult:
 
 
 def maintain(definition: Definition, on_progress: OnProgress) -> MaintenanceResult:
-    """Run the maintenance for the watch, in a session of its own.
+    """Run the maintenance for the watch, in a separate session.
 
-    Raises Refused if the role lacks privileges on the table, and what `run` raises.
+    Raises Refused if the role lacks privileges on the table. Other errors from `run` propagate.
     """
     table = definition.outbox.table
     with open_pipeline(definition, APPLICATION_NAME, on_progress) as pipeline:

@@ -1,4 +1,4 @@
-"""Find the rows that the reconciliation calls missing, and publish them or write them off."""
+"""Find the rows that the reconciliation reports as missing, and publish them or write them off."""
 
 from __future__ import annotations
 
@@ -56,12 +56,14 @@ def find(
 ) -> list[OutboxRow]:
     """Return the missing rows of a pipeline or shard, above position `after` and up to `until`, in order.
 
-    With `wait`, the publisher is running, and has so many seconds to confirm its rows. Without, the caller
-    has stopped it, and every row that is not on Kafka now is missing. `include_unknown` adds the rows that
-    may have been delivered, except those that could take a key of a compacted topic back. Raises Unreachable.
+    Pass `wait` if the publisher is running, to give it that many seconds to confirm its rows. Without `wait`,
+    the caller must have stopped the publisher, and every row that is not in Kafka is treated as missing.
+    `include_unknown` adds the rows that may have been delivered, except those that could overwrite a newer
+    value in a compacted topic. May raise Unreachable.
 
-    While it waits, it writes heartbeats, without which an idle slot confirms nothing. With `resume_at`, it
-    leaves out the rows that the checkpoint counts as delivered, so a comparison of all rows must follow.
+    Heartbeats are sent during the wait, because an idle slot would not advance otherwise. With `resume_at`,
+    rows that are delivered according to the checkpoint are skipped, so the caller must run a full comparison
+    afterwards.
     """
     definition = pipeline.definition
     with compare(
@@ -72,7 +74,7 @@ def find(
         final=wait is None,
         wait=wait or 0.0,
         send_heartbeat=None if wait is None else delivery.heartbeat_sender(pipeline.conn, definition),
-        lock_holder=pipeline.conn.info.backend_pid,  # under another session's lock, slots prove nothing
+        lock_holder=pipeline.conn.info.backend_pid,  # slots prove nothing under another session's lock
         resume_at=resume_at,
         on_progress=pipeline.on_progress,
     ) as comparison:
@@ -83,9 +85,9 @@ def find(
 def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
     """Return the rows of a comparison that a recovery publishes, in order.
 
-    These are the missing rows, and the unknown ones that the stored checkpoint calls missing.
-    `include_unknown` adds the other unknown rows. In either case, an unknown row is left out if it could undo
-    a later row of its key in a compacted topic. May query PostgreSQL and Kafka.
+    These are the missing rows, plus any unknown rows that the stored checkpoint lists as missing.
+    `include_unknown` adds the other unknown rows. In either case, an unknown row is left out if it could
+    overwrite a later row with the same key in a compacted topic. May query PostgreSQL and Kafka.
     """
     missing = list(chain.from_iterable(comparison.rows(Outcome.MISSING)))
     if not comparison.status.unknown:
@@ -93,14 +95,14 @@ def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unkn
 
     rows = list(chain.from_iterable(comparison.rows(Outcome.MISSING, Outcome.UNKNOWN)))
     if not include_unknown:
-        # After a restart of the sequence a comparison cannot use the checkpoint, whose alarm would never end.
+        # After a sequence restart, a comparison cannot use the checkpoint, so its alarm would never clear.
         with Reconciler(pipeline.definition.whole, store=False) as reconciler:
             alarmed = {row.id for row in chain(missing, *reconciler.rows(Outcome.MISSING))}
         rows = [row for row in rows if row.id in alarmed]
         if len(rows) == len(missing):
             return missing
 
-    # An unknown row is held back if its key has a later row, which it would undo in a compacted topic.
+    # Hold back an unknown row if it would overwrite a later row with the same key in a compacted topic.
     held_back = set(compaction.find_followed_by_others(pipeline.conn, pipeline.definition, rows))
     if held_back:
         held_back.difference_update(chain.from_iterable(comparison.rows(Outcome.MISSING)))
@@ -111,11 +113,11 @@ def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unkn
 def prevent_overtaking(
     pipeline: Pipeline, rows: list[OutboxRow], *, include_unknown: bool = False
 ) -> Iterator[list[OutboxRow]]:
-    """Yield those of `rows` that may be published beside a running publisher.
+    """Yield the subset of `rows` that is safe to publish while the publisher is running.
 
-    In a compacted topic, a row that follows a newer record of its key would take the key back. If such a
-    topic is among them, the publisher is paused until the block ends, and the rows are compared once more.
-    A relay is paused by ending its workers' sessions and locking them out, which may take three minutes.
+    In a compacted topic, publishing an old row would overwrite a newer value for its key. If any row belongs
+    to such a topic, the publisher is paused until the block exits, and the rows are compared again. A relay
+    is paused by terminating its workers' sessions and locking them out, which may take three minutes.
     """
     definition = pipeline.definition
     if not (rows and compaction.find_compacted_topics(definition, (row.topic for row in rows))):
@@ -162,10 +164,10 @@ def publish(
     """Publish rows in order, record `cause` in the replay log, and return how many were published.
 
     A row that can never be published is moved to the dead letters, and its id and the reason are added to
-    `dead`. Without `dead`, it raises Failed.
+    `dead`. If `dead` is None, such a row raises Failed instead.
 
-    It creates missing topics if the connector is ours, and leaves out, with a warning, the rows that could
-    overwrite a newer record in a compacted topic.
+    Missing topics are created if `apply` created the connector. Rows that could overwrite a newer record in a
+    compacted topic are skipped with a warning.
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
     on_progress(definition.about(f"{len(rows):,} rows are not in any topic"))
@@ -198,8 +200,8 @@ def publish(
     published = replay.replay(pipeline, selection, reason, rate=rate, undeliverable=undeliverable)
 
     if clock_is_ahead:
-        # By the database's clock, the records may seem older than their rows, and would then be taken for
-        # those of earlier rows. So the rows are marked as found in the stored checkpoint.
+        # The database's clock is ahead, so the records may appear older than their rows and be mistaken for
+        # records of earlier rows. To avoid that, mark the rows as found in the stored checkpoint.
         sent = (row.position for row in rows if row.position and str(row.id) not in (dead or ()))
         with Reconciler(definition) as reconciler:
             reconciler.note_published(PositionSet.of(sent))
@@ -207,7 +209,7 @@ def publish(
 
 
 def _create_topics(definition: Definition, rows: list[OutboxRow], on_progress: OnProgress) -> None:
-    """Create the topics of these rows that do not exist, except those whose names Kafka would refuse."""
+    """Create any missing topics for these rows, skipping names that Kafka would reject."""
     kafka = definition.kafka
     names = topics.TopicNames(open_administrator(kafka))
     needed = dict.fromkeys(row.topic for row in rows)
@@ -228,14 +230,14 @@ def publish_all(shard: Pipeline, cause: str, *, since: datetime | None) -> int:
 
 @dataclass(frozen=True, slots=True)
 class WriteOff:
-    """What was written off, or would be. Events without a row are counted, but have no id."""
+    """The result of a write-off or its dry run. Events without a row are counted but not listed by id."""
 
     events: int = 0
-    ids: tuple[str, ...] = ()  # at most MAX_LISTED, unless the user has named more
+    ids: tuple[str, ...] = ()  # at most MAX_LISTED, unless the user specified more
     gaps: tuple[Gap, ...] = ()
     rows: PositionSet = field(default_factory=PositionSet)  # the numbers of the events that have a row
     alarms: tuple[OutcomeGroup, ...] = ()  # what the checkpoint reports of the events
-    newer_gaps: tuple[Gap, ...] = ()  # stay open, because their cause came back during the write-off
+    newer_gaps: tuple[Gap, ...] = ()  # stay open, because their cause recurred during the write-off
 
     def document(self) -> dict[str, Any]:
         return {
@@ -258,10 +260,10 @@ def write_off(
 ) -> WriteOff:
     """Write off the events with `ids`, the losses in `scope`, or all missing and unknown events and the gaps.
 
-    Such events are never published by a recovery, and their rows may be pruned. `shown` is the result of a
-    dry run to which somebody has agreed. Raises Refused, before anything is written off, if the losses are no
-    longer those of `scope` or `shown`, if one of `ids` is neither missing nor unknown, or if only unknown
-    events are to be written off while a recovery would still publish missing ones.
+    A recovery never publishes written-off events, and their rows may be pruned. `shown` is the dry-run result
+    that the user confirmed. Raises Refused, before anything is written off, if the losses no longer match
+    `scope` or `shown`, or if one of `ids` is neither missing nor unknown. Writing off only unknown events is
+    also refused while there are missing events that a recovery could still publish.
 
     It waits up to two minutes for the pipeline's lock, and may compare all rows with Kafka, waiting up to
     SETTLE_SECONDS for those in flight. Rows, checkpoint and gaps are committed separately. A `dry_run`
@@ -277,12 +279,13 @@ def write_off(
     outcomes = (Outcome.UNKNOWN,) if only_unknown else UNRESOLVED
 
     with pipeline.hold_lock(), Reconciler(definition, store=not dry_run) as reconciler, ExitStack() as opened:
-        # A gap that forbids the connector to resume cannot be written off until a recovery has repaired it.
+        # A gap that prevents the connector from resuming cannot be written off until a recovery has repaired
+        # it.
         gaps = [
             gap for gap in gap_table.read_open_gaps(conn, definition, of_groups=True) if not gap.needs_repair
         ]
 
-        # First the losses that are stored: the gaps, and the checkpoint's alarms.
+        # First collect the stored losses, which are the gaps and the checkpoint's alarms.
         if scope:
             losses = _read_losses_in_scope(reconciler, gaps, scope)
         elif wanted:
@@ -293,12 +296,12 @@ def write_off(
             )
         losses = replace(losses, events=reconciler.count_without_row(losses.alarms))
 
-        # Then the events that have a row, for which Kafka itself is read.
+        # Then add the events that still have a row. These are checked against Kafka.
         comparison = None
         has_rows = "id" in shape.columns and live_table.read(conn, definition.outbox.table) is not None
         if has_rows and (only_unknown or not scope):
             comparison = opened.enter_context(_open_comparison(pipeline, dry_run=dry_run))
-            opened.callback(comparison.update_checkpoint, reconciler)  # also what a refusal has found out
+            opened.callback(comparison.update_checkpoint, reconciler)  # even if the write-off is refused
             numbers = comparison.numbers(*outcomes)
             if scope:
                 numbers &= _read_numbers_of(losses.alarms, comparison, reconciler)
@@ -321,14 +324,14 @@ def write_off(
 
 
 def _read_newer_gaps(pipeline: Pipeline, closed: Sequence[Gap], before: Sequence[Gap]) -> tuple[Gap, ...]:
-    """Return the gaps with the code of a `closed` one that have been recorded since `before` was read."""
+    """Return the gaps recorded since `before` was read that have the same code as a `closed` gap."""
     codes, ids = {gap.code for gap in closed}, {gap.id for gap in before}
     now = gap_table.read_open_gaps(pipeline.conn, pipeline.definition, of_groups=True)
     return tuple(gap for gap in now if gap.code in codes and gap.id not in ids)
 
 
 def out_of_date() -> Refused:
-    """Return the refusal of a write-off whose losses have changed since they were shown."""
+    """Return the error for a write-off whose losses have changed since they were shown."""
     return Refused(
         "what was shown has changed since, or has been settled already",
         where="write-off",
@@ -339,7 +342,7 @@ def out_of_date() -> Refused:
 def _read_losses_in_scope(
     reconciler: Reconciler, gaps: Sequence[Gap], scope: Sequence[ScopePart]
 ) -> WriteOff:
-    """Return the losses that a scope names. Raises Refused if one of them is no longer as it was shown.
+    """Return the losses in a scope. Raises Refused if any of them has changed since it was shown.
 
     A part of the kind MISSING stands for events without a row, so it is refused if one of them has a row.
     """
@@ -401,7 +404,7 @@ def _add_rows(
 
 
 def _refuse_while_recoverable(comparison: Comparison, reconciler: Reconciler) -> None:
-    """Refuse while rows are missing: the checkpoint or the comparison may call the same rows unknown."""
+    """Raise Refused if any rows are missing, since the same rows may also be reported as unknown."""
     missing = comparison.status.missing or _count_with_row(
         reconciler, reconciler.read_losses(Outcome.MISSING)
     )
@@ -423,7 +426,7 @@ def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
 
 
 def _refuse_others(ids: Collection[str], *, only_unknown: bool) -> None:
-    """Raise Refused if there are any `ids`: events that the user named, but that cannot be written off."""
+    """Raise Refused if `ids` is not empty. These are requested events that cannot be written off."""
     if ids:
         raise Refused(
             f"is not {'unknown' if only_unknown else 'missing'}, so it cannot be written off",

@@ -1,13 +1,15 @@
 """Remove old rows from the outbox after verifying that they were delivered.
 
-A row may go if its record has just been found on Kafka, a compacted topic has superseded it, or it is written
-off. If the checkpoint has found a record that has expired since, that is enough for a row in the relay's
-history, which the broker has also confirmed. A row in the outbox then needs `outbox.prune_expired`.
+A row can be removed if its record has just been found in Kafka, if it is superseded in a compacted topic, or
+if it was written off. If the record has expired but the checkpoint shows that it once existed, a row in the
+relay's history can be removed too, because the broker also confirmed it. Removing such a row from the outbox
+itself requires `outbox.prune_expired`.
 
 A partitioned outbox is pruned by dropping daily partitions. Otherwise rows are deleted in small batches, to
 avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snapshot exists.
 
-A run reads the old rows, which it finds by their partitions or by an index, and the records of their time.
+Old rows are located by partition or through an index, and compared with the Kafka records from the same
+period.
 """
 
 from __future__ import annotations
@@ -65,8 +67,8 @@ EXPIRED_REMEDY: Final = (
 class PruneResult:
     """The rows and partitions that were removed, or that a dry run would remove.
 
-    `unverified` counts the old rows that were kept because their records were not found. For `expired` of
-    them, the checkpoint says that Kafka once had the record.
+    `unverified` counts the old rows that were kept because their records were not found. `expired` counts how
+    many of those once had a record, according to the checkpoint.
     """
 
     rows: int = 0
@@ -115,7 +117,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     live = relay_objects.read(conn, run.names)
     current = publisher.read_current(conn, definition)
     relayed = current is Publisher.RELAY or (current is None and live.settings)
-    # The age of a row in the history is that of its publication.
+    # The age of a history row is measured from the time it was published.
     shape.require("outboxctl prune", *(("id",) if relayed else ("id", "occurred_at")))
     history = [run.names.history] if live.history else []
     wanted = dict.fromkeys((run.names.outbox, *history), ("SELECT", "DELETE"))
@@ -127,7 +129,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
         shard_layout.refuse_other(conn, definition)
         old_tables += of_outbox
 
-    # The partitions have a separate result, so that neither they nor the rows hold up the other.
+    # Use a separate result for the partitions, so that stopping early on one task does not stop the other.
     emptied = PruneResult()
     if relayed:
         _drop_empty_partitions(replace(run, done=emptied))
@@ -153,7 +155,7 @@ def _prune_tables(run: _Run, old_tables: Sequence[_OldTable]) -> None:
 
 
 def _remove_old_rows(run: _Run, old_tables: Sequence[_OldTable], undelivered: PositionSet) -> None:
-    """Compare the old rows of these tables with Kafka, and remove those that may go."""
+    """Compare the old rows of these tables with Kafka, and remove the deletable ones."""
     pipeline, definition, dry_run = run.pipeline, run.pipeline.definition, run.dry_run
     old = OldRows(
         run.before,
@@ -197,7 +199,7 @@ class _OldTable:
     of_history: bool
     dropped_bytes: int | None = None  # the size of a partition that is dropped as a whole
     first_pages: Sequence[int] = ()  # otherwise, where each range of BATCH_PAGES with old rows begins
-    files: Mapping[int, int] = field(default_factory=dict)  # that these pages belong to
+    files: Mapping[int, int] = field(default_factory=dict)  # the table files that these pages belong to
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,14 +233,14 @@ class _Run:
         return self.shape.places()["occurred_at"]
 
     def moment(self, table: _OldTable) -> sql.Composable:
-        """Return the expression for the time by which a row of this table is old."""
+        """Return the SQL expression for the timestamp that determines a row's age in this table."""
         return RELAYED_AT if table.of_history else self.occurred_at
 
     def read_files(self, table: _OldTable) -> Mapping[int, int]:
         return snapshots.read_files(self.pipeline.conn, [self.names.qualified(table.name).as_string(None)])
 
     def with_old_pages(self, table: _OldTable) -> _OldTable:
-        """Read where a table has old rows."""
+        """Return `table` with the page ranges that contain old rows filled in."""
         files = self.read_files(table)
         places = {"table": self.names.qualified(table.name), "moment": self.moment(table)}
         query = statements.compose("prune_read_old_pages", **places)
@@ -255,7 +257,7 @@ class _Run:
         return row
 
     def select(self, table: str, moment: sql.Composable, pages: Pages) -> tuple[int, sql.Composable | None]:
-        """Count the old rows in some pages, and return the condition for those that may go, if any may."""
+        """Return the number of old rows in `pages`, and a condition for the deletable ones (or None)."""
         assert self.deletable is not None
         rows = self.deletable.rows
         old, first, last = self.run_on_old("prune_read_span", table, moment, pages, number=rows.number)
@@ -278,10 +280,11 @@ def _find_old_tables(run: _Run, parent: str) -> list[_OldTable]:
 
 
 def _read_undelivered(run: _Run) -> PositionSet:
-    """Bring the checkpoint up to date, and return the positions that it calls missing or unknown.
+    """Bring the checkpoint up to date, and return the positions that it lists as missing or unknown.
 
-    Such rows are kept without a search, which would read their topics to the end in every run. The checkpoint
-    goes on looking for their records. It is believed here because that can only prevent a delete.
+    These rows are kept without searching Kafka, because the search would read their topics to the end in
+    every run. The reconciliation continues to look for their records. Trusting the checkpoint is safe here,
+    because an error can only prevent a delete.
     """
     conn, definition = run.pipeline.conn, run.pipeline.definition
     if definition.has_kafka:
@@ -289,7 +292,7 @@ def _read_undelivered(run: _Run) -> PositionSet:
 
     with Reconciler(definition, store=not run.dry_run) as reconciler:
         status = reconciler.status()
-        # A stored checkpoint must not see rows vanish that it has not compared.
+        # Bring a stored checkpoint up to date first, so that no row is deleted before it has been compared.
         if status.stored or status.missing or status.unknown:
             send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
             delivery.catch_up(reconciler, SETTLE_SECONDS, run.pipeline.on_progress, send_heartbeat)
@@ -317,7 +320,7 @@ def _report_kept(run: _Run, partition: str, unverified: int) -> None:
 
 @snapshots.repeated_after_rewrite
 def _find_deletable(run: _Run, old: OldRows) -> _Deletable:
-    """Compare the old rows with Kafka. The comparison holds a snapshot, so it ends before any is deleted."""
+    """Compare the old rows with Kafka. The comparison's snapshot is released before rows are deleted."""
     conn, definition = run.pipeline.conn, run.pipeline.definition
     send_heartbeat = None if run.dry_run else delivery.heartbeat_sender(conn, definition)
     run.pipeline.on_progress("comparing the old rows with the topics")
@@ -332,8 +335,8 @@ def _find_deletable(run: _Run, old: OldRows) -> _Deletable:
                 run.done.expired = len(unconfirmed)
             deletable = _Deletable(comparison.session(conn), numbers, comparison.session().snapshot)
 
-        # What has removed these records may have removed those of younger rows too. They are all found now,
-        # so that one incident gives one warning, and not another in each run.
+        # Whatever removed these records may have removed those of newer rows too. Compare all rows now, so
+        # that one incident produces one warning instead of a new one in each run.
         if is_stored and any(group.reason in ONCE_DELIVERED for group in comparison.status.groups):
             with compare(definition, wait=SETTLE_SECONDS, send_heartbeat=send_heartbeat) as of_all_rows:
                 of_all_rows.update_checkpoint(reconciler)
@@ -420,7 +423,7 @@ def _drop_empty_partitions(run: _Run) -> None:
 
 
 def _find_empty(run: _Run, partitions: Sequence[str]) -> list[str]:
-    """Return those of these partitions that have no committed row. Another prune may have dropped some."""
+    """Return the partitions that have no committed rows, skipping any that another prune has dropped."""
     conn, empty = run.pipeline.conn, []
     for name in partitions:
         query = statements.compose("prune_find_row", partition=run.names.qualified(name))

@@ -33,8 +33,8 @@ _UNSET: Final = {column.unset.encode() for column in COLUMNS if column.unset is 
 class SampleComparison:
     """The result of checking that the relay would write the same Kafka records as the connector did.
 
-    `equal` is the number of sampled records that the relay reproduced. `problem` says why the relay must not
-    replace the connector, and is empty if the check passed.
+    `equal` is the number of sampled records that the relay reproduced. `problem` explains why the relay must
+    not replace the connector, and is empty if the check passed.
     """
 
     equal: int
@@ -44,8 +44,8 @@ class SampleComparison:
 def read_newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
     """Return the last few events of each partition, newest first.
 
-    Reads for about READ_SECONDS at most, and returns up to MAX_RECORDS records, only those with an id header.
-    Does not join a consumer group. Raises Unreachable.
+    Reads for up to about READ_SECONDS, and returns at most MAX_RECORDS records. Records without an id header
+    are skipped. Does not join a consumer group. May raise Unreachable.
     """
     records: list[Arrival] = []
     with Reader(kafka) as reader:
@@ -66,7 +66,7 @@ def compare(
 ) -> SampleComparison:
     """Check that the relay would write the same Kafka records as those in `sample`, from rows in `tables`.
 
-    Records without a row are skipped, but it is a problem if none has one. An empty sample passes.
+    Records without a row are skipped, but the check fails if no record has a row. An empty sample passes.
     """
     by_id = _read_rows_of(conn, row_format, sample, tables)
     pairs = [(arrived, row) for arrived in sample if (row := by_id.get(arrived.header("id") or ""))]
@@ -105,7 +105,7 @@ def _read_rows_of(
         "by_time": False,
     }
     query = sql.SQL(statements.get("replay_read_rows"))
-    # The rollback gives the session its own time formats back.
+    # The rollback restores the session's time formats.
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=args_row(Row)) as cursor:
         conn.execute(statements.get("replay_set_session"))
         return {
@@ -116,7 +116,7 @@ def _read_rows_of(
 
 
 def _differing_part(arrived: Arrival, row: Row, row_format: RowFormat) -> str:
-    """Name the first part in which a record differs from the one made of its row, or return ""."""
+    """Return the first part of a record that differs from the record built from its row, or ""."""
     try:
         ours = row_format.record(row)
     except NoRecord:
@@ -143,8 +143,8 @@ def _same_headers(
 ) -> bool:
     """Return whether a record's headers are those that we would write, in the same order.
 
-    A record from before `apply` may lack the headers that were added later, and have null where we write
-    the value for an unset column. The value of the header RUN_ID is not compared.
+    A record written before `apply` may lack headers that were added later. It may also have null where we
+    write the default for an unset column. The value of the header RUN_ID is not compared.
     """
     later = {CONTENT_TYPE_HEADER, *(header.name for header in later_headers(definition))}
     lacking = later - {name for name, _ in arrived}

@@ -3,16 +3,18 @@
 Typical causes are a lost or dropped slot, a failover and a database restore. The steps are always the same:
 
 1. Stop the connector.
-2. Advance its slot past all committed outbox rows. No writer waits for that.
-3. Publish those rows that the reconciliation finds missing, in order. A row that can never be published
-   becomes a dead letter. With a usable checkpoint, only the rows that it has not found are compared.
+2. Advance its slot past all committed outbox rows. This does not block writers.
+3. Publish the missing rows, in order. A row that can never be published becomes a dead letter. If there is
+   a usable checkpoint, only the rows that it does not list as delivered are compared.
 4. Start the connector, which publishes the rows committed since step 2.
-5. Audit all rows, and publish those that the checkpoint was wrong about. The result rests on this step alone.
+5. Audit all rows, and publish any that the checkpoint wrongly listed as delivered. Only this audit
+   determines the result.
 6. Check the slot and the connector again, because they may have broken during the audit.
 
-In a sharded pipeline, only the broken shards go through these steps. The others keep delivering, and so does
-a publisher that has merely skipped rows: those are published beside it. A working publisher is interrupted,
-though, if its slot has to become a failover slot, and while such rows go to a compacted topic.
+In a sharded pipeline, only the broken shards go through these steps. The others keep delivering. A publisher
+that has merely skipped rows also keeps running while those rows are published. A working publisher is
+interrupted only to convert its slot to a failover slot, or while skipped rows are published to a compacted
+topic.
 """
 
 from __future__ import annotations
@@ -92,8 +94,8 @@ _AUDIT_STEP = "while events flow, compare all rows with the topics to verify tha
 class RecoveryPlan:
     """The diagnosis of a pipeline and the steps needed to recover it.
 
-    `broken` is True if the connector cannot safely resume (for example, its slot is lost), or if its task
-    has failed, which it does again at every restart if a row is the cause. It is also True if the connector
+    `broken` is True if the connector cannot safely resume (for example, its slot is lost), or if its task has
+    failed. A task that failed on a row would fail again after every restart. It is also True if the connector
     drops its slot when it stops, if a recovery is unfinished, or if an external connector is not reading.
     """
 
@@ -102,8 +104,8 @@ class RecoveryPlan:
     broken: bool
     steps: tuple[str, ...]
     broken_shards: tuple[Definition, ...] = ()
-    readable_shards: tuple[Definition, ...] = ()  # those of them whose slot can still deliver what it holds
-    lost_shards: tuple[Definition, ...] = ()  # those of them whose slot is gone
+    readable_shards: tuple[Definition, ...] = ()  # broken shards whose slot can still be read
+    lost_shards: tuple[Definition, ...] = ()  # broken shards whose slot is gone
 
     @property
     def title(self) -> str:
@@ -126,7 +128,7 @@ class RecoveryResult:
     """The result of a recovery: how many events were published, and the audit afterwards.
 
     `dead_letters` maps the id of each row that was set aside to the reason. `report` is None if an external
-    connector has yet to be started, as `instructions` says. `new_fault` describes a slot or a connector that
+    connector must be started first (see `instructions`). `new_fault` describes a slot or a connector that
     broke during the audit.
     """
 
@@ -154,7 +156,7 @@ class RecoveryResult:
 
 
 def check_identity(pipeline: Pipeline, *, moved: bool) -> None:
-    """Raise Refused on a copy of the pipeline's database, unless it has `moved` here. Changes nothing.
+    """Raise Refused if this is a copy of the pipeline's database and `moved` is not set. Changes nothing.
 
     With `moved`, it still raises Refused if the definition would point a connector at another database.
     """
@@ -189,7 +191,7 @@ def plan(pipeline: Pipeline, *, moved: bool = False) -> RecoveryPlan:
 
 
 def _with_added_position(pipeline: Pipeline, recovery: RecoveryPlan) -> RecoveryPlan:
-    """Name the one step for which writers wait, if `outbox.add_position` is still to be carried out."""
+    """Add a step for `outbox.add_position` if it is pending. This is the only step that blocks writers."""
     outbox = pipeline.definition.outbox
     if not tables.adds_position(live_table.read(pipeline.conn, outbox.table), outbox):
         return recovery
@@ -198,7 +200,7 @@ def _with_added_position(pipeline: Pipeline, recovery: RecoveryPlan) -> Recovery
 
 
 def _combined(plans: Sequence[RecoveryPlan]) -> RecoveryPlan:
-    """Merge the plans of the shards. If some are broken, the first of them names the cause."""
+    """Merge the plans of the shards. If some are broken, the first of those provides the cause."""
     deciding = [shard for shard in plans if shard.broken] or plans
     return replace(
         deciding[0],
@@ -222,7 +224,7 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
 
 
 def _with_missing_events(pipeline: Pipeline, recovery: RecoveryPlan) -> RecoveryPlan:
-    """Name recorded losses as the cause, unless something is broken."""
+    """Set the plan's cause to the recorded losses, if there are any and nothing is broken."""
     if not recovery.broken and (cause := auxiliary.describe_recorded_loss(pipeline)):
         return replace(recovery, code=EVENTS_MISSING, cause=cause)
     return recovery
@@ -261,7 +263,7 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
         return replace(recovery, lost_shards=(definition,))
     if connector_fault is not None and (connector_fault.code == _UNDECODABLE or _is_undecodable(pipeline)):
         return recovery  # the slot is not readable, so the recovery records a gap
-    # An interrupted recovery has replaced the offset, but the slot has gone on collecting events.
+    # An interrupted recovery has replaced the offset, but the slot has continued to collect events.
     if config is not None and (connector_fault is not None or _is_unfinished(client.offsets(name))):
         return replace(recovery, readable_shards=(definition,))
     return recovery
@@ -270,9 +272,9 @@ def diagnose(pipeline: Pipeline) -> RecoveryPlan:
 def _connector_fault(
     pipeline: Pipeline, config: Mapping[str, str] | None, status: ConnectorStatus | None
 ) -> Finding | None:
-    """Return why a connector must be repaired although its slot and offset are in order, if it must.
+    """Return a problem that requires a repair even though the slot and offset are valid, or None.
 
-    Raises Refused if the repair could lose events. To tell, it may decode the slot and read the topics.
+    Raises Refused if the repair could lose events. This check may decode the slot and read the topics.
     """
     publication = pipeline.definition.postgres.publication
     if status is not None and status.failed:
@@ -300,9 +302,9 @@ def _is_undecodable(shard: Pipeline) -> bool:
 
 
 def _diagnose_external(shard: Pipeline) -> RecoveryPlan:
-    """Plan for an external connector by its slot alone, after waiting up to 15 s for the slot to be read.
+    """Plan the recovery of an external connector from its slot alone. Waits up to 15 s for a reader.
 
-    Raises Refused if nothing reads the slot, and skipping what it holds could lose events.
+    Raises Refused if the slot has no reader and skipping its changes could lose events.
     """
     definition = shard.definition
     diagnosis = recover_external.diagnose(shard)
@@ -333,9 +335,9 @@ def _refusal_to_skip_slot(definition: Definition, cause: str, risk: str) -> Refu
 def _needs_new_config(definition: Definition, config: Mapping[str, str] | None) -> bool:
     """Return whether the recovery must update the connector's configuration before starting it again.
 
-    An update is needed if the connector is adopted. It is also needed if `slot.drop.on.stop` is true, because
-    the connector would drop the repaired slot the next time its task stops, if the connector could not take
-    the canary that ends the recovery, and if the database has a new address.
+    An update is needed if the connector is adopted, if it cannot deliver the canary that ends the recovery,
+    or if the database has a new address. It is also needed if `slot.drop.on.stop` is true, because the
+    connector would drop the repaired slot the next time its task stops.
     """
     if config is None:
         return False
@@ -346,7 +348,7 @@ def _needs_new_config(definition: Definition, config: Mapping[str, str] | None) 
 
 
 def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
-    """Raise if the recovery lacks something that it needs and does not repair itself. Changes nothing."""
+    """Check the prerequisites that the recovery does not repair itself. Changes nothing."""
     conn, definition = pipeline.conn, pipeline.definition
     outbox = definition.outbox.table
     rights = {
@@ -361,12 +363,12 @@ def _preflight(pipeline: Pipeline, *, broken: bool, moved: bool) -> None:
             return False
         return slots.TOO_OLD in planned.changes or slots.is_lost(conn, planned.name)
 
-    # Asks the servers whether `apply` could finish, apart from the objects that the recovery repairs.
+    # Check whether `apply` could finish, apart from the objects that the recovery repairs.
     provision.check(pipeline, repaired_before=recovery_repairs, error=Refused)
     if live_table.read(conn, outbox) is None:  # without the table nothing else can be checked
         return
 
-    row_format.read(conn, definition)  # only for its refusal, if records cannot be made of the rows
+    row_format.read(conn, definition)  # raises Refused if records cannot be built from the rows
     position_column.require(conn, outbox_shape.read_planned(conn, definition.outbox), "outboxctl recover")
     preflight.check_before_cutover(
         pipeline,
@@ -404,7 +406,7 @@ class _MissingRowPublisher:
     after: int | None
     include_unknown: bool
     rate: float
-    relayed: bool  # a row that cannot be published then fails the recovery, and does not become a dead letter
+    relayed: bool  # if set, an unpublishable row fails the recovery instead of becoming a dead letter
     resume_at: ResumePoint | None  # None: all rows are compared
     published: int = 0
     dead_letters: dict[str, str] = field(default_factory=dict)
@@ -415,7 +417,7 @@ class _MissingRowPublisher:
         """Return the missing rows up to position `until`, in order.
 
         With `wait`, it writes heartbeats and gives the running publisher that many seconds to confirm its
-        rows. With None, the publisher must be stopped: rows on their way would be taken for missing.
+        rows. Without `wait`, the publisher must be stopped, or rows in flight would be treated as missing.
         """
         return missing_rows.find(
             pipeline,
@@ -428,7 +430,7 @@ class _MissingRowPublisher:
         )
 
     def publish(self, pipeline: Pipeline, cause: str, rows: list[OutboxRow]) -> int:
-        """Publish the rows, except those that could overwrite a newer record, and return how many were."""
+        """Publish the rows, skipping any that could overwrite a newer record. Return the count."""
         dead = None if self.relayed else self.dead_letters
         count = missing_rows.publish(pipeline, cause, rows, rate=self.rate, dead=dead)
         self.published += count
@@ -447,16 +449,16 @@ def recover(
 ) -> RecoveryResult:
     """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
-    It is safe to call this function again after an interruption. Events of the same aggregate are
-    published in order, except those that a wrong checkpoint has delayed. Each missing event takes about 400
-    bytes of memory.
+    It is safe to call this function again after an interruption. Events of the same aggregate are published
+    in order, unless an incorrect checkpoint causes some to be found only by the final audit. Each missing
+    event takes about 400 bytes of memory.
 
-    `since` leaves out the events before that time, and `delivered_until` the rows up to that position. With
-    `moved`, this database becomes the pipeline's. Raises Failed, Refused or Unreachable. After
-    TransactionStaysOpen, the connectors and their offsets are as they were.
+    Events before `since` and rows up to position `delivered_until` are skipped. With `moved`, this database
+    is recorded as the pipeline's database. May raise Failed, Refused or Unreachable. If TransactionStaysOpen
+    is raised, the connectors and their offsets are left unchanged.
 
-    It holds the pipeline's lock, for which it waits up to two minutes. It publishes up to `rate` events per
-    second, and gives a running publisher `settle_seconds` to confirm its rows; the default depends on the
+    Takes the pipeline's lock, waiting up to two minutes for it. Publishes up to `rate` events per second. A
+    running publisher is given `settle_seconds` to confirm its rows, with a default that depends on the
     publisher. `include_unknown` also publishes rows that may have been delivered.
     """
     conn, definition = pipeline.conn, pipeline.definition
@@ -501,7 +503,7 @@ def recover(
             _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
         report = _verify(pipeline, recovery, missing, settle_seconds)
 
-    if resume_at and missing.published:  # or `status` would still call these events undelivered
+    if resume_at and missing.published:  # otherwise `status` would still report these events as undelivered
         with Reconciler(definition) as reconciler:
             delivery.catch_up(reconciler, 0.0, pipeline.on_progress)
     new_fault = None if relayed else next(filter(None, map(_find_new_fault, pipeline.shards)), None)
@@ -509,9 +511,9 @@ def recover(
 
 
 def _find_new_fault(shard: Pipeline) -> str | None:
-    """Return why a shard does not deliver although it was repaired, or None if it is in order.
+    """Return the reason why a repaired shard is not delivering, or None if it is healthy.
 
-    The audit does not show that, because it covers only the rows that existed when it started.
+    The audit cannot detect this, because it covers only the rows that existed when it started.
     """
     if not shard.definition.connect.has_api:
         diagnosis = recover_external.judge_slot(shard)
@@ -532,7 +534,7 @@ def _find_new_fault(shard: Pipeline) -> str | None:
 
 
 def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePoint | None:
-    """Return the checkpoint from which the missing rows are looked for, or say why all rows are compared."""
+    """Return the checkpoint to start the search from. If none is usable, report why and return None."""
     point = read_resume_point(pipeline.definition, include_unknown=include_unknown)
     if isinstance(point, NoResumePoint):
         pipeline.on_progress(f"all rows are compared before any is published, because {point.cause}")
@@ -547,7 +549,7 @@ def _verify(
 ) -> AuditReport:
     """Audit all rows. If the first comparison may have overlooked some, publish them and audit again.
 
-    An audit also writes: it stores what is still missing, and may close the gaps.
+    The audit also records the events that are still missing, and may close the gaps.
     """
     audit_all = partial(
         audit.audit, pipeline, since=missing.since, after=missing.after, settle_seconds=settle_seconds
@@ -567,7 +569,7 @@ def _verify(
 
 
 def _repair(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher) -> None:
-    """Stop the broken shards, advance their slots, and publish the missing rows that these have passed."""
+    """Stop the broken shards, advance their slots, and publish the missing rows that were skipped."""
     last_position = _skip_slots(pipeline, recovery)
     for shard in map(pipeline.of, recovery.broken_shards):
         rows = missing.find(shard, until=last_position)
@@ -579,7 +581,7 @@ def _repair(pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPubl
 def _publish_beside_publisher(
     pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
 ) -> None:
-    """Publish the rows that a running connector or relay has passed without delivering them.
+    """Publish the rows that a running connector or relay has skipped.
 
     If one of them belongs to a compacted topic, the publisher is paused meanwhile.
     """
@@ -606,8 +608,8 @@ def preview(
 ) -> list[EventId]:
     """Return the ids that a recovery would publish, as far as that is known now. Changes nothing.
 
-    It waits up to PREVIEW_SECONDS for the rows in flight of each working connector. While a shard is
-    broken, delivery waits for the preview too, so only the rows that a recovery compares first are compared.
+    It waits up to PREVIEW_SECONDS for the rows in flight of each working connector. If a shard is broken, the
+    preview prolongs the outage, so it covers only the rows that a recovery would compare first.
     """
     definition = pipeline.definition
     if live_table.read(pipeline.conn, definition.outbox.table) is None:
@@ -639,11 +641,12 @@ def preview(
 
 
 def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> int:
-    """Stop the broken shards, advance their slots, and return a position that no skipped row exceeds.
+    """Stop the broken shards and advance their slots. Return an upper bound on the skipped positions.
 
-    It first replaces the lost or missing slots, updates the connectors' configurations if necessary, and
-    waits for open transactions. It raises Refused if a readable slot may hold an event without a row. That
-    error and TransactionStaysOpen come before any slot is advanced, and put all shards back as they were.
+    First replaces lost or missing slots, updates the connectors' configurations if necessary, and waits for
+    open transactions. Raises Refused if a readable slot may hold an event without a row. If Refused or
+    TransactionStaysOpen is raised, no slot has been advanced, and all shards are restored to their previous
+    state.
     """
     to_restore = {shard.slot: (shard, _stop(shard)) for shard in map(pipeline.of, recovery.broken_shards)}
 
@@ -651,7 +654,7 @@ def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> int:
         for shard in map(pipeline.of, recovery.readable_shards):
             # An event without a row may have been written since the plan looked at the slot.
             if risk := cutover.why_slot_has_more(shard.conn, shard.definition):
-                # It resumes from its slot, since its former offset may be that of an unfinished recovery.
+                # Resume from the slot, because the previous offset may be left from an unfinished recovery.
                 del to_restore[shard.slot]
                 cutover.resume(shard, _is_unfinished)
                 raise _refusal_to_skip_slot(shard.definition, recovery.cause, risk)
@@ -670,9 +673,9 @@ def _skip_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> int:
 
 
 def _restore(shard: Pipeline, before: _ConnectorState | None, *, drop_slot: bool) -> None:
-    """Undo `_stop`, and drop the slot if this recovery has made it.
+    """Undo `_stop`, and drop the slot if this recovery created it.
 
-    `before` is None if the connector did not exist. The gap that `_stop` has then recorded stays open.
+    `before` is None if the connector did not exist. In that case, the gap recorded by `_stop` stays open.
     """
     if drop_slot:
         slots.drop(shard.conn, shard.slot)
@@ -720,7 +723,7 @@ def _start_connectors(pipeline: Pipeline) -> None:
 
 
 def _record_unread_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
-    """Record a gap for each slot whose changes nobody can look through for events that have no row."""
+    """Record a gap for each slot that cannot be searched for events without a row."""
     for shard in map(pipeline.of, recovery.broken_shards):
         if shard.definition in recovery.lost_shards:
             _record_gap(shard, Gap(recovery.code, f"slot {shard.slot} was lost or missing"))
@@ -731,10 +734,11 @@ def _record_unread_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
 
 
 def _record_unseen_fault(pipeline: Pipeline) -> None:
-    """Record a gap for a fault that has skipped rows while they could still be deleted, unless one is open.
+    """Record a gap if events were skipped while rows could still be deleted, unless a gap is open.
 
-    The trigger of `outbox.rows: kept` vouches only for the events written after it. So the fault may have
-    skipped events without a row too, and `healthy` would follow once the rows are published.
+    The trigger for `outbox.rows: kept` protects only events written after it was created, so events without a
+    row may have been skipped too. Without a gap, the verdict would become `healthy` once the remaining rows
+    are published.
     """
     definition = pipeline.definition
     if definition.outbox.rows is RowPolicy.DELETED or delivery.read_rows_kept(definition):
@@ -752,12 +756,12 @@ def _record_gap(shard: Pipeline, gap: Gap) -> None:
 
 
 def _stop(shard: Pipeline) -> _ConnectorState | None:
-    """Stop the connector, record that a recovery is in progress, and return how the connector was.
+    """Stop the connector, record that a recovery is in progress, and return its previous state.
 
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
     position. If the connector does not exist, it records a gap instead, and returns None.
 
-    It waits up to three minutes each for the slot to be released and for the task to end.
+    It waits up to three minutes each for the slot to be released and for the task to exit.
     """
     client, name = shard.client, shard.connector
     if client.config(name) is None:
@@ -774,7 +778,7 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
 
 
 def _create_stopped(pipeline: Pipeline) -> None:
-    """Create a missing connector without starting it: Connect keeps the offset of one that was deleted."""
+    """Create a missing connector in the stopped state, as Connect keeps a deleted connector's offset."""
     if pipeline.client.config(pipeline.connector) is None:
         apply_while_stopped(pipeline)
         _stop(pipeline)

@@ -1,8 +1,9 @@
-"""The steps of a recovery for `connect.managed_by: external`, where only its owner can touch the connector.
+"""Recovery steps for `connect.managed_by: external`, where outboxctl cannot control the connector.
 
 The recovery repairs the slot and publishes the missing rows. It cannot stop the connector, so it holds the
-slot meanwhile: a connector that started early would deliver newer events before the missing ones. Starting
-the connector without its stored offset is left to the owner, and a second run verifies the result.
+slot in the meantime. Otherwise a connector that started early would deliver newer events before the missing
+ones. The connector's owner must then start it without its stored offset, and run `recover` again to verify
+the result.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ def diagnose(shard: Pipeline) -> Finding:
     """Return the result of `judge_slot`, after checking that a repair is safe. Changes nothing.
 
     Raises Refused if the repair would skip events that cannot be published from the table. To find out, it
-    decodes the idle slot and, for an adopted connector, compares records on Kafka with their rows. A slot
-    that is missing or lost gets no such check.
+    decodes the idle slot and, for an adopted connector, compares records on Kafka with their rows. This check
+    is skipped if the slot is missing or lost.
     """
     diagnosis = judge_slot(shard)
     if diagnosis.code == NOT_READ:
@@ -52,7 +53,7 @@ def diagnose(shard: Pipeline) -> Finding:
 
 
 def judge_slot(shard: Pipeline) -> Finding:
-    """Judge a shard by its slot alone. One that nobody reads is critical: its task may have failed for good.
+    """Assess a shard from its slot alone. An unread slot is critical, because the task may have failed.
 
     Waits up to READER_SECONDS for the connector to read the slot, and changes nothing.
     """
@@ -84,7 +85,7 @@ def repair(
     find_missing: Callable[..., list[OutboxRow]],
     publish: Callable[[list[OutboxRow]], int],
 ) -> int:
-    """Give a shard a slot at the end of the WAL, publish the rows before it, and return their number.
+    """Move the shard's slot to the end of the WAL, publish earlier missing rows, and return their count.
 
     `find_missing(until=POSITION)` lists these rows. Raises Refused if the connector takes the slot first,
     and TransactionStaysOpen before the slot is advanced.
@@ -102,12 +103,14 @@ def repair(
 
 
 def _skip_slot(shard: Pipeline) -> int:
-    """Advance the slot to the end of the WAL, and return a position that no skipped row exceeds.
+    """Advance the slot to the end of the WAL, and return an upper bound on the skipped positions.
 
-    First it drops a lost slot, and creates what is missing in PostgreSQL. Raises Refused if an existing slot
-    may hold an event without a row, and TransactionStaysOpen; neither advances the slot.
+    First drops the slot if it is lost, and creates any missing objects in PostgreSQL. Raises Refused if an
+    existing slot may hold an event without a row. The slot is not advanced if Refused or TransactionStaysOpen
+    is raised.
 
-    It waits for the open transactions that write to the outbox; for a new slot, for all that have written.
+    Waits for open transactions that write to the outbox. Creating a new slot also waits for transactions that
+    have written to any other table.
     """
     conn = shard.conn
     if slots.is_lost(conn, shard.slot):
@@ -139,7 +142,7 @@ def _refuse_to_skip(shard: Pipeline, reason: str | None) -> None:
 
 
 def instructions(definition: Definition) -> list[str]:
-    """Say what the owner must do with the connector after a repair. Pure."""
+    """Return the instructions for the connector's owner to follow after a repair."""
     name = definition.connect.connector
     lines = [
         f"next: start connector {name} without its stored offset, which no longer fits the slot",

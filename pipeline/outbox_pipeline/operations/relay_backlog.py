@@ -40,7 +40,7 @@ class WaitTimer:
     """Derives the wait of the oldest row from successive readings of the waiting positions."""
 
     def __init__(self) -> None:
-        self._seen_at: dict[int, float] = {}  # by the highest position of each reading that still has rows
+        self._seen_at: dict[int, float] = {}  # highest position of a reading -> time of that reading
 
     def measure(self, lowest: int | None, highest: int | None, now: float) -> float:
         """Add a reading, and return the age of the earliest reading that still has unpublished rows."""

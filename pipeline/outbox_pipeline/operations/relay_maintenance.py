@@ -1,4 +1,4 @@
-"""Compare and prune on behalf of a relay, as `outboxctl watch` would, so that no watch is needed.
+"""Run reconciliation and pruning inside the relay, so that `outboxctl watch` is not needed.
 
 A running relay does this in a child process with a lower priority, because a thread would compete with the
 worker for the interpreter. An advisory lock chooses one such process among all relays of an outbox. A watch
@@ -49,7 +49,7 @@ APPLICATION_NAME: Final = "outboxctl maintenance"
 START_SECONDS: Final = 5.0  # the workers start first
 COMPARE_SECONDS: Final = 10.0  # between two comparisons, and between two attempts to take the lock
 SETTLE_SECONDS: Final = 2.0  # how long a comparison waits for rows in flight
-HAND_OVER_SECONDS: Final = 15.0  # after releasing the lock, so that each other relay tries to take it first
+HAND_OVER_SECONDS: Final = 15.0  # pause after releasing the lock, so that other relays can take it first
 CHECK_SECONDS: Final = 2.0  # between two checks of the session with the lock
 FIRST_PRUNE_SECONDS: Final = 60.0
 PRUNE_SECONDS: Final = 6 * 3600.0  # or `outbox.retention`, if that is shorter
@@ -78,7 +78,7 @@ def settle_seconds(previous: ReconciliationStatus | None) -> float:
 
 
 def describe_problem(status: ReconciliationStatus, comparing_since: float) -> str:
-    """Return the most important problem in the result of a comparison, with its next step, or "". Pure.
+    """Describe the most important problem that a comparison found and its next step, or return "".
 
     `comparing_since` is the time of this process's first comparison, by the database's clock.
     """
@@ -105,7 +105,7 @@ def _compares(definition: Definition) -> bool:
 
 
 class _Jobs:
-    """The comparison and the pruning. A failure is logged and counted, and never raised."""
+    """Runs the comparison and the pruning. A failure is logged and counted, and never raised."""
 
     def __init__(
         self, definition: Definition, reconciler: Reconciler, log: Callable[[LogLine], None]
@@ -180,7 +180,7 @@ def _try_lock(conn: Connection, definition: Definition) -> bool:
 
 
 def run_once(definition: Definition, log: Callable[[LogLine], None]) -> MaintenanceReport:
-    """Compare and prune in this process, unless another relay is in charge of that. Raises Unreachable."""
+    """Compare and prune in this process, unless another relay holds the lock. May raise Unreachable."""
     with (
         postgres.connect_as_admin(definition, APPLICATION_NAME) as conn,
         Reconciler(definition) as reconciler,
@@ -199,8 +199,9 @@ def running(
 ) -> Iterator[MetricSource]:
     """Run the child process until the block ends, and yield a function that returns the latest metrics.
 
-    The process is restarted if it exits, and killed at the end: both jobs can be interrupted at any point.
-    With `measure_backlog`, a thread reads the backlog. It is not waited for at the end.
+    The process is restarted if it exits. It is killed when the block ends, which is safe because both jobs
+    can be interrupted at any point. With `measure_backlog`, a daemon thread also reads the backlog. That
+    thread is not joined.
     """
     process, stop = _Process(definition, log), Event()
     supervisor = Supervisor(
@@ -239,7 +240,7 @@ def running(
 
 
 class _Process:
-    """The parent's side of the child process."""
+    """Manages the child process from the parent, and receives its reports."""
 
     def __init__(self, definition: Definition, log: Callable[[LogLine], None]) -> None:
         self.latest = MaintenanceReport()
@@ -310,14 +311,14 @@ class _Child:
     def _wait_for_lock(self) -> Connection | None:
         """Return a session that holds the lock, or None if the parent is gone."""
         while True:
-            with suppress(OutboxError, psycopg.Error), ExitStack() as opened:  # the workers report an outage
+            with suppress(OutboxError, psycopg.Error), ExitStack() as opened:  # the workers log any outage
                 conn = opened.enter_context(postgres.connect_as_admin(self._definition, APPLICATION_NAME))
                 conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
                 if _try_lock(conn, self._definition):
                     opened.pop_all()
                     return conn
 
-            # Outdated results would keep an alert firing after another relay has seen the problem end.
+            # Outdated results would keep an alert firing after another relay has seen the problem resolved.
             self._jobs.report = MaintenanceReport(failures=self._jobs.report.failures)
             self._send(self._jobs.report)
             self._prune_at = min(self._prune_at, self._prune_time(RETRY_PRUNE_SECONDS))

@@ -1,6 +1,6 @@
 """The relay's metrics about its backlog, its comparison and its pruning. Pure.
 
-A value that is not known is omitted, never served as 0. The names differ from those of the watch, because
+Unknown values are omitted instead of being reported as 0. The names differ from those of the watch, because
 one Prometheus may scrape both.
 """
 
@@ -34,7 +34,7 @@ HELP: Final = {
 
 @dataclass(frozen=True, slots=True)
 class MaintenanceReport:
-    """What the process that compares and prunes for a relay has reported last."""
+    """The latest report from the relay's maintenance process."""
 
     status: ReconciliationStatus | None = None  # None unless this relay is the one that compares
     compared_at: float | None = None  # by the monotonic clock; None if the last comparison failed

@@ -88,8 +88,8 @@ def replay(
     `selection.until` is ignored, so that no key is left with an older value.
 
     Raises Failed if Kafka rejects an event, in which case earlier events remain published. With
-    `undeliverable`, a row that is itself at fault is passed to that function instead, and the rows after it
-    are published.
+    `undeliverable`, a row that can never be published is passed to that function instead, and publishing
+    continues with the next row.
 
     Sends at most `rate` events per second. Raises UsageError if the selection or reason is empty, Refused if
     the connector's record format differs from the definition's, and Unreachable if a server does not respond.
@@ -166,7 +166,7 @@ def check_ids(pipeline: Pipeline, ids: Sequence[EventId]) -> None:
 
 
 def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:
-    """Return a selection by id, extended by the newest event of each of its keys in a compacted topic.
+    """Extend a selection of ids with the newest event for each of its keys in a compacted topic.
 
     Otherwise the replay would leave such a key with an older value. A selection without ids is returned as it
     is. Queries PostgreSQL and Kafka, and raises Refused if a privilege or a topic is missing.
@@ -194,7 +194,7 @@ def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:
 def _refuse_other_record_format(conn: Connection, definition: Definition) -> None:
     """Raise Refused if the connector's record format is not the definition's.
 
-    Kafka Connect is asked only if the connector is the outbox's publisher.
+    Kafka Connect is queried only if the connector is the outbox's publisher.
     """
     if publisher.read_current(conn, definition) is not Publisher.CDC:
         registration.refuse_other_form(definition, None)
@@ -277,10 +277,10 @@ class _RowProducer:
     def publish(self, rows: Sequence[Row]) -> int:
         """Publish `rows`, wait for the broker, and return how many it accepted. Raises Failed.
 
-        One bad record fails its whole request, and the answer does not say which. So after a refusal the
-        rest is sent in groups of 1, 2, 4 and so on, until a record is refused alone. A record whose
-        acknowledgement is lost in such a refusal is published twice. A row that is itself at fault is passed
-        to `undeliverable`.
+        One bad record fails the whole request, and the response does not identify the record. After a
+        rejection, the remaining records are therefore sent in groups of 1, 2, 4 and so on, until a single
+        record is rejected. A record is published twice if its acknowledgement is lost in such a rejection. A
+        row that can never be published is passed to `undeliverable`.
         """
         waiting = [(row.id, record) for row in rows if (record := self._make_record(row))]
         published, size = 0, len(waiting)
@@ -295,7 +295,7 @@ class _RowProducer:
                 continue
 
             if len(group) > 1:
-                self._group_producer = self._open_producer(gapless=True)  # a refusal stops it for good
+                self._group_producer = self._open_producer(gapless=True)  # a rejection is fatal to it
                 waiting = [
                     row_record for index, row_record in enumerate(group) if index not in accepted
                 ] + waiting
@@ -320,10 +320,10 @@ class _RowProducer:
         return None
 
     def _open_producer(self, *, gapless: bool) -> Producer:
-        """Create a producer. A `gapless` one stops before a record can overtake a refused one.
+        """Create a producer. A `gapless` producer stops before any record can overtake a rejected one.
 
-        That stop is a fatal error, with which confluent-kafka drops delivery reports (measured), so only
-        the other kind reliably says why a record was refused.
+        It stops with a fatal error, after which confluent-kafka was observed to drop delivery reports. Only a
+        producer that is not `gapless` reliably reports why a record was rejected.
         """
         settings = {"enable.gapless.guarantee": gapless, "max.in.flight.requests.per.connection": 1}
         return new_client(Producer, self._config | settings)
@@ -370,7 +370,7 @@ def _await_reports(producer: Producer) -> None:
     while len(producer) and time.monotonic() < deadline:
         try:
             producer.flush(1.0)
-        except (KafkaException, SystemError):  # a fatal error; the next call goes on with the reports
+        except (KafkaException, SystemError):  # a fatal error; the next call delivers the remaining reports
             has_stopped = True
         else:
             if has_stopped:

@@ -3,7 +3,7 @@
 1. Prepare: create a publication and a slot for each new shard.
 2. Cut over: add the table to the new publications, and wait for the transactions that were open then. In one
    transaction, advance the new slots to the end of the WAL and take the table out of the old publications.
-   The old slots have every transaction that committed before, and the new slots every later one.
+   Transactions that committed earlier are in the old slots, and later ones are in the new slots.
 3. Drain: wait until the old connectors have delivered all their rows, then remove them.
 4. Start the new connectors. Starting them sooner could deliver an aggregate's events out of order.
 
@@ -213,7 +213,7 @@ def reshard(pipeline: Pipeline, planned: ReshardPlan, *, since: datetime | None 
     `since` matters only if an old shard cannot deliver its remaining events, for example because its slot is
     lost. Those events are then published from the outbox table, except the ones older than `since`.
 
-    To resume, make a new plan and call this function again. Raises Failed, Refused and Unreachable.
+    To resume, make a new plan and call this function again. May raise Failed, Refused or Unreachable.
     """
     conn, live, wanted, waited = pipeline.conn, pipeline.of(planned.live), pipeline.of(planned.wanted), 0.0
     for shard in map(pipeline.of, planned.abandoned):
@@ -263,9 +263,10 @@ def prepare(wanted: Pipeline) -> None:
 def cut_over(live: Pipeline, wanted: Definition) -> float:
     """Move the outbox table from the old shards' publications to the new ones.
 
-    A transaction that is open at that moment is whole in the new slots, and its first rows may be in the old
-    ones too. To spare consumers these repetitions, writers are held back once, for about a second. Returns
-    for how many seconds. Raises TransactionStaysOpen or TableBusy, and then the old shards are still live.
+    A transaction that is open at that moment appears in full in the new slots, and its first rows may also be
+    in the old slots. To avoid these duplicates, writers are blocked once for about a second. Returns the
+    number of seconds they were blocked. If TransactionStaysOpen or TableBusy is raised, the old shards remain
+    live.
     """
     conn, table = live.conn, tables.identifier(live.definition.outbox.table)
 
@@ -282,12 +283,12 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
             _store_phase(conn, shard, ShardPhase.ACTIVE)
         began = time.monotonic()
         alone = _hold_writers(conn, table)
-        # Before the commit, so that no interruption leaves the new slots with what the old ones deliver.
+        # Advance before the commit, so that an interruption cannot leave the same rows in old and new slots.
         cutover.advance_slots(other, wanted, cutover.read_log_end(other))
         return began, alone
 
     table_locks.run(conn, [table], add, on_progress=live.on_progress)
-    cutover.await_writers(live, new_slot=False)  # their rows so far are in no new publication
+    cutover.await_writers(live, new_slot=False)  # their earlier rows are not in the new publications
     with postgres.connect_as_admin(wanted, "outboxctl reshard") as other:
         cutover.advance_slots(other, wanted, cutover.read_log_end(other))  # writers need not wait for this
         began, alone = table_locks.run(conn, [table], lambda: move(other), on_progress=live.on_progress)
@@ -299,7 +300,7 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
 
 
 def _hold_writers(conn: Connection, table: sql.Identifier) -> bool:
-    """Block writers until this transaction ends, unless an open one outlasts its lock time-out."""
+    """Block writers until this transaction ends. Return False if the lock cannot be acquired."""
     try:
         with conn.transaction():
             conn.execute(statements.compose("cutover_lock_outbox", table=table))

@@ -1,4 +1,4 @@
-"""Write one event into the outbox, in a transaction of its own."""
+"""Write one event into the outbox, in a separate transaction."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
 
 
 def write(pipeline: Pipeline, event: OutboxEvent, table: OutboxTable | None = None) -> None:
-    """Commit `event`. Raises Failed or AccessDenied if PostgreSQL refuses it."""
+    """Commit `event`. Raises Failed or AccessDenied if PostgreSQL rejects it."""
     try:
         with pipeline.conn.transaction():
             outbox.add_many(pipeline.conn, [event], table=table or pipeline.definition.outbox.table)

@@ -1,4 +1,4 @@
-"""Read millions of ids into temporary files, and compare them in little memory.
+"""Read millions of ids into temporary files, so that they can be compared with little memory.
 
 The ids are split into buckets by their last byte, and only one bucket is loaded at a time.
 """
@@ -107,7 +107,7 @@ def read_events(
     types: Sequence[str],
     into: Spool,
 ) -> None:
-    """Add the ids of the events in `tables` that occurred from `since` on and have one of `types` to `into`.
+    """Add the ids of the events in `tables` to `into`, filtered by `since` and `types`.
 
     An empty `types` selects all. The tables must have the outbox's columns, and are read from one snapshot.
     """
@@ -125,7 +125,7 @@ def _read(conn: Connection, queries: Mapping[str, sql.Composed], values: dict[st
 
 
 def read_page_ranges(conn: Connection, table: str, size: int) -> Iterator[dict[str, str]]:
-    """Yield the parameters `from_row` and `to_row` for every `size` pages of a table, which is quoted."""
+    """Yield the parameters `from_row` and `to_row` for every `size` pages of `table`, a quoted name."""
     row = conn.execute(statements.get("ids_read_pages"), {"name": table}).fetchone()
     for page in range(0, row[0] if row else 0, size):
         yield {"from_row": f"({page},0)", "to_row": f"({page + size},0)"}

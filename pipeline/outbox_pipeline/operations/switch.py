@@ -3,7 +3,7 @@
 To switch to the relay:
 
 1. Move the rows that are already in Kafka from the outbox to the relay's history table. Repeat that for the
-   rows that were written meanwhile, until these are few.
+   rows that were written meanwhile, until few remain.
 2. Stop the connector, and move the last rows that it has published. The relay will publish the others.
 3. Drop the replication slot.
 
@@ -14,7 +14,7 @@ To switch to the connector:
 3. Use the relay to publish the rows committed before the cutover.
 4. Start the connector, which publishes the rows committed after the cutover.
 
-A batch that a worker has in flight in step 1 is published again in step 3, as after any takeover.
+If a worker has a batch in flight in step 1, that batch is published again in step 3.
 
 To resume an interrupted switch, run it again. It inspects the servers to see which steps are done.
 """
@@ -79,7 +79,7 @@ from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 _Offsets = dict[str, TopicProgress]  # by topic
 BATCH_ROWS = 5000
 WORKERS_EXIT_SECONDS = 180.0
-OPEN_WRITERS_SECONDS = 5.0  # waiting for them only shortens the pause, so a switch goes on after this time
+OPEN_WRITERS_SECONDS = 5.0  # this wait only shortens the pause, so the switch continues after a timeout
 NO_CUTOVER_YET = -1  # stored instead of a position while a switch has begun but has no cutover yet
 
 
@@ -137,7 +137,7 @@ def _record_events_without_rows(shard: Pipeline) -> None:
 
 
 def is_relayed(pipeline: Pipeline) -> bool:
-    """Return whether the relay is the outbox's publisher. Asks only PostgreSQL."""
+    """Return whether the relay is the outbox's publisher. Queries only PostgreSQL."""
     return publisher.read_current(pipeline.conn, pipeline.definition) is Publisher.RELAY
 
 
@@ -209,7 +209,7 @@ def _check_preconditions(pipeline: Pipeline, *, changes_slots: bool = True) -> N
 
 
 def check_relay(pipeline: Pipeline) -> None:
-    """Raise Failed or Refused if no relay can publish this outbox. Asks only PostgreSQL."""
+    """Raise Failed or Refused if no relay can publish this outbox. Queries only PostgreSQL."""
     conn, definition, names = pipeline.conn, pipeline.definition, relay_names(pipeline.definition)
     cutover.refuse_operator(definition)
     shard_layout.refuse_other(conn, definition)
@@ -219,7 +219,7 @@ def check_relay(pipeline: Pipeline) -> None:
         raise Failed(f"outbox {definition.outbox.table} is not set up for a relay", remedy=remedy)
     if found[0] != definition.pipeline:
         raise Refused(f"the relay of pipeline {found[0]} publishes outbox {definition.outbox.table}")
-    row_format.read(conn, definition)  # refuses if the records cannot be reproduced
+    row_format.read(conn, definition)  # raises Refused if the records cannot be reproduced
 
 
 def refuse_unfinished(pipeline: Pipeline) -> None:
@@ -266,9 +266,10 @@ def _archive_until(pipeline: Pipeline, position: int) -> int:
 
 
 def _archive_while_connector_runs(pipeline: Pipeline) -> tuple[int, _Offsets | None]:
-    """Move published rows until few are written meanwhile. Return their number, and the offsets read.
+    """Archive published rows in repeated passes. Return the number moved and the Kafka offsets read.
 
-    The sweep that follows, while delivery pauses, then reads neither the rows nor the records of the past.
+    Passes stop once another one would gain little. The final pass, during which delivery is paused, then only
+    has to read recent rows and records.
     """
     if is_relayed(pipeline):
         return _archive_published(pipeline, None, refuses=True), None
@@ -285,17 +286,17 @@ def _archive_while_connector_runs(pipeline: Pipeline) -> tuple[int, _Offsets | N
 
         previous = moved
         pipeline.on_progress(f"{total:,} rows moved so far; vacuuming, then moving those written meanwhile")
-        # Otherwise the relay's first query, too, would step over each of them before it publishes anything.
+        # Without a vacuum, the relay's first query would also have to scan all the deleted rows.
         names = relay_names(pipeline.definition)
         vacuumed = {"history": names.qualified(names.history), "table": names.qualified(names.outbox)}
         pipeline.conn.execute(_statement(pipeline, "switch_vacuum", **vacuumed))
 
 
 def _read_topic_ends(pipeline: Pipeline) -> _Offsets | None:
-    """Return offsets before which every record has a visible row, or None if a writer stays open.
+    """Return offsets up to which every record's row is visible, or None if a writer stays open.
 
-    A sweep that begins afterwards finds all these records. The stored checkpoint has such offsets too, but if
-    it were wrong, the relay would publish events a second time.
+    A pass that starts afterwards finds all these records. The stored checkpoint has similar offsets, but they
+    are not used, because an incorrect checkpoint would make the relay publish events twice.
     """
     definition = pipeline.definition
     names = preflight.list_existing_topics(open_administrator(definition.kafka), definition)
@@ -317,8 +318,8 @@ def _read_topic_ends(pipeline: Pipeline) -> _Offsets | None:
 def _archive_published(pipeline: Pipeline, read_until: _Offsets | None, *, refuses: bool) -> int:
     """Move the rows that the relay must not publish to the history table, and return their number.
 
-    The records before `read_until`, which an earlier sweep has seen, are skipped. If it `refuses`, an unknown
-    row raises Refused. That is decided before the connector is stopped.
+    Records before `read_until` are skipped, because an earlier pass has read them. If `refuses` is set, a row
+    with an unknown delivery status raises Refused. Callers set it only before the connector is stopped.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -378,7 +379,7 @@ def move_to_cdc(pipeline: Pipeline) -> int:
     as the connector's slot exists. No writer is blocked. Returns the number of remaining rows that the relay
     published.
 
-    Raises TransactionStaysOpen, after which the relay is the publisher as before.
+    If TransactionStaysOpen is raised, the relay remains the publisher.
 
     Raises Refused in these cases, among others:
 
@@ -389,7 +390,7 @@ def move_to_cdc(pipeline: Pipeline) -> int:
     check_to_cdc(pipeline)
     relay_objects.add_history(pipeline)
     if slots.find_any(conn, definition) is None:
-        # The relay goes on meanwhile.
+        # The relay keeps publishing during these steps.
         cutover.await_writers(pipeline, new_slot=True)
         apply_steps(
             pipeline, [step for step in table_steps(pipeline, pruned=True) if step.kind == indexes.KIND]
@@ -403,7 +404,7 @@ def move_to_cdc(pipeline: Pipeline) -> int:
         if until is None and slot is None:
             admission.admit_relay(conn, definition)  # refuses if a row was published already
         if until is None or until == NO_CUTOVER_YET:
-            # Record that the switch has begun, so that a rerun does not take the new slot for a live one.
+            # Record that the switch has begun, so that a rerun does not mistake the new slot for a live one.
             _write_cutover(pipeline, NO_CUTOVER_YET)
             try:
                 provision.apply_postgres(pipeline)
@@ -492,8 +493,9 @@ def keep_workers_out(conn: Connection, names: RelayNames) -> Iterator[None]:
 def _set_cutover(pipeline: Pipeline) -> int:
     """Choose and return the outbox position at which the connector takes over from the relay.
 
-    In a single transaction, this stores the position and marks the connector as the outbox's publisher. Rows
-    below the position that committed after the cutover are the connector's, so they move to the history.
+    In a single transaction, this stores the position and marks the connector as the outbox's publisher. The
+    connector publishes any rows below the position that committed after the cutover, so those rows are moved
+    to the history table.
     """
     conn, definition = pipeline.conn, pipeline.definition
     until = cutover.establish(pipeline)
@@ -509,7 +511,7 @@ def _set_cutover(pipeline: Pipeline) -> int:
 
 
 def _return_to_relay(pipeline: Pipeline) -> None:
-    """Call off a switch that has no cutover yet. No connector has read its slots."""
+    """Cancel a switch that has no cutover yet. No connector has read its slots."""
     _drop_slot(pipeline)
     publisher.write(pipeline.conn, pipeline.definition, Publisher.RELAY, publisher.Why.SWITCH_ABANDONED)
     _write_cutover(pipeline, None)

@@ -1,8 +1,9 @@
-"""Make the relay the publisher of a table that the application's own poller has published so far.
+"""Switch a table from the application's own poller to the relay.
 
-A poller's records carry no id that we know, so Kafka cannot tell which rows are delivered. The owner tells,
-with a SQL condition. Those rows move to the table `<outbox>_legacy`, which no command reads or prunes: in the
-history table, `audit` would miss them in the topics. The relay publishes all rows that remain.
+A poller's records have no known id, so Kafka cannot be used to determine which rows were delivered. Instead,
+the user identifies those rows with a SQL condition. They are moved to the table `<outbox>_legacy`, which no
+command reads or prunes. In the history table, `audit` would report them as missing. The relay publishes all
+remaining rows.
 """
 
 from __future__ import annotations
@@ -41,11 +42,11 @@ class RowCounts:
     pending: int = 0
     unknown: int = 0  # the condition is NULL
     last: int = 0  # the highest position
-    inverted: bool = False  # the newest row is called published, although an older one is not
+    inverted: bool = False  # the newest row matches the condition, but an older one does not
 
 
 def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
-    """Count the rows that `condition` calls published, and the others. Changes nothing.
+    """Count the rows that match `condition` (published) and those that do not. Changes nothing.
 
     Returns None if the relay has taken over with this condition. Raises UsageError if PostgreSQL rejects the
     condition, and Failed if the relay is not set up. Raises Refused if the condition is NULL for a row, the
@@ -80,9 +81,10 @@ def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
 def take_over(pipeline: Pipeline, condition: str) -> RowCounts | None:
     """Move the rows that meet `condition` out of the outbox, then record the relay as its publisher.
 
-    Blocks no writer and deletes no row. After an interruption, call it again. Returns and raises as `plan`
-    does, and raises Refused if the table changes as it does under a running poller. That check cannot notice
-    a poller that has nothing to do, or that sleeps for longer than QUIET_SECONDS.
+    Writers are not blocked and no data is lost. After an interruption, call this function again. The result
+    and errors are the same as for `plan`. Refused is also raised if changes to the table suggest that the
+    poller is still running. That check cannot notice a poller that has nothing to do, or that sleeps for
+    longer than QUIET_SECONDS.
     """
     conn, definition = pipeline.conn, pipeline.definition
     with pipeline.hold_lock():

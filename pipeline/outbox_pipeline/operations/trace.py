@@ -1,7 +1,7 @@
 """Follow events from the outbox to Kafka and the consumer groups. Changes nothing.
 
-A record is searched for in the partition of its key, from the time at which its event was written. The search
-widens only if it is not there. If the row is gone, the time comes from the id, provided it is a UUIDv7.
+The search starts in the partition of the event's key, at the time the event was written. It is widened only
+if the record is not found there. If the row is gone, the time comes from the id, provided it is a UUIDv7.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from outbox_pipeline.servers.postgres import outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import EventId, HeaderNames, IdKind, OutboxShape, packed_id
 from outbox_pipeline.servers.state.relay_names import relay_names
 
-# By how much the writer's clock may be ahead of the publisher's: usually, and at most.
+# The typical and the maximum time by which the writer's clock may be ahead of the publisher's.
 USUAL_SKEW: Final = timedelta(seconds=2)
 LARGEST_SKEW: Final = timedelta(minutes=10)
-COPIES_SECONDS: Final = 2.0  # for further copies, once every event has been found
+COPIES_SECONDS: Final = 2.0  # how long to look for duplicates once every event has been found
 COPIES_KEPT: Final = 1000
 
 
@@ -58,7 +58,7 @@ class Wanted:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """An event's row. Only a row of the outbox itself has the `transaction` of its writer."""
+    """An event's row. `transaction` is set only for rows that are still in the outbox table."""
 
     table: str
     id: str
@@ -74,7 +74,7 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """One event. `groups` says whether each has committed a record of it; None: nothing of its topic."""
+    """One event. `groups` shows whether each group has read it (None: no offsets for the topic)."""
 
     id: str
     packed_id: bytes
@@ -82,7 +82,7 @@ class Trace:
     records: tuple[Arrival, ...] = ()  # the oldest first, without their values
     message: Message | None = None  # the first record
     groups: Mapping[str, bool | None] = field(default_factory=dict)
-    outcome: Outcome | None = None  # what the reconciliation has stored of a row without a record
+    outcome: Outcome | None = None  # the stored reconciliation result, if the row has no record
 
     @property
     def written_at(self) -> datetime | None:
@@ -94,7 +94,7 @@ class Traces:
     """The events that were found, the oldest first."""
 
     events: tuple[Trace, ...]
-    no_record: str  # what it means that an event has no record; empty if records were not looked for
+    no_record: str  # text to show for an event without a record; empty if there is no Kafka
     complete: bool = True  # False: the time ran out before every record in question was read
     unreachable: Unreachable | None = None  # why Kafka could not be searched
 
@@ -122,7 +122,7 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
 
 
 def _read_rows(conn: Connection, definition: Definition, shape: OutboxShape, wanted: Wanted) -> list[Written]:
-    """Read the wanted rows, in the order in which the relay moves them, so that none slips through."""
+    """Read the wanted rows. Tables are read in the order the relay moves rows, so that none is missed."""
     names, null, found = relay_names(definition), sql.NULL, dict[str, Written]()
     standard = {name: sql.Identifier(name) for name in ("aggregate_type", "aggregate_id", "event_type")}
     standard |= {name: sql.Identifier(name) for name in ("id", "occurred_at", "position", "cause")}
@@ -156,7 +156,7 @@ def _time_in(packed: bytes, shown: str) -> datetime | None:
 
 
 class _Finder:
-    """One search of Kafka, which adds records to the events that have a row, and finds those without."""
+    """Searches Kafka for the records of known rows, and for events whose rows no longer exist."""
 
     def __init__(
         self,
@@ -177,7 +177,7 @@ class _Finder:
         self._awaited = {one for one, event in self._events.items() if not (event.row and event.row.refused)}
 
     def run(self) -> list[Trace]:
-        """Search from the narrowest place to the widest, until every event has a record."""
+        """Widen the search step by step until every event has a record."""
         start, everywhere = self._start(), self._partitions(by_key=False)
         likely = self._partitions(by_key=True)
         self._read(likely, start, None)
@@ -231,7 +231,7 @@ class _Finder:
             self._forget_old()
 
     def _forget_old(self) -> None:
-        """Bound the memory that a key with very many records takes."""
+        """Limit memory use when a key has very many records."""
         if len(self._events) > 2 * self._wanted.limit + COPIES_KEPT:
             pruned = [event for event in self._events.values() if not event.row]
             for event in sorted(pruned, key=lambda one: _age(one.records[0]))[: -self._wanted.limit]:

@@ -33,7 +33,7 @@ def adopt_connector(
     resolve: Sequence[str],
     table: str | None,
 ) -> tuple[Description, AdoptionReport]:
-    """Adopt the connector in `file`, or the one called `name`, or the only one. Changes nothing."""
+    """Describe the connector given by `file` or `name`, defaulting to the only one. Changes nothing."""
     resolved = {key: value for key, _, value in (entry.partition("=") for entry in resolve)}
     if not all(resolved.values()):
         raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
@@ -80,7 +80,7 @@ def _adopt_existing(
 def adopt_table(
     access: ServerAccess, choices: AdoptionChoices, table: str, topic: str | None, columns: Sequence[str]
 ) -> tuple[Description, AdoptionReport]:
-    """Adopt a table that no connector reads. Changes nothing."""
+    """Describe an outbox table that no connector reads. Changes nothing."""
     given = {field: column for field, _, column in (entry.partition("=") for entry in columns)}
     with _open_session(access, None) as conn:
         described = polled_table.describe(

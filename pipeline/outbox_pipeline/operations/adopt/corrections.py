@@ -132,7 +132,7 @@ def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str | None
 
 
 def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> dict[str, str]:
-    """Return the properties to change so that the heartbeat table is captured and passes the router by."""
+    """Return the properties that make the connector capture the heartbeat table, bypassing the router."""
     view, table = View(config), str(definition.heartbeat_table)
     found = {}
     if not passes_filters(config, table) and not view.get("table.exclude.list"):
@@ -147,7 +147,7 @@ def _capturing_heartbeats(config: Mapping[str, str], definition: Definition) -> 
 
 
 def _bypassing_router(view: View, topics: Sequence[str]) -> dict[str, str]:
-    """Return the properties of a predicate that keeps the records of these topics from the router."""
+    """Return the properties of a predicate that makes records for these topics bypass the router."""
     excluded = "|".join(f"{profile.pattern(topic)}$" for topic in topics)
     return {
         "predicates": ",".join((*view.names("predicates"), _PREDICATE)),
@@ -160,15 +160,15 @@ def _bypassing_router(view: View, topics: Sequence[str]) -> dict[str, str]:
 def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction]:
     """Yield a predicate for a router that would fail on the rows of other listed tables.
 
-    A connector that tolerates errors drops those rows, and one without a list may capture them by accident.
-    Neither is made to publish them.
+    No correction is made if the connector tolerates errors, because it currently drops those rows. Without an
+    include list, other tables may be captured by accident, so they are not published either.
     """
     view = survey.connector.view
     if survey.connector.option("predicate") or view.get("errors.tolerance").lower() == "all":
         return
 
     listed = survey.unroutable if view.get("table.include.list") else ()
-    # Debezium captures its signal table whether or not a list has it.
+    # Debezium captures its signal table even if the table is not listed.
     tables = sorted({*map(str, listed), *view.names("signal.data.collection")})
     if not tables or view.get("topic.naming.strategy"):
         return
@@ -206,7 +206,8 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
     config = survey.connector.config
     filtered = config.get("message.prefix.include.list") or config.get(EXCLUDED)
     supported = survey.debezium is not None and survey.debezium >= PROVISIONING.debezium
-    # Without any used topic nothing is known: Connect's topic tracking may be off, or may have been reset.
+    # An empty list of used topics proves nothing, because Connect's topic tracking may be off, or may have
+    # been reset.
     unused = survey.used_topics and f"{definition.connect.topic_prefix}.message" not in survey.used_topics
     if supported and unused and not filtered:
         cause = "any role can write a logical message that blocks the connector; the slot may then be lost"
@@ -216,7 +217,7 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
 def refuse_own_tables(survey: Survey, definition: Definition) -> None:
     """Raise Refused if the connector, as it is now, would fail on the rows of outboxctl's own tables.
 
-    For an external connector, `apply` cannot wait until it has been corrected.
+    This is for external connectors, which `apply` cannot correct before it creates those tables.
     """
     config = survey.connector.config
     captures_heartbeats = has_heartbeat_table(definition) and passes_filters(

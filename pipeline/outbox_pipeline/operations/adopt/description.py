@@ -88,7 +88,7 @@ def write(
 ) -> str:
     """Render a definition file as YAML, with a comment that explains each corrected property.
 
-    `comments` replace the usual ones, by the dotted name of the key.
+    `comments` overrides the default comments. Its keys are dotted key names.
     """
     reasons = {
         f"connect.config.{key}": f"Unsafe, apply corrects it: {one.cause}."
@@ -137,8 +137,8 @@ class ServerAccess:
     kafka: Kafka
     keys: Tree
     secrets: Mapping[str, str] = field(repr=False)
-    kafka_is_guessed: bool  # nobody gave the brokers' address
-    definition: Definition | None = None  # of a file that exists already, whose TLS settings apply
+    kafka_is_guessed: bool  # the user did not specify the brokers' address
+    definition: Definition | None = None  # from an existing file; its TLS settings apply
 
 
 def server_access(
@@ -190,9 +190,9 @@ def access_from(
     *,
     definition: Definition | None = None,
 ) -> ServerAccess:
-    """Return `server_access`, with what is not given taken from the environment.
+    """Call `server_access`, taking any missing arguments from the environment.
 
-    `definition` supplies its logins, but no address.
+    `definition` supplies credentials, but no addresses.
     """
     file = properties or environ.get("OUTBOX_KAFKA_CONFIG")
     url = url or environ.get(connect_login.URL_VARIABLE)
@@ -207,7 +207,7 @@ def access_from(
 
 
 def _sends_secret(client: Mapping[str, str]) -> bool:
-    """Return whether a Kafka client hands the broker its password or token, which SCRAM does not."""
+    """Return whether the Kafka client sends its password or token to the broker. SCRAM does not."""
     mechanism = client.get("sasl.mechanism") or client.get("sasl.mechanisms", "")
     return mechanism.upper() in ("PLAIN", "OAUTHBEARER")
 
@@ -316,7 +316,7 @@ def _tree(survey: Survey, choices: AdoptionChoices, admin_variable: str) -> Tree
 
 
 def pipeline_name(name: str) -> str:
-    """Derive a valid name of a pipeline from any name."""
+    """Convert any name to a valid pipeline name."""
     return re.sub(r"[^a-z0-9]+", "_", name.lower())[:56]
 
 
@@ -329,7 +329,7 @@ def outbox_keys(
     *,
     kept: bool,
 ) -> Tree:
-    """Build the section `outbox` for an existing table. `kept` says that it has the trigger already."""
+    """Build the `outbox` section for an existing table. Set `kept` if it already has the delete trigger."""
     return {
         "table": str(table),
         **({"owner": owner} if owner else {}),
@@ -360,7 +360,7 @@ def _is_binary(survey: Survey) -> bool:
 
 
 def column_named(columns: Iterable[TableColumn], names: Sequence[str], type_begins: str = "") -> str:
-    """Return the column with the first of `names` that occurs, ignoring case and separators; else ""."""
+    """Return the column for the first matching entry of `names`, or "". Ignores case and separators."""
     fitting = (one.name for one in columns if one.sql_type.startswith(type_begins))
     by_letters = {re.sub(r"[^a-z]", "", name.lower()): name for name in fitting}
     return next((by_letters[name] for name in names if name in by_letters), "")

@@ -1,4 +1,4 @@
-"""Derive a definition from somebody else's connector or slot, for the commands that only look at it."""
+"""Derive a definition from an externally managed connector or slot, for commands that only inspect it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from outbox_pipeline.servers.postgres import catalog, logins, tls_settings
 from outbox_pipeline.servers.postgres.logins import LoginSource
 from outbox_pipeline.servers.postgres.shell_commands import POSSIBLE
 
-# These verify the server again at each sample, or do not look at it.
+# These commands either verify the server again for each sample, or do not query it.
 _WORK_ON_ANY_SERVER: Final = ("status", "watch", "slots", "alerts", "runbook", "write-off")
 _DEFAULTS: Final = {
     "pipeline": "observed",
@@ -54,16 +54,16 @@ _DEFAULTS: Final = {
 @dataclass(frozen=True, slots=True)
 class _ObservedLogin:
     conninfo: str = field(repr=False)
-    verified: bool  # it is known to lead to the connector's server
-    doubt: UnknownServer | None = None  # None also if no server has answered
+    verified: bool  # whether it is known to connect to the connector's server
+    doubt: UnknownServer | None = None  # also None if no server responded
 
 
 @dataclass(frozen=True, slots=True)
 class Observer:
     """Derives definitions for one command of outboxctl. Changes nothing on any server.
 
-    `definition` is that of the user's file, if there is one. It supplies the login for its Kafka Connect, and
-    the TLS settings for PostgreSQL.
+    `definition` comes from the user's definition file, if there is one. It supplies the credentials for the
+    Kafka Connect cluster in that file, and the TLS settings for PostgreSQL.
     """
 
     url: str | None
@@ -74,7 +74,7 @@ class Observer:
 
     @property
     def _file_options(self) -> tuple[str, ...]:
-        """The options with which a suggested command finds the definition file, if that holds a login."""
+        """The options that select the definition file in a suggested command, if it has credentials."""
         definition = self.definition
         if definition and (definition.postgres.admin or definition.connect.auth != ConnectAuth()):
             return definition.selected_by
@@ -83,7 +83,8 @@ class Observer:
     def fetch_definition(self, name: str | None, slot: str | None) -> Definition:
         """Return the definition of a connector, of a slot alone, or of the cluster's only connector.
 
-        Raises UsageError if the command cannot work on it, and Unreachable.
+        Raises UsageError if the command does not support that connector or slot, and Unreachable if a server
+        does not respond.
         """
         if slot and not name:
             return self._observe_slot(slot)
@@ -145,10 +146,10 @@ class Observer:
         return DefinitionSet((*definitions.values(), *slots), rejected)
 
     def find_slots_most_at_risk(self, name: str | None) -> list[Definition]:
-        """Return one logical slot of each server for which the operator gave a login. Does not ask Connect.
+        """Return one logical slot for each server that the user configured, without querying Connect.
 
-        It is the slot `name` if that is given. Otherwise slots without a reader come first, and among them
-        the one that keeps the most WAL. A server that does not answer is left out.
+        If `name` is given, that slot is returned. Otherwise inactive slots are preferred, and among those the
+        slot that keeps the most WAL. Unreachable servers are skipped.
         """
         found: dict[object, Definition] = {}
         for login in logins.of_operator(self.environ, self.definition):
@@ -167,9 +168,10 @@ class Observer:
         return list(found.values())
 
     def find_connector_login(self, name: str, *, as_admin: bool) -> Secret:
-        """Return how to connect to the database of a connector. Raises UnknownServer.
+        """Return the connection string for a connector's database.
 
-        With `as_admin`, the definition's postgres.admin is tried first.
+        With `as_admin`, the definition's postgres.admin is tried first. Raises UnknownServer if the server
+        that was reached may not be the connector's.
         """
         access = access_from(self.environ, self.url, definition=self.definition)
         with ConnectClient(access.connect) as client:
@@ -265,9 +267,9 @@ class Observer:
     def _find_login(
         self, connector: ExistingConnector, access: ServerAccess, one_server: bool, *, as_admin: bool = False
     ) -> _ObservedLogin:
-        """Return the first login that is known to lead to the connector's server.
+        """Return the first connection string that is verified to reach the connector's server.
 
-        Without one, returns the first that has reached some server, or else the operator's.
+        If there is none, falls back to the first one that reached any server, and then to the user's own.
         """
         connect = replace(access.connect, connector=connector.name, config=connector.config)
         candidates = source_login.list_candidates(
@@ -299,7 +301,7 @@ class Observer:
 
 
 def _why_not_own(chosen: source_login.ChosenLogin) -> str:
-    """Return why a connector's own login was of no use."""
+    """Return the reason why the connector's own credentials could not be used."""
     errors = [error for login, error in chosen.failures if login.source is LoginSource.CONNECTOR]
     if not errors:
         return "only Kafka Connect can resolve its login"
@@ -313,7 +315,7 @@ def _reads_postgres(config: Mapping[str, str]) -> bool:
 
 
 def _without_wrong_guess(access: ServerAccess) -> ServerAccess:
-    """Drop a guessed address of Kafka unless it proves right, so that no finding can rest on it."""
+    """Discard a guessed Kafka address unless it can be verified, so that no finding is based on it."""
     if access.kafka_is_guessed and not is_cluster_of(access.connect, access.kafka):
         return replace(access, kafka=replace(access.kafka, client={}))
     return access
@@ -324,7 +326,7 @@ def _open_session(conninfo: Secret, database: str | None) -> Connection:
 
 
 def _result(answer: Future[Definition]) -> Definition:
-    """Return a connector's definition. Raises OutboxError, whatever its server has answered."""
+    """Return a connector's definition from its future, converting any failure to an OutboxError."""
     try:
         return answer.result(timeout=0)
     except OutboxError:
@@ -345,7 +347,7 @@ def _find_unread_slots(connectors: Sequence[Definition]) -> list[Definition]:
     by_login = {one.postgres.admin.value: one for one in connectors if not one.unverified_server}
     found: dict[str, Definition] = {}
     for admin, connector in by_login.items():
-        # A server that does not answer is reported in the line of its connector.
+        # An unreachable server is already reported in its connector's status line.
         with (
             suppress(OutboxError, psycopg.Error),
             _open_session(Secret(admin), connector.postgres.database) as conn,
@@ -376,7 +378,7 @@ def _is_admitted(login: Secret, database: str | None) -> bool:
 
 
 def _open_any_database(login: Secret) -> Connection:
-    """Connect to the login's database, or else to `postgres`: libpq's default is named after the user."""
+    """Connect to the database in `login`, falling back to `postgres` if it does not exist."""
     try:
         return _open_session(login, None)
     except Unreachable as error:
@@ -386,14 +388,14 @@ def _open_any_database(login: Secret) -> Connection:
 
 
 def _locate(admin: str, slot: str) -> tuple[str, str]:
-    """Return the slot's server and database; the session's database if the slot has none."""
+    """Return the slot's server and database. The database defaults to that of the session."""
     with _open_any_database(Secret(admin)) as conn:
         live = catalog.read_slot(conn, slot)
         return f"{conn.info.host}:{conn.info.port}", (live and live.database) or conn.info.dbname
 
 
 def _bare(name: str, admin: str, slot: str, database: str) -> Definition:
-    """Return the definition of a slot of which nothing else is known, with the default limits."""
+    """Return a minimal definition, with default limits, for a slot about which nothing else is known."""
     base = loading.loads(json.dumps(_DEFAULTS), source=name, environ={})
     login = replace(base.postgres.connector, database=database, user="")
     return replace(

@@ -66,8 +66,9 @@ def describe(
 ) -> Description:
     """Generate the definition file for a table. Reads only the catalogs and Kafka's metadata.
 
-    `given` maps standard column names to the table's; the others are guessed. `topic` is the template of the
-    topics' names. Raises UsageError if the table or a required column is not found, and Unreachable.
+    `given` maps standard column names to the table's columns. The remaining columns are guessed. `topic` is
+    the template for topic names. Raises UsageError if the table or a required column is not found, and
+    Unreachable if Kafka does not respond.
     """
     live = outbox_shape.read_columns(conn, table)
     if not live:
@@ -126,7 +127,7 @@ def _login(conn: Connection, pipeline: str) -> Tree:
 
 
 def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
-    """Say which records the relay would write, and what stands in its way. Raises Unreachable."""
+    """Report the records that the relay would write, and any obstacles. May raise Unreachable."""
     outbox, template = definition.outbox, definition.kafka.topic
     with Reader(definition.kafka) as reader:
         topics = reader.list_topics(topic_pattern(template))

@@ -58,7 +58,7 @@ def refuse_foreign_code(report: AdoptionReport) -> None:
 
 
 def changes_of(found: Finding) -> list[str]:
-    """Return the changes by which `apply` removes an unsafe finding. Empty if a person must act."""
+    """Return the changes that `apply` makes to fix an unsafe finding. Empty if it needs a manual fix."""
     changes = found.evidence.get("changes")
     return changes if isinstance(changes, list) else []
 
@@ -107,13 +107,13 @@ def build(
 
 
 def limits_of_deleted_rows(definition: Definition, lacking: str) -> Iterator[str]:
-    """Yield what an outbox lacks while its rows may be deleted, and how to opt in."""
+    """If rows may be deleted, yield a line about the unavailable features and how to enable them."""
     if definition.outbox.rows is RowPolicy.DELETED:
         yield f"{lacking}: rows may be deleted; {delete_trigger.OPT_IN}"
 
 
 def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Finding]:
-    """Yield the code that `--connector` does not run, but that commands on a definition file may."""
+    """Report untrusted database code that could run with a definition file, but not with `--connector`."""
     for untrusted in trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR):
         if untrusted.what:
             yield Finding(
@@ -158,7 +158,7 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
         if planned.kind == tables.KIND
         else f"{title} differs from the file"
     )
-    if planned.kind == tables.KIND and planned.warnings:  # for how long the writers will wait
+    if planned.kind == tables.KIND and planned.warnings:  # they estimate how long writers are blocked
         causes["column position"] = "; ".join((usual, *planned.warnings))
     for change in planned.changes:
         yield causes.get(change.field, usual), f"{title}: {change.field}: {change.have} -> {change.want}"

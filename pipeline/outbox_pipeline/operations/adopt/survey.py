@@ -55,7 +55,7 @@ class ExistingConnector:
 
     @property
     def uses_pgoutput(self) -> bool:
-        """Whether a publication decides what the connector gets. Debezium's default is decoderbufs."""
+        """Whether the connector uses pgoutput, and thus a publication. Debezium's default is decoderbufs."""
         return self.view.get("plugin.name") == "pgoutput"
 
     @property
@@ -101,8 +101,8 @@ def existing_connector(
 ) -> ExistingConnector:
     """Check that a connector can be adopted, and return it as an ExistingConnector. Pure.
 
-    Raises UsageError if `resolved` lacks a needed value, or names a property that is secret or has no
-    reference. Raises Refused if the connector is not supported.
+    Raises UsageError if `resolved` lacks a required value, or includes a property that is secret or contains
+    no reference. Raises Refused if the connector is not supported.
     """
     where = f"connector {name}"
     stored = {key: value for key, value in stored.items() if key != "name"}
@@ -149,8 +149,8 @@ def read(
     """Survey an existing connector by querying PostgreSQL's catalogs and Kafka Connect.
 
     `table` selects the outbox if the connector captures several. Raises Refused unless exactly one outbox
-    matches, and Unreachable if a server does not respond. Without a `client`, the connector is taken to have
-    the oldest version that can be provisioned.
+    matches, and Unreachable if a server does not respond. Without a `client`, the connector is assumed to
+    have the oldest Debezium version that `apply` supports.
     """
     config = connector.config
     captured = captured_table.list_captured_by(conn, config)
