@@ -1,1 +1,1 @@
-"""Our tables in an application's own migrations: plain SQL, Alembic and Django. Neither is a dependency."""
+"""Create our tables in an application's migrations, with plain SQL, Alembic or Django (both optional)."""

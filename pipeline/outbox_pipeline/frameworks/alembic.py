@@ -73,4 +73,4 @@ def _execute(script: str) -> None:
         raise UsageError(
             f"outbox and inbox need PostgreSQL, not {dialect}", remedy="migrate a PostgreSQL database"
         )
-    op.execute(sqlalchemy.text(script.replace(":", r"\:")))  # text() takes :name for a parameter
+    op.execute(sqlalchemy.text(script.replace(":", r"\:")))  # text() treats :name as a parameter

@@ -1,8 +1,9 @@
-"""The tables of an outbox as SQL for a migration, made without a server, and the names of all our tables.
+"""Generate the migration SQL for an outbox without a server, and list the names of all our tables.
 
-The script is one statement that creates only what is missing, so it also upgrades. It contains no date. With
-nothing to do, it needs no privilege and no lock that writers would wait for. The statements in it are those
-of `outboxctl apply`. `outbox_consumers.inbox_script` does the same for an inbox.
+The script is a single statement that creates only the missing objects, so it can also be used for upgrades.
+It contains no hard-coded dates. If there is nothing to do, it needs no privileges and takes no lock that
+blocks writers. It runs the same statements as `outboxctl apply`. `outbox_consumers.inbox_script` does the
+same for an inbox.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def outbox_script(definition: Definition) -> str:
 
 
 def table_names(definition: Definition | None, inbox: str | None) -> Iterator[sql.Identifier]:
-    """Yield the tables that the scripts create, without partitions and the tables of webhooks."""
+    """Yield the tables that the scripts create, excluding partitions and webhook tables."""
     if definition is not None:
         outbox = definition.outbox.table
         names = (auxiliary_tables.name(outbox, suffix) for suffix in auxiliary_tables.CREATED)
@@ -60,13 +61,13 @@ def table_names(definition: Definition | None, inbox: str | None) -> Iterator[sq
 
 
 def outbox_names(table: str) -> re.Pattern[str]:
-    """Return a pattern for the name of an outbox and of every table that we ever create beside it."""
+    """Return a pattern that matches the name of an outbox and of all its related tables."""
     suffixes = "|".join((*auxiliary_tables.SUFFIXES, "legacy", r"(history_)?\d{8}"))
     return re.compile(f"{re.escape(table)}(_({suffixes}))?")
 
 
 def inbox_names(table: str) -> re.Pattern[str]:
-    """Return a pattern for the name of an inbox and of every table that we ever create beside it."""
+    """Return a pattern that matches the name of an inbox and of all its related tables."""
     names = (re.escape(step.name) for step in inbox_steps(table, webhooks=True))
     return re.compile("|".join((*names, rf"{re.escape(table)}_(default|p\d{{8}})")))
 

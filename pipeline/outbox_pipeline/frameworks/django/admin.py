@@ -1,7 +1,7 @@
 """Dead letters, parked events and dead jobs in Django's admin.
 
-The pages are our own, since the events are not read with the ORM. Whatever comes from a record is a
-stranger's text: it passes `escaped` here, and the templates' escaping of HTML.
+These are custom pages, because the events are not read through the ORM. All text from a record is untrusted.
+It is passed through `escaped` here, and then HTML-escaped by the templates.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 else:
     _ModelAdmin = admin.ModelAdmin
 
-MAX_CHANGED: Final = 10_000  # events of one action, so that its request ends in time
+MAX_CHANGED: Final = 10_000  # events per action, so that the request does not time out
 MAX_SHOWN_BYTES: Final = 100_000  # of a payload
 _CELL_BYTES: Final = 200
 _KINDS: Final[dict[type[FailedEvent], str]] = {DeadLetter: EVENT, ParkedEvent: PARKED, DeadJob: JOB}
@@ -42,7 +42,7 @@ _ACTIONS: Final = ("retry", "discard")
 
 
 class FilterForm(forms.Form):
-    """The query string of a list."""
+    """The filters in the query string of a list page."""
 
     q = forms.CharField(label="Event id or key", required=False, strip=False)
     consumer = forms.CharField(required=False)
@@ -56,7 +56,7 @@ class FilterForm(forms.Form):
     after = forms.RegexField(r"\A[0-9]{1,18}-[0-9]{1,18}-[0-9]{1,17}\Z", required=False)
 
     def wanted(self) -> DeadLetterFilter:
-        """Return the filter. Raises UsageError for an invalid one, which must not select everything."""
+        """Return the filter. An invalid filter raises UsageError instead of selecting everything."""
         if not self.is_valid():
             raise UsageError(f"invalid value for {', '.join(self.errors)}", remedy="clear the filter")
         given = self.cleaned_data
@@ -72,7 +72,7 @@ class FilterForm(forms.Form):
 
 @admin.register(DeadLetter, ParkedEvent, DeadJob)
 class FailedEventAdmin(_ModelAdmin):
-    """A list with filters and the actions retry and discard, and a page for each event."""
+    """Provides a filterable list with retry and discard actions, and a detail page for each event."""
 
     def get_urls(self) -> list[URLPattern]:
         view, name = self.admin_site.admin_view, f"{self.opts.app_label}_{self.opts.model_name}"
@@ -144,7 +144,7 @@ class FailedEventAdmin(_ModelAdmin):
         return self._render(request, "event", {"title": title, "event": _details(entry)})
 
     def _act(self, request: HttpRequest, wanted: DeadLetterFilter, return_to: str) -> HttpResponse:
-        """Apply the posted action. It reaches only events of this kind that the page's filter finds."""
+        """Apply the posted action, but only to events of this kind that match the page's filter."""
         action = request.POST.get("action", "")
         if action not in _ACTIONS:
             self.message_user(request, "No action is selected.", messages.WARNING)
@@ -178,7 +178,7 @@ class FailedEventAdmin(_ModelAdmin):
         return self._render(request, "discard", context)
 
     def _log(self, request: HttpRequest, action: str, entries: Sequence[Entry]) -> None:
-        """Record who did it, in the admin's own log."""
+        """Record the action and the user in Django's admin log."""
         content_type = get_content_type_for_model(self.model)
         rows = [
             LogEntry(
@@ -213,13 +213,13 @@ class FailedEventAdmin(_ModelAdmin):
 
 
 def _find_selected(events: FailedEvents, wanted: DeadLetterFilter, request: HttpRequest) -> list[Entry]:
-    """Return the entries that the request names. A confirmation covers only those that were asked about."""
+    """Return the selected entries. A confirmation applies only to the entries that it was shown for."""
     all_pages = request.POST.get("select_across") == "1"
     entries = events.find(
         replace(wanted, after=ListCursor() if all_pages else wanted.after, limit=MAX_CHANGED)
     )
     if "confirmed" in request.POST:
-        positions = set(request.POST["confirmed"].split(","))  # one field, since Django limits their number
+        positions = set(request.POST["confirmed"].split(","))  # Django limits the number of form fields
     elif all_pages:
         return entries
     else:
@@ -259,7 +259,7 @@ def _details(entry: Entry) -> dict[str, object]:
 
 
 def _for_templates(moment: datetime) -> datetime:
-    """Without USE_TZ a template converts nothing, and Django has made TIME_ZONE the process's own."""
+    """Convert to local time (TIME_ZONE), because templates do not convert times without USE_TZ."""
     return moment.astimezone()
 
 

@@ -32,15 +32,16 @@ class OutboxConfig(AppConfig):
 
 
 def load_listed_consumers() -> list[ConsumerName]:
-    """Load the consumers of OUTBOX["CONSUMERS"] that read from Kafka. They need no `distinct_from`."""
+    """Load the Kafka consumers listed in OUTBOX["CONSUMERS"]. These do not need `distinct_from`."""
     receivers = [receiver_of(application.load(reference)) for reference in settings.read().consumers]
     return [receiver._consumer_name(receiver.table) for receiver in receivers if receiver is not None]
 
 
 def check_project(databases: Sequence[str] | None = None, **_: object) -> list[checks.CheckMessage]:
-    """Report the first fault of the setting (E001), database (E002), definition (E003) or a consumer (E004).
+    """Report the first error in the setting (E001), database (E002), definition (E003) or a consumer (E004).
 
-    The definition is read only before a database is used, since it may need the deployment's variables.
+    The definition is loaded only when databases are checked, because it may need environment variables that
+    are set only in deployment.
     """
     code = "E001"
     try:
@@ -60,7 +61,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[c
 
 
 def check_driver(**_: object) -> list[checks.CheckMessage]:
-    """Warn (W001) that Django has left psycopg2: it prefers psycopg 3, which this package installs."""
+    """Warn (W001) if psycopg2 is installed, because Django prefers the psycopg 3 that we install."""
     if find_spec("psycopg2") is None:
         return []
     hint = (

@@ -41,7 +41,7 @@ class FailedEvents:
             return next(administration.read_whole(self.conn, entries, self.table), None)
 
     def retry(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Have the entries tried again now, and return them."""
+        """Schedule the entries for an immediate retry, and return them."""
         if self.kind == PARKED:
             parked.retry(self.conn, entries, self.table)
         else:
@@ -49,7 +49,7 @@ class FailedEvents:
         return entries
 
     def discard(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Delete the entries. Returns them, without parked events that were handled meanwhile."""
+        """Delete the entries and return them, excluding parked events that were handled in the meantime."""
         if self.kind == PARKED:
             return parked.discard(self.conn, entries, self.table)
         administration.discard(self.conn, entries, self.table)
@@ -60,7 +60,7 @@ class FailedEvents:
 def open_events(alias: str, table: str, kind: str) -> Iterator[FailedEvents]:
     """Yield the failed events of one kind inside `atomic()`.
 
-    Raises an OutboxError, after a rollback, for a missing table or right and for an event that is in use.
+    Rolls back and raises an OutboxError if a table or privilege is missing, or if an event is locked.
     """
     connection = connections[alias]
     tables.require_postgresql(connection)
@@ -79,9 +79,10 @@ def open_events(alias: str, table: str, kind: str) -> Iterator[FailedEvents]:
 
 @contextmanager
 def _use_psycopg_loaders(conn: psycopg.Connection[Any]) -> Iterator[None]:
-    """Undo two of Django's settings: it leaves jsonb as text, and without USE_TZ it drops time zones.
+    """Temporarily restore psycopg's default loaders for jsonb and timestamptz.
 
-    Django's own cursors fail inside this block.
+    Django's loaders leave jsonb as text, and drop time zones without USE_TZ. Django's own cursors fail inside
+    this block.
     """
     oids = [conn.adapters.types[name].oid for name in ("jsonb", "timestamptz")]
     djangos = {oid: conn.adapters.get_loader(oid, Format.TEXT) for oid in oids}

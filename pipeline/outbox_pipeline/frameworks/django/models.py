@@ -1,4 +1,4 @@
-"""Models that give failed events their permissions and their place in the admin. They have no tables.
+"""Models without tables, which provide permissions and admin pages for failed events.
 
 The events themselves are read and changed in `failed_events.py`.
 """
@@ -11,14 +11,14 @@ from django.db import models
 
 
 class NoRows(models.Manager["FailedEvent"]):
-    """Keeps whatever goes through all models, such as `dumpdata`, from asking for a table."""
+    """Returns no rows, so that commands such as `dumpdata` do not query a table that does not exist."""
 
     def get_queryset(self) -> models.QuerySet[FailedEvent]:
         return super().get_queryset().none()
 
 
 class FailedEvent(models.Model):
-    """What the three kinds have in common."""
+    """Base class for dead letters, parked events and dead jobs."""
 
     position = models.BigIntegerField(primary_key=True)
 

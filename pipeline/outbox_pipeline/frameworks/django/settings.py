@@ -36,7 +36,7 @@ class OutboxSetting:
     database: str = "default"
 
     def load_definition(self) -> Definition | None:
-        """Read the definition file, if one is named. Raises DefinitionError."""
+        """Load the definition file, if one is configured. Raises DefinitionError if it is invalid."""
         return None if self.definition is None else loading.load(Path(self.definition), os.environ)
 
 

@@ -24,7 +24,7 @@ from outbox_pipeline.frameworks.django import settings
 
 
 class CreateTables(Operation):
-    """Create what is missing of the tables. Reversing it keeps them, since events may be undelivered."""
+    """Create any missing tables. Reversing the migration keeps them, as events may be undelivered."""
 
     def describe(self) -> str:
         return "Create the tables of outbox and inbox"
@@ -47,13 +47,14 @@ class CreateTables(Operation):
 def after_migrate(
     sender: AppConfig, using: str, plan: Sequence[tuple[Migration, bool]] | None = None, **_: object
 ) -> None:
-    """Receive post_migrate: add the tables that a new release or a changed setting needs.
+    """Handle the post_migrate signal by adding any tables that a new release or a changed setting needs.
 
     Nothing is created by a backward migration, or while the app's own migrations are not applied, so tables
-    that were dropped on purpose stay away.
+    that were dropped on purpose are not recreated.
 
-    `flush` sends the signal too, without a plan. In a test database our tables are then emptied like the
-    others. Elsewhere they are kept: undelivered events would be lost, and handled ones handled again.
+    `flush` sends the signal too, without a plan. In a test database, our tables are then emptied like all
+    others. In any other database they are left alone, because undelivered events would be lost and handled
+    events could be handled again.
     """
     connection, setting = connections[using], settings.read()
     if any(backwards for _, backwards in plan or ()) or _is_unapplied(sender.label, connection):
@@ -105,6 +106,6 @@ def _is_unapplied(label: str, connection: BaseDatabaseWrapper) -> bool:
 
 
 def _is_for_tests(connection: BaseDatabaseWrapper) -> bool:
-    """Parallel test runs append a suffix to the name."""
+    """Return whether this is a test database. Parallel test runs append a suffix to its name."""
     name, chosen = connection.settings_dict["NAME"] or "", connection.settings_dict["TEST"]["NAME"]
     return bool(name == chosen or name.startswith(f"{chosen}_" if chosen else TEST_DATABASE_PREFIX))

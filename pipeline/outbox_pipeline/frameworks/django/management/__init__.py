@@ -1,1 +1,1 @@
-"""What the Django app adds to manage.py."""
+"""The Django app's management commands and their helpers."""

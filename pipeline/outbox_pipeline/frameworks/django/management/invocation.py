@@ -1,4 +1,4 @@
-"""How to run outboxctl in a Django project. Without Django, it would not know the project's database."""
+"""Build the command prefix that runs outboxctl through Django, so that it uses the project's database."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from outbox_connectors.shared.text import shell
 
 
 def outboxctl_invocation(options: Mapping[str, Any]) -> str:
-    """Return the words that begin an outboxctl command, given the options of the running command."""
+    """Return the prefix for a suggested outboxctl command, based on the running command's options."""
     if Path(sys.argv[0]).name == "manage.py":
         program = [sys.argv[0]]
         settings_module = options.get("settings")

@@ -6,7 +6,7 @@ from outbox_pipeline.frameworks.django.tables import CreateTables
 
 
 class Migration(migrations.Migration):
-    """The tables that the setting OUTBOX asks for."""
+    """Creates the tables configured in the OUTBOX setting."""
 
     initial = True
     operations = (CreateTables(),)
