@@ -1,4 +1,4 @@
-"""The one handle by which provisioning and operations reach a pipeline: its definition and connections."""
+"""The Pipeline object, which gives provisioning and operations a definition and its connections."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def _no_client() -> ConnectClient:
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """A definition, an administrator's session in its database, and where progress is reported.
+    """A definition, an admin connection to its database, and a progress callback.
 
-    It remembers nothing that a server has said, so it stays valid while the pipeline changes.
+    It caches no server state, so it stays valid while the pipeline changes.
     """
 
     conn: Connection
@@ -64,7 +64,7 @@ class Pipeline:
 
     @property
     def client(self) -> ConnectClient:
-        """The client of Kafka Connect. It is made on first use: a relay's pipeline needs none."""
+        """The Kafka Connect client. It is created on first use, because the relay does not need one."""
         return self.get_client()
 
     @property
@@ -86,8 +86,9 @@ class Pipeline:
     def read_positions(self, config: Mapping[str, str] | None) -> offsets.Positions:
         """Read the connector's slot and stored offset, and the end of the WAL.
 
-        `config` is the live connector's configuration. Pass None if it is not registered: Kafka Connect is
-        then not asked, the result has no offset, and the slot is that of the definition.
+        `config` is the live connector's configuration. Pass None if the connector is not registered. In that
+        case Kafka Connect is not queried, the result has no offset, and the slot name comes from the
+        definition.
         """
         return offsets.read(
             self.conn,
@@ -105,9 +106,9 @@ class Pipeline:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> Iterator[None]:
-        """Hold the advisory lock that serializes changes to the pipeline. It ends with the session too.
+        """Hold the advisory lock that serializes changes to the pipeline. It is a session-level lock.
 
-        While another session holds it, this waits, says who that is, and raises `error` after
+        If another session holds the lock, this reports that session, waits, and raises `error` after
         `timeout_seconds`. All shards share the lock. Calls may be nested; the outermost releases it.
         """
         conn, name = self.conn, self.definition.pipeline
@@ -148,11 +149,12 @@ def open_pipeline(
 ) -> Iterator[Pipeline]:
     """Open a pipeline's session in autocommit mode, without taking its lock.
 
-    Raises Refused if the outbox or a table beside it would run code of an untrusted role. With `only_look`,
-    or for somebody else's connector, only a statement that uses such a table is refused.
+    Raises Refused if the outbox or a related table would run code written by an untrusted role. With
+    `only_look`, or for a connector that is only observed, the error is deferred until a statement uses such a
+    table.
 
-    If `impatient`, Kafka Connect gets the short time limits of `plan`. A command that only reads passes
-    `waits_for_locks=False`; see `postgres.administer`.
+    If `impatient`, requests to Kafka Connect use the short timeouts of `plan`. A command that only reads
+    passes `waits_for_locks=False`; see `postgres.administer`.
     """
 
     @cache

@@ -406,7 +406,7 @@ def _transaction_rules(allow_autocommit: bool) -> dict[str, bool]:
 
 
 def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
-    """Fill in what the event leaves open from the current span, and from the event that is being handled."""
+    """Fill in the event's unset tracing fields from the current span and the event being handled."""
     inherited: dict[str, Any] = {}
     if traceparent := current_traceparent():
         inherited["traceparent"] = traceparent
@@ -422,7 +422,7 @@ def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
 
 
 def _with_known_schema(table: Table) -> Table:
-    """Give a name without a schema the one in which the running consumer has found the table, if any."""
+    """Qualify a bare table name with the schema in which the running consumer found the table, if any."""
     if isinstance(table, str):
         return with_schema(table)
     if isinstance(table, OutboxTable) and isinstance(table.name, str):
@@ -434,8 +434,8 @@ def _with_known_schema(table: Table) -> Table:
 def _build_insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
     """Validate an event, and return its INSERT with the parameters.
 
-    With `once`, the statement needs the further parameter `key_hash`, which it stores in the table of dedup
-    keys. If the key is there already, it inserts no event and returns no row.
+    With `once`, the statement takes the additional parameter `key_hash`, which it stores in the table of
+    dedup keys. If the key is there already, it inserts no event and returns no row.
     """
     if isinstance(table, OutboxTable):
         values = parameters(event, table)
@@ -458,7 +458,7 @@ def _build_insert(event: OutboxEvent, table: Table, once: bool = False) -> _Stat
 
 
 def _build_removal(ids: list[UUID], table: Table) -> _Statement:
-    """Return the DELETE for `keep=False`. It spares the rows of an outbox that the relay reads."""
+    """Return the DELETE for `keep=False`. It deletes nothing if the outbox is set up for the relay."""
     if isinstance(table, OutboxTable):
         raise UsageError(f"keep=False is not supported for table {table.name}", remedy="leave it out")
 
@@ -470,10 +470,11 @@ def _build_removal(ids: list[UUID], table: Table) -> _Statement:
 def _steps_for_one(
     conn: object, event: OutboxEvent, dedup_key: object, keep: bool, table: Table
 ) -> Steps[UUID | None]:
-    """Validate an event at once, and return the steps that write it.
+    """Validate an event immediately, and return the steps that write it.
 
-    Steps are a generator that yields statements and is sent their rows, so that `run` and `run_async` can
-    share them. The generator is an inner function, because otherwise the validation would wait for its start.
+    The steps are a generator that yields statements and receives their result rows, so that `run` and
+    `run_async` can share the same code. The generator is an inner function, because validation would
+    otherwise be deferred until the first iteration.
     """
     table = _with_known_schema(table)
     event = _in_context(event, table)
@@ -498,7 +499,7 @@ def _steps_for_one(
 
 
 def _key_hash(event: OutboxEvent, key: object) -> bytes:
-    """Return what is stored of a dedup key. The aggregate's id is left out: a retry may get a new one."""
+    """Hash a dedup key for storage. The aggregate id is excluded, because a retry may get a new one."""
     if not isinstance(key, str | UUID) or not str(key).strip():
         what = "empty" if isinstance(key, str) else f"a {type(key).__name__}"
         raise InvalidField(
@@ -513,7 +514,7 @@ def _key_hash(event: OutboxEvent, key: object) -> bytes:
 def _steps_for_many(
     conn: object, events: Iterable[OutboxEvent], keep: bool, table: Table
 ) -> Steps[list[UUID]]:
-    """Validate all events at once, and return the steps that write them."""
+    """Validate all events immediately, and return the steps that write them."""
     table = _with_known_schema(table)
     events = [_in_context(event, table) for event in events]
     ids = [event.id for event in events]
@@ -598,7 +599,7 @@ def _has_header_columns(insert: _Statement) -> bool:
 
 
 def _execute_insert(insert: _Statement) -> Steps[Rows]:
-    """Execute an INSERT. Raises UsageError where the server's error would not say what to do."""
+    """Execute an INSERT, converting some unhelpful server errors to a UsageError with a remedy."""
     try:
         return (yield insert)
     except Exception as error:

@@ -92,7 +92,7 @@ def dedup_table(outbox: str | TableName) -> sql.Identifier:
 def insertion(table: OutboxTable, once: bool = False, header_columns: tuple[str, ...] = ()) -> LiteralString:
     """Build the INSERT statement for one event. Call `parameters` to get the values to bind.
 
-    With `once`, the statement has the further parameter `key_hash`.
+    With `once`, the statement takes the additional parameter `key_hash`.
     """
     names = [*table.columns.values(), *table.constants, *header_columns]
     places = [

@@ -62,7 +62,7 @@ async def written_async(conn: AsyncConnectionOrSession, *, table: str = DEFAULT_
 
 
 def _begin(session: Any) -> None:
-    """Begin the next transaction of a session that the code under test has committed."""
+    """Begin a new transaction if the code under test has committed the session."""
     if not session.in_transaction():
         session.begin()
 
