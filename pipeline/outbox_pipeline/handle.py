@@ -122,7 +122,7 @@ class Pipeline:
             if clock() >= deadline:
                 raise error(
                     f"{holder} has been changing pipeline {name} for more than {timeout_seconds:.0f} s",
-                    remedy="wait for it, or end that session",
+                    remedy="wait for it to finish, or terminate that session",
                 )
             if not announced:
                 self.on_progress(f"waiting: {holder} is changing pipeline {name}")

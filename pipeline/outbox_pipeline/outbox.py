@@ -146,7 +146,9 @@ def event(
     given: dict[str, Any] = dict(fields)
     if "event_type" not in given:
         if not is_payload_class(type(payload)):
-            raise InvalidField("event_type is missing", remedy="pass it, or a payload whose class names it")
+            raise InvalidField(
+                "event_type is missing", remedy="pass it, or use a payload class named after the event type"
+            )
         given["event_type"] = type(payload).__name__
 
     aggregate_id = given.get("aggregate_id", "")

@@ -126,8 +126,9 @@ class Project:
         database = conninfo_to_dict(self.dsn.value).get("dbname")  # None if it is set in a service file
         if database not in (None, definition.postgres.database):
             raise UsageError(
-                f"the project's database is {database}, the definition's {definition.postgres.database}",
-                remedy="let DATABASES and the definition name the same",
+                f"the project's database is {database}, "
+                f"but the definition specifies {definition.postgres.database}",
+                remedy="use the same database in DATABASES and in the definition",
             )
         return replace(definition, postgres=replace(definition.postgres, admin=self.dsn))
 
@@ -167,7 +168,7 @@ class Invocation:
         Raises UsageError if -f was given a folder or more than one file.
         """
         if self.several:
-            remedy = "name one file with -f; only plan, status and watch take a folder or several files"
+            remedy = "pass one file with -f; only plan, status and watch accept a folder or several files"
             raise UsageError(f"{self.command} works on one pipeline", remedy=remedy)
         return self.files[0]
 
@@ -178,7 +179,9 @@ class Invocation:
         """
         for option, given in options.items():
             if given and self.several:
-                raise UsageError(f"{option} works on one pipeline", remedy="name one with -f or --connector")
+                raise UsageError(
+                    f"{option} works on one pipeline", remedy="select one with -f or --connector"
+                )
 
     def load_definition(self) -> Definition:
         """Return the definition, loading it on the first call.
@@ -262,7 +265,7 @@ class Invocation:
         try:
             definition = loading.load(self.files[0], os.environ)
         except OutboxError as error:
-            output.print_warning(f"the logins and TLS settings of the definition are not used: {error}")
+            output.print_warning(f"ignoring the definition's credentials and TLS settings: {error}")
             return None
         if self.project is None:
             return definition
@@ -328,7 +331,7 @@ class LazyGroup(click.Group):
                 continue
 
             if option in seen and name in _SELECTING_OPTIONS and not option.multiple:
-                raise UsageError(f"{name} takes one value here", remedy="run the command once for each")
+                raise UsageError(f"{name} takes one value here", remedy="run the command once per value")
             seen.add(option)
             if not (option.is_flag or equals):
                 next(words, None)  # skip the option's value
@@ -425,11 +428,9 @@ def cli(
     """Provision, watch and run a transactional outbox: PostgreSQL -> Debezium -> Kafka."""
     command, url = ctx.invoked_subcommand or "status", checked_url(url)
     if connector and not (url := url or os.environ.get("OUTBOX_CONNECT_URL")):
-        raise UsageError("--connector and --url must be used together", remedy="give both")
+        raise UsageError("--connector and --url must be used together", remedy="pass both options")
     if slot and url and not connector:
-        raise UsageError(
-            "--slot with --url needs --connector", remedy="name the connector, or leave out --url"
-        )
+        raise UsageError("--slot with --url needs --connector", remedy="add --connector, or omit --url")
 
     project: Project | None = ctx.obj
     # A file that the user specified must exist. Falling back to the URL could report on the wrong pipeline.
@@ -441,7 +442,7 @@ def cli(
     ctx.obj = invocation
 
     if project is not None and (invocation.several or invocation.observes or command == "adopt"):
-        raise UsageError("manage.py works on the project's own pipeline", remedy="run outboxctl itself")
+        raise UsageError("manage.py works on the project's own pipeline", remedy="run outboxctl directly")
     if invocation.observes:
         from outbox_pipeline.servers.postgres.shell_commands import WITHOUT_FILE
 
@@ -463,8 +464,8 @@ def checked_url(url: str | None) -> str | None:
     if url is not None and without_passwords(url) != url:
         raise UsageError(
             "--url contains a password that every user of this machine can read",
-            remedy="give --url the address alone, and put the login into connect.auth of the definition, or "
-            "into $OUTBOX_CONNECT_URL",
+            remedy="pass only the address to --url, and put the credentials in connect.auth in the "
+            "definition, or in $OUTBOX_CONNECT_URL",
         )
     return url
 

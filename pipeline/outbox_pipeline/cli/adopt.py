@@ -20,7 +20,7 @@ from outbox_pipeline.operations.adopt import adoption, report
 from outbox_pipeline.operations.adopt.description import AdoptionChoices, access_from
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 
-_URL_OR_TABLE = "give --url; or --file if it has no REST API; or --table if no connector reads the outbox"
+_URL_OR_TABLE = "pass --url. Use --file if it has no REST API, or --table if no connector reads the outbox"
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
 
@@ -137,8 +137,8 @@ def adopt(
         output.print_warning(f"a secret was left out of the file: set {variable} before running plan")
     if unknown := described.definition.connect.unknown_properties:
         output.print_warning(
-            f"values that may be secrets were left out of the file: {', '.join(unknown)}; move those that "
-            "are none from connect.preserve to connect.config"
+            f"values that may be secrets were left out of the file: {', '.join(unknown)}. If a property is "
+            "not a secret, move it from connect.preserve to connect.config"
         )
     file_document = {"file": str(invocation.file), "written": not dry_run, "content": described.text}
     document = result.document() | file_document

@@ -105,7 +105,7 @@ def failover_check(invocation: Invocation, standby: str) -> CommandResult:
     definition = invocation.load_definition()
     report = Report(_addressed(failover.check(definition, standby), definition), ())
     go = report.severity is not Severity.CRITICAL
-    verdict = "go: the standby has the slot and all that was read from it" if go else "no-go"
+    verdict = "go: the standby has the slot and all changes that were read from it" if go else "no-go"
     return CommandResult(
         {"go": go, **report.document()}, [*_lines(report.findings), verdict], findings=report.findings
     )

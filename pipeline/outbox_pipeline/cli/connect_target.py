@@ -71,7 +71,7 @@ class ConnectTarget:
         definition = self.load_definition()
         if name is None and (names := self.shard_connectors()):
             raise UsageError(
-                f"the pipeline has {len(names)} connectors", remedy=f"name one, such as {names[0]}"
+                f"the pipeline has {len(names)} connectors", remedy=f"specify one, such as {names[0]}"
             )
 
         if definition is not None:
@@ -82,7 +82,7 @@ class ConnectTarget:
             name or self.invocation.connector or (definition.connect.connector if definition else None)
         )
         if not connector:
-            raise UsageError("no connector is given", remedy="give its name, or a definition with -f")
+            raise UsageError("no connector is given", remedy="pass its name, or a definition file with -f")
 
         with self.open_client() as client:
             yield Target(

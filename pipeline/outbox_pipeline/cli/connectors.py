@@ -182,7 +182,7 @@ def restart(
         before = target.status()
         if control.restart(target, before, only_failed=failed, dry_run=dry_run, force=force):
             return _read_outcome(target, "restart", before, dry_run, wait_seconds)
-    line = f"{before.name}: nothing has FAILED, nothing was restarted"
+    line = f"{before.name}: nothing has FAILED, so nothing was restarted"
     return CommandResult(_document("none", False, before, before), [line])
 
 

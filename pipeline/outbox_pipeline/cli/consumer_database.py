@@ -180,7 +180,7 @@ def _find_target(reference: str | None, dsn: str, table: str) -> InboxTarget:
         return InboxTarget(Secret(dsn), table, inbox_options(dsn, table, given_dsn))
     if not _REFERENCE.fullmatch(reference):  # it may be a connection string, so the error does not show it
         raise UsageError(
-            "the argument is not MODULE:APP", remedy="write for example billing:app, or use --dsn"
+            "the argument is not MODULE:APP", remedy="pass a value such as billing:app, or use --dsn"
         )
 
     app = _load_quietly(reference)

@@ -102,13 +102,13 @@ def _take_over_from_poller(invocation: Invocation, condition: str, dry_run: bool
         found = (take_over.plan if dry_run else take_over.take_over)(pipeline, condition)
     if found and found.inverted:
         output.print_warning(
-            "the newest row counts as published, but older ones do not and will be sent: check that the "
-            "condition is not inverted. To correct it, run this command with another one before the relay"
+            "the newest row matches the condition, but some older rows do not and will be sent. Check that "
+            "the condition is not inverted. To correct it, rerun this command before starting the relay"
         )
     counts = found or take_over.RowCounts()
     document = {"publisher": "relay", "rows": counts.published, "pending": counts.pending}
     if found is None:
-        return CommandResult(document, ["the relay has taken over with this condition already"])
+        return CommandResult(document, ["the relay has already taken over with this condition"])
     moved = "would be moved" if dry_run else "were moved"
     lines = [
         f"{found.published:,} published rows {moved} to table {definition.outbox.table}_legacy",

@@ -56,7 +56,9 @@ def init(
     server_files = {}
     if compose:
         if destination != "kafka":
-            raise UsageError(f"--compose has no server for {destination}", remedy="leave out one of the two")
+            raise UsageError(
+                f"--compose does not support {destination}", remedy="omit --compose or --destination"
+            )
         missing_files = starting_servers.find_missing_files(file.parent)
         if missing_files is not None and file.exists():
             return _complete_checkout(file, pipeline, missing_files, dry_run)
@@ -112,7 +114,7 @@ def _complete_checkout(file: Path, pipeline: str, missing: dict[str, str], dry_r
         "schema_file": None,
     }
     if not missing:
-        return CommandResult(document, [f"nothing was written: {file} and {private}/ exist already"])
+        return CommandResult(document, [f"nothing was written: {file} and {private}/ already exist"])
     if dry_run:
         return CommandResult(document, [f"would write: {private}/, with new passwords"])
 
@@ -121,8 +123,8 @@ def _complete_checkout(file: Path, pipeline: str, missing: dict[str, str], dry_r
         f"written: {private}/, with new passwords; the project's other files are unchanged",
         output.hint(_AFTER_COMPOSE),
         output.hint(
-            "if this project has run on this machine before, its volumes have the old passwords; "
-            "docker compose down --volumes deletes them, with their data"
+            "if this project has run on this machine before, its volumes still use the old passwords. "
+            "To delete the volumes and their data, run docker compose down --volumes"
         ),
     ]
     return CommandResult(document, lines)

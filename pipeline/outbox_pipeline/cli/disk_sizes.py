@@ -26,13 +26,13 @@ def with_disk_sizes(definitions: Sequence[Definition], options: Sequence[str]) -
 
     if _ANY_SERVER in sizes and len(servers) > 1:
         raise UsageError(
-            f"--disk-size needs a server, since there are several: {', '.join(servers)}",
-            remedy="give --disk-size HOST:PORT=SIZE for each",
+            f"--disk-size must specify a server, because there are several: {', '.join(servers)}",
+            remedy="pass --disk-size HOST:PORT=SIZE for each server",
         )
     if unknown := sorted(sizes.keys() - {_ANY_SERVER, *servers}):
         raise UsageError(
             f"--disk-size: no connector reads {unknown[0]}",
-            remedy=f"name a server as its connectors do ({', '.join(servers)}), or give the size alone",
+            remedy=f"use an address from the connectors ({', '.join(servers)}), or pass only the size",
         )
 
     return tuple(_with_size(definition, sizes) for definition in definitions)
@@ -45,7 +45,7 @@ def _parse_option(option: str) -> tuple[str, int]:
         return server, value_types.disk_size(size)
     except ValueError:
         raise UsageError(
-            f"--disk-size {option}: not the size of a disk", remedy="write 200GB, 1.5TiB or db:5432=200GB"
+            f"--disk-size {option}: not a valid disk size", remedy="write 200GB, 1.5TiB or db:5432=200GB"
         ) from None
 
 

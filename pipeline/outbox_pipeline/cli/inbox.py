@@ -386,7 +386,7 @@ def forget(
         lines.append(output.hint(kept))
     if forgotten:
         again = (
-            "Kafka does not deliver them again by itself: publish them again with outboxctl replay, "
+            "these events are not redelivered automatically. Republish them with outboxctl replay, "
             "or stop the consumer and run outboxctl rewind"
         )
         lines.append(output.hint(again))
@@ -407,7 +407,7 @@ def _set_up_errors() -> Iterator[None]:
     except psycopg.errors.InsufficientPrivilege as error:
         raise AccessDenied(
             str(error).splitlines()[0],
-            remedy="let an owner of the schema run the statements that --sql prints",
+            remedy="print the statements with --sql, and have the schema's owner run them",
         ) from None
     except psycopg.Error as error:
         raise Failed(str(error).splitlines()[0]) from error

@@ -91,5 +91,5 @@ def read_page(read: Callable[[int], Entries], size: int | None) -> tuple[Entries
     entries = read(size + 1)  # the extra entry shows whether there is a next page
     if len(entries) <= size:
         return entries, []
-    more = f"there are more: repeat the command with --after {entries[size - 1]['cursor']}"
+    more = f"there are more entries: repeat the command with --after {entries[size - 1]['cursor']}"
     return entries[:size], [output.hint(more)]

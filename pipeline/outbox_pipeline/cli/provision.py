@@ -263,13 +263,13 @@ def _hand_over(pipeline: Pipeline, done: Plan) -> CommandResult:
     unread_slots = [] if external_connector.is_reading(pipeline) else [pipeline.slot]
 
     lines: list[str | Line] = [
-        "applied, except for the connector, which somebody else runs. It needs this configuration:",
+        "applied, except for the connector, which is managed externally. It needs this configuration:",
         *json_text(connector, indent=2).split("\n"),
     ]
     if unread_slots:
-        kept = "it keeps all WAL until the connector runs, or outboxctl destroy"
+        kept = "it keeps all WAL until the connector starts or you run outboxctl destroy"
         lines.append(output.warning_line(f"nothing reads slot {pipeline.slot}: {kept}"))
-    lines.append("next: give the connector this configuration; when it runs, run outboxctl apply again")
+    lines.append("next: deploy the connector with this configuration, then run outboxctl apply again")
 
     document = {**done.document(), "proof": None, "connectors": [connector], "unread_slots": unread_slots}
     return CommandResult(document, lines, ExitCode.DIFFERENT)
@@ -319,7 +319,7 @@ def _apply_result(done: Plan, delivery: delivery_check.DeliveryCheck | None = No
         "steady_seconds": steady_seconds and round(steady_seconds, 3),
         "canary_seconds": canary_seconds and round(canary_seconds, 3),
     }
-    line = "the task runs, but delivery was not tested: run outboxctl audit"
+    line = "the task is running, but delivery was not tested: run outboxctl audit"
     if canary_seconds is not None:
         task = (
             ""

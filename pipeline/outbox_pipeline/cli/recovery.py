@@ -124,7 +124,7 @@ def recover_(
 
     lines = list(audit_lines(result.report, f"{result.published:,} events published; "))
     if result.report.unexpected and pipeline.definition.outbox.rows is RowPolicy.KEPT:
-        why = "unexpected records have no row: their rows were deleted early, or lost in a restore"
+        why = "the rows of the unexpected records were deleted early, or lost in a restore"
         lines.append(output.warning_line(why))
 
     faults = []
@@ -141,8 +141,8 @@ def _left_behind(definition: Definition) -> str:
     """Return the warning about the slots that stay on the former server after a move."""
     slots = ", ".join(shard.postgres.slot for shard in definition.shards)
     return (
-        f"if the former server still runs, slot {slots} stays there without a reader and keeps all its WAL: "
-        "drop it on that server with pg_drop_replication_slot once this recovery has succeeded"
+        f"if the former server is still running, slot {slots} remains there unused and keeps all its WAL. "
+        "After this recovery succeeds, drop the slot on that server with pg_drop_replication_slot"
     )
 
 
@@ -182,7 +182,7 @@ def write_off_(
     stored on this machine are written off.
     """
     if not reason.strip():
-        raise UsageError("a write-off needs a reason", remedy="give --reason")
+        raise UsageError("a write-off needs a reason", remedy="pass --reason")
     if invocation.observes and (ids or only_unknown):
         raise UsageError("--id and --only-unknown need a definition file", remedy="leave them out")
     if scope is not None and (ids or only_unknown):
@@ -244,7 +244,7 @@ def _write_off(
             invocation.show(
                 CommandResult(None, _write_off_lines(invocation, shown, local_gaps, dry_run=True))
             )
-            invocation.confirm("Give these up?", "write-off", yes=False)
+            invocation.confirm("Write off these losses?", "write-off", yes=False)
         if not only_unknown and gaps_by_folder != _read_local_gaps(invocation.load_definition(), parts):
             raise missing_rows.out_of_date()
 
@@ -257,8 +257,8 @@ def _write_off(
     lines = _write_off_lines(invocation, done, local_gaps, dry_run=dry_run)
     if table_parts:
         lines.append(
-            f"and the changes without a record that were shown for {count(len(table_parts), 'table')}, "
-            "unless more have been counted since"
+            f"this includes the reported changes to {count(len(table_parts), 'table')} that have no record "
+            "in Kafka, unless more such changes have been counted since"
         )
     code = ExitCode.WARNING if done.newer_gaps else ExitCode.OK
     return CommandResult({**document, "dry_run": dry_run}, lines, code)
@@ -281,7 +281,7 @@ def _write_off_lines(
         have = count(len(done.rows), "still has its row", "still have their rows")
         lines.append(f"of these events, {have}: outboxctl recover --include-unknown can publish them instead")
     for gap in done.newer_gaps:
-        why = "a gap stays open, because its cause has come back since it was shown"
+        why = "a gap stays open, because its cause has recurred since it was reported"
         lines.append(output.warning_line(f"{why}: {gap}; see outboxctl status"))
     return lines
 
@@ -315,7 +315,7 @@ def _write_off_here(
         try:
             newer_gaps += files.write_off(gaps, reason, tables)
         except OSError as error:
-            remedy = "run it as the user of the watch, with the same XDG_STATE_HOME"
+            remedy = "run this as the same user as outboxctl watch, with the same XDG_STATE_HOME"
             raise Failed(
                 f"cannot be written: {error.strerror}", where=str(files.folder), remedy=remedy
             ) from error

@@ -134,7 +134,11 @@ def _publish(
         )
 
     if stopping.received and settings.until_empty:
-        return f"{stopping.received}; rows from before its start may be unpublished", ExitCode.FAILED, done
+        return (
+            f"{stopping.received}; rows committed before startup may still be unpublished",
+            ExitCode.FAILED,
+            done,
+        )
     if stopping.received:
         return stopping.received, ExitCode.OK, done
 
@@ -159,11 +163,11 @@ def _read_undelivered(
         recent = dead_letters.count(pipeline.conn, pipeline.definition, seconds=time.monotonic() - began)
     see = "see outboxctl dead-letters outbox list"
     if blocked:
-        return f"rows that wait behind dead letters: {blocked:,}; {see}", ExitCode.WARNING
+        return f"rows blocked by dead letters: {blocked:,}; {see}", ExitCode.WARNING
     if dead := max(recent, done.dead_letters):
         code = ExitCode.OK if settings.on_poison is relay.OnPoison.SKIP else ExitCode.WARNING
         return f"rows that became dead letters: {dead:,}; {see}", code
-    return "no row from before its start is left", ExitCode.OK
+    return "no rows committed before startup remain", ExitCode.OK
 
 
 def _init(

@@ -138,6 +138,6 @@ def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
         )
     if done.expired:
         yield output.warning_line(
-            f"{done.expired:,} old rows are kept: their records have expired, and only the checkpoint says "
-            f"that they were delivered; {prune.EXPIRED_REMEDY}"
+            f"{done.expired:,} old rows are kept: their records have expired from Kafka, and the checkpoint "
+            f"is the only evidence of their delivery; {prune.EXPIRED_REMEDY}"
         )

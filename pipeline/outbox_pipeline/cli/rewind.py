@@ -52,7 +52,7 @@ def rewind_(
     app = consumer_database.load_application(reference)
     consumer = receiver_of(app)
     if consumer is None:
-        raise UsageError(f"{app!r} has no topics", remedy="name an application that reads from Kafka")
+        raise UsageError(f"{app!r} has no topics", remedy="specify an application that reads from Kafka")
     forgotten_type = None if event_type is None else _handled_type(consumer, event_type)
     with (
         consumer_database.open_inbox_session(app.dsn.value, "rewind", app.table) as conn,
@@ -67,12 +67,12 @@ def rewind_(
             output.print_warning(text)
         if not dry_run:
             if plan.gives_up_lost_events:
-                invocation.confirm("Go on without the earlier lost events?", "this rewind", yes=yes)
+                invocation.confirm("Continue without the earlier lost events?", "this rewind", yes=yes)
             if event_type is not None:
-                question = f"Let {app.name} apply {forgotten:,} {event_type} again?"
+                question = f"Let {app.name} apply {forgotten:,} {event_type} events again?"
                 invocation.confirm(question, "rewind --forget", yes=yes)
             elif plan.too_old:
-                invocation.confirm("Rewind further than the inbox reaches?", "this rewind", yes=yes)
+                invocation.confirm("Rewind beyond the inbox's retention period?", "this rewind", yes=yes)
             forgotten = rewind.rewind(consumer, topics, conn, plan)
     document = {
         "consumer": app.name,
@@ -114,7 +114,7 @@ def _plan_lines(plan: RewindPlan, event_type: str | None, forgotten: int) -> Lin
         yield f"  {forgotten:,} {event_type} to forget and apply again, discarded dead letters included"
     if plan.to_read_again:
         yield f"  {len(plan.to_read_again):,} parked, to read again after older events of their keys"
-    yield f"  {plan.known - forgotten - len(plan.to_read_again):,} to skip, because the inbox knows them"
+    yield f"  {plan.known - forgotten - len(plan.to_read_again):,} to skip, because they are in the inbox"
     if waiting := plan.waiting + len(plan.to_forget) - forgotten:
         yield f"  of these, {waiting:,} {event_type} are dead letters, parked or queued"
 
@@ -122,14 +122,15 @@ def _plan_lines(plan: RewindPlan, event_type: str | None, forgotten: int) -> Lin
 def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
     if plan.gives_up_lost_events:
         yield (
-            f"the database has lost commits, for which the consumer asks to be rewound to "
-            f"{plan.lost_since:%Y-%m-%dT%H:%M:%SZ}; otherwise it goes on without the events in between"
+            "the database has lost commits. To recover them, rewind to "
+            f"{plan.lost_since:%Y-%m-%dT%H:%M:%SZ}. Otherwise the consumer continues without the events "
+            "in between"
         )
     truncated = [f"{move.topic}/{move.partition}" for move in plan.moves if move.truncated]
     if truncated:
         yield (
-            f"Kafka may not reach back that far: it has deleted records of {some_of(truncated)}, and has "
-            "none from before that time; outboxctl replay publishes again what the outbox still has"
+            f"Kafka may not reach back that far: the oldest remaining records of {some_of(truncated)} are "
+            "not older than that time. Use outboxctl replay to republish events that are still in the outbox"
         )
     if plan.inbox_since is not None:
         yield f"the inbox no longer has the ids of events before {plan.inbox_since:%Y-%m-%d %H:%M} UTC"
@@ -137,9 +138,12 @@ def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
         if consumer._routes.trusts_stale:
             fate = "they will be handled, perhaps for the second time"
         elif consumer._routes.stale is None:
-            fate = "those with a UUIDv7 will be skipped, and others handled, perhaps for the second time"
+            fate = "those with a UUIDv7 will be skipped. The rest will be handled, possibly a second time"
         else:
-            fate = "those with a UUIDv7 will become dead letters, and others be handled, perhaps again"
+            fate = "those with a UUIDv7 will become dead letters. The rest will be handled, possibly again"
         yield f"the inbox cannot tell whether {plan.too_old:,} events were applied: {fate}"
     if plan.too_old_to_forget:
-        yield f"{plan.too_old_to_forget:,} events are not forgotten: without their ids they would be stale"
+        yield (
+            f"{plan.too_old_to_forget:,} events are not forgotten, because the consumer would treat them as "
+            "stale once their ids were removed"
+        )

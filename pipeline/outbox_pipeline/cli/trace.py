@@ -27,11 +27,11 @@ from outbox_pipeline.servers.kafka.topic_reader import text
 from outbox_pipeline.servers.postgres import outbox_shape
 
 Document = dict[str, Any]
-_READ = {True: "read", False: "not read yet", None: "not read: it has committed nothing in this topic"}
+_READ = {True: "read", False: "not read yet", None: "not read: the group has no offsets for this topic"}
 _OUTCOMES = {
-    Outcome.IN_FLIGHT: "in flight, or not compared yet: outboxctl status compares",
-    Outcome.MISSING: "missing: outboxctl recover publishes it",
-    Outcome.DELIVERED: "no record now; the checkpoint says that there was one: outboxctl audit checks that",
+    Outcome.IN_FLIGHT: "in flight, or not compared yet: run outboxctl status to compare",
+    Outcome.MISSING: "missing: run outboxctl recover to publish it",
+    Outcome.DELIVERED: "delivered according to the checkpoint, but no record was found: run outboxctl audit",
 }
 _COPIES_SHOWN = 5
 

@@ -168,7 +168,9 @@ def watch(
 
 def _observes(invocation: Invocation, given: bool | None, *, writes: bool) -> bool | None:
     if invocation.observes and (given is False or writes):
-        raise UsageError("without a definition file, watch only observes", remedy="leave out that option")
+        raise UsageError(
+            "without a definition file, watch only observes", remedy="omit the options that make changes"
+        )
     return invocation.observes or given
 
 

@@ -100,7 +100,7 @@ def send_test(name: str, reference: str, dry_run: bool) -> CommandResult:
     """
     app = consumer_database.load_application(reference)
     if not isinstance(app, Webhooks):
-        raise UsageError(f"{reference} does not send webhooks", remedy="name a Webhooks application")
+        raise UsageError(f"{reference} does not send webhooks", remedy="specify a Webhooks application")
     with _open_endpoints(app.dsn.value, app.table) as endpoints:
         url = endpoints.get(name).url
         state = next((row["state"] for row in endpoints.status() if row["name"] == name), "active")

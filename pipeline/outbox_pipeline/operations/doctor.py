@@ -400,7 +400,7 @@ def _check_heartbeat_sender(
         remedy = (
             "run outboxctl doctor again when Kafka Connect answers"
             if client is None
-            else "see outboxctl plan, and docs/explanation/slots.md on connectors that apply did not create"
+            else "see outboxctl plan, and docs/explanation/slots.md for connectors that apply did not create"
         )
 
     yield Finding(

@@ -93,7 +93,7 @@ def _check(
     if first.in_recovery:
         raise UsageError("the pipeline's server is a standby", remedy="connect to the primary")
     if not second.in_recovery or second.system_identifier != first.system_identifier:
-        raise UsageError("--standby is no standby of the pipeline's server", remedy="check its address")
+        raise UsageError("--standby is not a standby of the pipeline's server", remedy="check its address")
     return list(dict.fromkeys(one for slot in found for one in judge(first, second, slot)))
 
 
@@ -127,11 +127,11 @@ def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) 
         yield Finding(
             "fails_before_promotion",
             Severity.WARNING,
-            f"the connector of slot {slot.name} fails if it reaches the standby before the promotion: from "
-            f"{FAILS_BEFORE_PROMOTION.release} on, Debezium does not retry that",
+            f"the connector of slot {slot.name} fails if it reaches the standby before the promotion. "
+            f"Debezium {FAILS_BEFORE_PROMOTION.release} and later do not retry that error",
             NextStep(
-                "promote the standby before its address changes, or restart the failed task afterwards; "
-                f"{RETRIABLE_ERRORS} makes it retry (docs/how-to/fail-over.md)"
+                "promote the standby before its address changes, or restart the failed task afterwards. To "
+                f"make the task retry, set {RETRIABLE_ERRORS} (docs/how-to/fail-over.md)"
             ),
         )
     if absent := [name for name in standby.waits_for if name not in standby.standbys]:
@@ -139,8 +139,8 @@ def judge(primary: FailoverServer, standby: FailoverServer, slot: FailoverSlot) 
             "will_wait",
             Severity.WARNING,
             f"synchronized_standby_slots of the standby lists {', '.join(absent)}: after the promotion, the "
-            "connector gets nothing until a standby uses that slot",
-            NextStep("empty the setting on the standby, or attach such a standby right after the promotion"),
+            "connector receives no changes until a standby uses that slot",
+            NextStep("clear the setting on the standby, or attach such a standby right after the promotion"),
         )
 
 
@@ -150,10 +150,10 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[F
         f" (slotsync_skip_reason: {copy.slotsync_skip_reason})" if copy and copy.slotsync_skip_reason else ""
     )
     if copy is None and syncs and not live.failover:
-        problem = "is no failover slot, so the standby keeps no copy"
+        problem = "is not a failover slot, so the standby keeps no copy"
         advice = (
             f"stop its reader, and send ALTER_REPLICATION_SLOT {slot.name} (FAILOVER true) on a replication "
-            "connection; with postgres.failover in a definition, apply does that"
+            "connection. If the definition sets postgres.failover, outboxctl apply does this for you"
         )
     elif copy is None:
         problem = "has no copy on the standby"
@@ -161,12 +161,12 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[F
             "on the standby, set sync_replication_slots, hot_standby_feedback, primary_slot_name, and dbname "
             "in primary_conninfo"
             if syncs
-            else f"before PostgreSQL {SYNCS_SLOTS}, it takes Patroni or pg_failover_slots to copy a slot"
+            else f"before PostgreSQL {SYNCS_SLOTS}, copying a slot requires Patroni or pg_failover_slots"
         )
     elif copy.temporary:
         problem, advice = "is still being copied to the standby", "wait until the slot has advanced"
     elif copy.lost or not _follows(live, copy):
-        problem = "has a namesake on the standby that is lost or no copy of it"
+        problem = "also exists on the standby, but that slot is lost or is not a copy of it"
         advice = "drop that slot on the standby; it is then copied again"
     else:
         if skipped:  # an older copy repeats changes, but misses none

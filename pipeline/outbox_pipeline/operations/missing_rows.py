@@ -127,12 +127,14 @@ def prevent_overtaking(
     relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
     if not (relayed or definition.connect.has_api):
         raise Refused(
-            "must not run while rows are published to a compacted topic: they could follow newer ones",
+            "must not run while rows are published to a compacted topic: they could overwrite newer ones",
             where=f"connector {pipeline.connector}",
             remedy="stop or delete it in the service that runs it, then run outboxctl recover again",
         )
 
-    pipeline.on_progress("pausing the publisher: rows of a compacted topic must not follow newer ones")
+    pipeline.on_progress(
+        "pausing the publisher, so that old rows cannot overwrite newer ones in a compacted topic"
+    )
     with ExitStack() as paused:
         if relayed:
             paused.enter_context(switch.keep_workers_out(pipeline.conn, relay_names(definition)))
@@ -155,7 +157,7 @@ def _pause(pipeline: Pipeline, name: str) -> None:
         status = pipeline.client.status(name)
         if status is None or all(task.state != "RUNNING" for task in status.tasks):
             return
-    raise Failed("the task does not pause", where=f"connector {name}", remedy="run the command again")
+    raise Failed("the task did not pause in time", where=f"connector {name}", remedy="run the command again")
 
 
 def publish(
@@ -177,8 +179,8 @@ def publish(
     held_back = {row.id for row in compaction.find_possibly_superseded(pipeline.conn, definition, rows)}
     if held_back:
         on_progress(
-            f"warning: {len(held_back):,} of them are not published: their compacted topic has a record of "
-            "the key that may be newer; decide with outboxctl replay or outboxctl write-off"
+            f"warning: {len(held_back):,} of them are not published, because their compacted topic may have "
+            "a newer record for the same key. Use outboxctl replay or outboxctl write-off for these rows"
         )
         rows = [row for row in rows if row.id not in held_back]
     if not rows:
@@ -271,7 +273,7 @@ def write_off(
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not reason.strip():
-        raise UsageError("a write-off needs a reason", remedy="give --reason")
+        raise UsageError("a write-off needs a reason", remedy="pass --reason")
 
     shape = outbox_shape.read(conn, definition.outbox)
     wanted = {shape.parse_id(text) for text in ids}
@@ -333,7 +335,7 @@ def _read_newer_gaps(pipeline: Pipeline, closed: Sequence[Gap], before: Sequence
 def out_of_date() -> Refused:
     """Return the error for a write-off whose losses have changed since they were shown."""
     return Refused(
-        "what was shown has changed since, or has been settled already",
+        "the losses have changed or been resolved since they were shown",
         where="write-off",
         remedy="nothing was written off; run outboxctl status, and follow the step that it prints now",
     )
@@ -420,7 +422,7 @@ def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
     """Raise Refused if the table of write-offs does not exist, and check the role's rights on it."""
     table = auxiliary_tables.name(pipeline.definition.outbox.table, "write_off")
     if "write_off" not in comparison.session().state.present:
-        remedy = "run outboxctl apply, or for a relay outboxctl relay --init"
+        remedy = "run outboxctl apply, or outboxctl relay --init if you use the relay"
         raise Refused("does not exist, so no write-off can be stored", where=f"table {table}", remedy=remedy)
     preflight.check_table_rights(pipeline.conn, table.schema, {table.name: ("SELECT", "INSERT")})
 

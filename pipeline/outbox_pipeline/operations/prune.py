@@ -58,8 +58,8 @@ BATCH_PARTITIONS = 20  # empty partitions that are dropped under one lock of the
 OLD_SNAPSHOT_SECONDS = 60.0
 SETTLE_SECONDS = 2.0  # old rows are not in flight on a working pipeline, so a longer wait gains nothing
 EXPIRED_REMEDY: Final = (
-    "to delete such rows, set outbox.prune_expired: true; outboxctl doctor names the topics whose "
-    "retention.ms or retention.bytes lets records expire before their rows"
+    "to delete such rows, set outbox.prune_expired: true; outboxctl doctor lists the topics whose "
+    "retention.ms or retention.bytes lets records expire before their rows are pruned"
 )
 
 
@@ -185,7 +185,9 @@ def _remove_old_rows(run: _Run, old_tables: Sequence[_OldTable], undelivered: Po
 def _nothing_verified(done: PruneResult, where: str) -> Refused:
     old = f"{done.unverified:,} rows are older than outbox.retention"
     if done.expired == done.unverified:
-        problem = f"{old}, but their records have expired: only the checkpoint says that they were delivered"
+        problem = (
+            f"{old}, but their records have expired, and the checkpoint is the only evidence of delivery"
+        )
         return Refused(problem, where=where, remedy=EXPIRED_REMEDY)
     remedy = "run outboxctl audit to see why; outboxctl recover publishes those that are missing"
     return Refused(f"{old}, and none of them is known to be delivered", where=where, remedy=remedy)

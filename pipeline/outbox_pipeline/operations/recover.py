@@ -83,7 +83,7 @@ _UNFINISHED = Gap(RECOVERY_UNFINISHED, "a recovery was unfinished")
 _UNDECODABLE = "publication_missing"  # the verdict for a slot that is older than its publication
 _NOT_RESUMED = "not_resumed"  # the code of a gap
 _RESUMED = (
-    "delivery has resumed; events flow while all rows are compared. If you interrupt that comparison, "
+    "delivery has resumed, and continues while all rows are compared. If you interrupt that comparison, "
     "nothing is verified until you run outboxctl recover again"
 )
 _PUBLISH_STEP = "publish the rows that are missing"
@@ -216,7 +216,8 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
         raise Refused(
             "a relay publishes this outbox, and keeps no published rows: there is nothing to recover from",
             where=f"table {definition.outbox.table}",
-            remedy="outboxctl write-off accepts a loss; after a restore run outboxctl switch --to relay",
+            remedy="to accept a loss, run outboxctl write-off. After a restore, "
+            "run outboxctl switch --to relay",
         )
     return RecoveryPlan(
         Publisher.RELAY, "a relay publishes this outbox", broken=False, steps=(_PUBLISH_STEP, _AUDIT_STEP)
@@ -393,7 +394,7 @@ def _repair_steps(
         *steps,
         "create what is missing in PostgreSQL: publication, slot",
         "wait for the transactions that are open, and advance the slot to the end of the WAL",
-        "publish, in order, the rows before that position that are in no topic",
+        "publish, in order, the rows before that position that are missing from Kafka",
         f"start connector {name} and wait for a canary",
     )
 
@@ -540,7 +541,7 @@ def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePo
         pipeline.on_progress(f"all rows are compared before any is published, because {point.cause}")
         return None
 
-    pipeline.on_progress("the rows that watch or status has not yet found on Kafka are compared first")
+    pipeline.on_progress("first comparing the rows that watch or status has not yet found in Kafka")
     return point
 
 
@@ -619,7 +620,7 @@ def preview(
 
     resume_at = _find_resume_point(pipeline, include_unknown=include_unknown) if recovery.broken else None
     if resume_at:
-        pipeline.on_progress("a dry run leaves out the other rows; outboxctl audit compares them all")
+        pipeline.on_progress("a dry run skips the other rows; run outboxctl audit to compare all rows")
 
     ids: list[EventId] = []
     for shard in definition.shards:

@@ -33,8 +33,8 @@ NOT_READ: Final = "connector_down"
 _WITHOUT_OFFSET: Final = (
     "MSK Connect: delete it and create it again, under a new name if the worker sets offset.storage.topic",
     "Confluent Cloud: delete its offsets, then resume it",
-    "Debezium Server: stop it, delete its file of offsets, and start it",
-    "wherever an offset cannot be reset: delete it, and create it under a name that it never had",
+    "Debezium Server: stop it, delete its offsets file, and start it",
+    "if the offset cannot be reset: delete the connector, and recreate it under a name not used before",
 )
 
 
@@ -76,7 +76,7 @@ def steps(shard: Pipeline, diagnosis: Finding) -> Iterator[str]:
         yield f"drop slot {shard.slot}, which is lost"
     yield "create what is missing in PostgreSQL: publication, slot"
     yield "wait for the transactions that are open, and advance the slot to the end of the WAL"
-    yield "publish, in order, the rows before that position that are in no topic"
+    yield "publish, in order, the rows before that position that are missing from Kafka"
     yield f"you start connector {shard.connector} without its stored offset, and run recover again"
 
 
@@ -136,8 +136,8 @@ def _refuse_to_skip(shard: Pipeline, reason: str | None) -> None:
         raise Refused(
             f"nothing reads it, and publishing its events from the table instead could lose some: {reason}",
             where=f"slot {shard.slot}",
-            remedy="nothing was changed; start the connector, without its stored offset if that is 'no "
-            "longer available'; if it fails on a row, see docs/how-to/recover.md",
+            remedy="nothing was changed; start the connector. If it reports that its offset is 'no longer "
+            "available', start it without the offset. If it fails on a row, see docs/how-to/recover.md",
         )
 
 
@@ -145,10 +145,10 @@ def instructions(definition: Definition) -> list[str]:
     """Return the instructions for the connector's owner to follow after a repair."""
     name = definition.connect.connector
     lines = [
-        f"next: start connector {name} without its stored offset, which no longer fits the slot",
+        f"next: start connector {name} without its stored offset, which no longer matches the slot",
         *(f"  {how}" for how in _WITHOUT_OFFSET),
         "  give it the properties that outboxctl render prints",
     ]
     if render_for_oldest(definition).get("snapshot.mode") not in MODES_WITHOUT_SNAPSHOT:
         lines.append("  but set snapshot.mode=no_data, or it publishes every row of the outbox again")
-    return [*lines, "then: when it runs, run outboxctl recover again, which verifies that nothing is missing"]
+    return [*lines, "then: once it is running, run outboxctl recover again to verify that nothing is missing"]

@@ -28,7 +28,7 @@ HELP: Final = {
     "pruning_failed": f"1 if the last pruning run failed or stopped early. {_IN_CHARGE}",
     "events_missing": f"Published events that are missing from Kafka. {_IN_CHARGE}",
     "events_unknown": f"Published events that may be missing from Kafka. {_IN_CHARGE}",
-    "compared_until_timestamp_seconds": f"Earlier events were compared with Kafka. {_IN_CHARGE}",
+    "compared_until_timestamp_seconds": f"Events before this time were compared with Kafka. {_IN_CHARGE}",
 }
 
 

@@ -96,11 +96,11 @@ def replay(
     """
     conn, definition = pipeline.conn, pipeline.definition
     if selection.ids is not None and not selection.ids:
-        raise UsageError("no events are selected: the list of ids is empty", remedy="give at least one id")
+        raise UsageError("no events are selected: the list of ids is empty", remedy="pass at least one id")
     if not str(selection):
-        raise UsageError("no events are selected", remedy="give --id, --since, --until or --aggregate")
+        raise UsageError("no events are selected", remedy="pass --id, --since, --until or --aggregate")
     if not reason.strip():
-        raise UsageError("a replay needs a reason", remedy="give --reason")
+        raise UsageError("a replay needs a reason", remedy="pass --reason")
 
     _refuse_other_record_format(conn, definition)
     names = relay_names(definition)
@@ -114,7 +114,8 @@ def replay(
     compacted = compaction.find_compacted_topics(definition, map(definition.kafka.topic_of, types))
     if selection.until and compacted:
         pipeline.on_progress(
-            f"topic {compacted[0]} is compacted: later events are published too, so that no key goes back"
+            f"topic {compacted[0]} is compacted: later events are published too, "
+            "so that no key reverts to an older value"
         )
         selection = replace(selection, until=None)
         _check_and_read_types(conn, definition, names, selection)
@@ -186,7 +187,7 @@ def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:
     if added:
         pipeline.on_progress(
             f"topic {added[0].topic} is compacted: the newest event of each key is published too, "
-            "so that no key goes back"
+            "so that no key reverts to an older value"
         )
     return replace(selection, ids=[*selection.ids, *(row.id for row in added)])
 

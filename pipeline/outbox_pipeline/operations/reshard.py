@@ -85,8 +85,8 @@ class ReshardPlan:
             f"the oldest is {self.open_transactions[0]}" if self.open_transactions else "none is open now"
         )
         return (
-            "writers wait for about a second, once: if their transactions end in that time, no event is "
-            "delivered twice. Before that, reshard waits for open transactions without blocking any "
+            "writers wait once, for about a second. If their open transactions finish in that time, no event "
+            "is delivered twice. Before that, reshard waits for open transactions without blocking writers "
             f"({oldest})"
         )
 
@@ -294,7 +294,7 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
         began, alone = table_locks.run(conn, [table], lambda: move(other), on_progress=live.on_progress)
     if not alone:
         live.on_progress(
-            "events of the transactions that are open now may be delivered twice, which an inbox skips"
+            "events of the transactions that are open now may be delivered twice; an inbox skips duplicates"
         )
     return time.monotonic() - began
 

@@ -65,10 +65,10 @@ def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -
     problem = " ".join((error.diag.message_primary or str(error)).split())
     if isinstance(error, psycopg.errors.UndefinedTable):
         return Failed(
-            problem, where=place, remedy="run outboxctl apply, or for a relay outboxctl relay --init"
+            problem, where=place, remedy="run outboxctl apply, or outboxctl relay --init if you use the relay"
         )
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         return AccessDenied(
-            problem, where=place, remedy="connect as one of outbox.writers, or add this role there"
+            problem, where=place, remedy="connect as a role in outbox.writers, or add this role to it"
         )
     return Failed(problem, where=place)

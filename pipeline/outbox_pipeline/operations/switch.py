@@ -113,7 +113,8 @@ def move_to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> 
                 _record_events_without_rows(shard)
             moved += _archive_published(pipeline, read_until, refuses=False)  # nothing is published any more
             on_progress(
-                f"{moved:,} delivered, superseded or written-off rows in all; the relay publishes the others"
+                f"{moved:,} delivered, superseded or written-off rows moved in total; "
+                "the relay will publish the rest"
             )
         if slots.find_any(conn, definition):
             # Until the slot is dropped, the connector remains the stored publisher.
@@ -285,7 +286,7 @@ def _archive_while_connector_runs(pipeline: Pipeline) -> tuple[int, _Offsets | N
             return total, read_until
 
         previous = moved
-        pipeline.on_progress(f"{total:,} rows moved so far; vacuuming, then moving those written meanwhile")
+        pipeline.on_progress(f"{total:,} rows moved so far; vacuuming, then moving the newer rows")
         # Without a vacuum, the relay's first query would also have to scan all the deleted rows.
         names = relay_names(pipeline.definition)
         vacuumed = {"history": names.qualified(names.history), "table": names.qualified(names.outbox)}
@@ -358,7 +359,7 @@ def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -
     if positions := [row.position for row in rows]:
         raise Refused(
             f"{len(positions):,} rows (column {shape.columns['position']}: {positions[0]} to "
-            f"{positions[-1]}) are in no topic, but may have been delivered; outboxctl audit says why",
+            f"{positions[-1]}) are in no topic, but may have been delivered; see outboxctl audit for details",
             where=f"table {shape.table}",
             remedy="run the command again with --delivered-until N, where N is the position of the last "
             "row that your consumers have received; publish later ones with outboxctl replay first",

@@ -94,7 +94,7 @@ def take_over(pipeline: Pipeline, condition: str) -> RowCounts | None:
         shape = outbox_shape.read(conn, definition.outbox)
         count = partial(_count, conn, shape, condition, found.last)
         pipeline.on_progress(
-            f"watching the table for {QUIET_SECONDS:.0f} s, to see that the poller has stopped"
+            f"watching the table for {QUIET_SECONDS:.0f} s, to check that the poller has stopped"
         )
         time.sleep(QUIET_SECONDS)
         _refuse_running_poller(shape, count(), found.published, found.pending)
@@ -114,7 +114,7 @@ def _refuse_other_condition(
         return
     where = f"table {shape.table}"
     if why is not Why.TAKEN_OVER:
-        raise Refused("the relay is the publisher already, so --published does not apply", where=where)
+        raise Refused("the relay is already the publisher, so --published does not apply", where=where)
     undo = [shape.statement("take_over_forget", publisher=names.qualified(names.publisher))]
     if outbox_shape.read_columns(conn, TableName(names.schema, names.legacy)):
         columns = outbox_shape.column_list(one.name for one in shape.live.values() if not one.generated)
@@ -124,7 +124,7 @@ def _refuse_other_condition(
     raise Refused(
         f"the relay has taken over with another condition: {stored_condition}",
         where=where,
-        remedy="to correct it, stop every relay, and run this command again after this SQL: "
+        remedy="to correct it, stop every relay, and rerun this command after executing this SQL: "
         + on_one_line(map(outbox_shape.without_parameters, undo)),
     )
 
@@ -132,7 +132,7 @@ def _refuse_other_condition(
 def _refuse_running_poller(shape: OutboxShape, now: RowCounts, published: int, pending: int) -> None:
     if now.published > published or now.pending < pending:
         raise Refused(
-            "rows are still being published: the poller runs, or the condition is true for new rows",
+            "rows are still being published: the poller is running, or the condition is true for new rows",
             where=f"table {shape.table}",
             remedy="stop every instance of the poller, then run this command again",
         )

@@ -83,7 +83,7 @@ def test_from_a_poller_to_the_relay_to_debezium(
             follow(*steps[:2])
             existing.run("relay", "--until-empty", exits=ExitCode.REFUSED)
             too_early = existing.run(*shlex.split(steps[2].commands()[-1])[1:], exits=ExitCode.REFUSED)
-            assert "the poller runs" in too_early.err
+            assert "the poller is running" in too_early.err
         follow(steps[2])
     follow(steps[3])  # while a writer keeps it busy, the relay may never find the outbox empty
     with existing.writing():

@@ -310,7 +310,7 @@ def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason
         assert "1 events would be forgotten" in outboxctl(capsys, *base, "--id", str(event_id), "--dry-run")
         said = outboxctl(capsys, *base, "--since", f"{NOW - DAY:%Y-%m-%d}", "--yes")
         assert "1 events forgotten" in said
-        assert "publish them again with outboxctl replay" in said
+        assert "outboxctl replay" in said
         status = outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn))
         assert status.count("forgotten") == status.count("1 events of billing") == 1
         bench.send({"n": 1}, id=event_id)

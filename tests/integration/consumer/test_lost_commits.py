@@ -101,7 +101,7 @@ def test_a_restore_that_leaves_the_connection_open(
     assert bench.effects() == []
 
     too_late = f"outboxctl rewind billing:app --to {datetime.now(UTC).isoformat()}"
-    assert "goes on without the events in between" in on_app(bench.applying(), too_late, code=2)
+    assert "without the events in between" in on_app(bench.applying(), too_late, code=2)
     on_app(bench.applying(id_retention="forever"), step)
     with running(bench.applying(id_retention="forever")):
         until(lambda: len(bench.effects()) >= 12)

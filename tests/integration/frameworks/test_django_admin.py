@@ -149,7 +149,7 @@ def check_filters(site: AdminSite, client: httpx.Client, model: str) -> None:
     page = client.get(f"{model}/{positions(client.get(f'{model}/'))[2]}/change/").text
     assert f"id: {third}" in page
     assert "  trace" in page
-    assert "is gone" in client.get(f"{model}/-7/change/").text
+    assert "no longer exists" in client.get(f"{model}/-7/change/").text
 
 
 def check_actions(site: AdminSite, client: httpx.Client, model: str) -> None:

@@ -251,7 +251,7 @@ def test_a_restore_under_another_name_and_address_takes_one_run(production: Pipe
         refuses(restored, ("recover",), because="run recover --moved")
         done = restored.run("recover", "--moved")
         assert done.code == 0, done.err
-        assert "if the former server still runs" in done.err
+        assert "if the former server is still running" in done.err
         later = deliver(restored)
         assert on_kafka(restored) == Counter([*delivered, *waiting, *later])
         with restored.client() as client:

@@ -31,7 +31,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
 
-FROM_CHECKPOINT = "the rows that watch or status has not yet found on Kafka are compared first"
+FROM_CHECKPOINT = "first comparing the rows that watch or status has not yet found in Kafka"
 FROM_THE_START = "all rows are compared before any is published, because "
 RESUMED = "delivery has resumed"
 CORRECTED = "the audit has found further rows"

@@ -147,7 +147,7 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
         assert "max_replication_slots is 64 (" in refusal(one, "reshard", "64")
         with open_pipeline(one.site.definition) as other, other.hold_lock():
             assert "has been changing pipeline" in refusal(one, "reshard", "2")  # as switch and recover do
-        assert "writers wait for about a second, once" in done(one, "reshard", "2", "--dry-run").out
+        assert "writers wait once, for about a second" in done(one, "reshard", "2", "--dry-run").out
         interrupt(one, 3, "a slot created")
         assert refusal(one, "recover").endswith("a reshard to 1 would cancel it")
         done(one, "reshard", "1")

@@ -79,7 +79,7 @@ def test_a_missing_event_is_critical(relayed: Relayed) -> None:
     by_hand.confirm()
     by_hand.decided()
     done = run(relayed, "trace", lost, "--timeout", str(PATIENCE_SECONDS))
-    assert (done.code, "missing: outboxctl recover" in done.out) == (5, True)
+    assert (done.code, "missing: run outboxctl recover" in done.out) == (5, True)
 
 
 def test_a_record_outside_the_partition_of_its_key_is_found(relayed: Relayed) -> None:

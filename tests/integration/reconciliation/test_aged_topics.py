@@ -102,19 +102,19 @@ def test_a_write_off_of_unknown_events_gives_up_only_those_that_were_shown(
         by_hand.write_off("late", scope=shown)
     by_hand.produce([("order", KEYS[1], event_id) for event_id in lost])
     assert by_hand.decided().unknown == 4
-    with pytest.raises(Refused, match="has changed since"):
+    with pytest.raises(Refused, match="losses have changed"):
         by_hand.write_off("asked", shown=missing_rows.WriteOff(2, tuple(first)))
     assert by_hand.write_off("late", scope=shown) == 2
     assert by_hand.ids(Outcome.UNKNOWN) == later
     assert missing(by_hand.definition, Outcome.WRITTEN_OFF) == first
-    with pytest.raises(Refused, match="has changed since"):
+    with pytest.raises(Refused, match="losses have changed"):
         by_hand.write_off("twice", scope=shown)
 
 
 def test_a_write_off_of_events_without_rows_leaves_a_later_loss(by_hand: HandPublished) -> None:
     write(by_hand, KEYS[0])
     shown = scope.parse(by_hand.decided().missing_scope)
-    with pytest.raises(Refused, match="has changed since"):  # as if the rows had been restored
+    with pytest.raises(Refused, match="losses have changed"):  # as if the rows had been restored
         by_hand.write_off("late", scope=shown)
     by_hand.run(on_purpose("DELETE FROM outbox"))
     later = write(by_hand, KEYS[0])
@@ -134,7 +134,7 @@ def test_prune_believes_the_checkpoint_only_if_the_owner_says_so(by_hand: HandPu
     assert (done.rows, done.unverified, done.expired) == (2, 2, 2)
     report = audited(by_hand)
     assert (report.outcome, report.written, report.unknown) == (0, 2, 0)
-    with pytest.raises(Refused, match="only the checkpoint says"):
+    with pytest.raises(Refused, match="the only evidence of delivery"):
         pruned(by_hand)
     assert pruned(by_hand, expired_too=True).rows == 2
 

@@ -121,7 +121,7 @@ def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_re
         " VALUES (gen_random_uuid(), 'order', 'k1', 'Late', 1, '{}', now(), 2)"
     )
     by_hand.trim("order", OFFSET_END)
-    with pytest.raises(Refused, match="only the checkpoint says"):
+    with pytest.raises(Refused, match="the only evidence of delivery"):
         pruned()
 
 

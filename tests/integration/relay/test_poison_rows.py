@@ -158,7 +158,7 @@ def test_a_discarded_dead_letter_lets_its_aggregate_go_on(new_relayed: NewRelaye
     relayed.write(14, keys=7)
     until_empty(relayed, code=4)
     again = relayed.run("relay", "--until-empty")
-    assert (again.code, "behind dead letters: 2" in again.err) == (4, True)
+    assert (again.code, "blocked by dead letters: 2" in again.err) == (4, True)
     assert relayed.run("dead-letters", "outbox", "discard", "--all").code == 2
     assert relayed.run("dead-letters", "outbox", "discard", "--all", "--yes").code == 0
     until_empty(relayed)

@@ -64,7 +64,7 @@ def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name
         f"{pipeline_name}.events",
     )
     assert "--column aggregate_id=NAME" in run(*adopt, exits=ExitCode.USAGE).err
-    assert "no topic is named like" in run(*adopt, "--column", "aggregate_id=no", "--add-position").out
+    assert "no topic matches" in run(*adopt, "--column", "aggregate_id=no", "--add-position").out
     definition = loading.load(Path("outbox.yaml"), os.environ)
     topics.create(definition.kafka, [definition.kafka.defaults])
     switch = ("--json", "switch", "--to", "relay", "--published")

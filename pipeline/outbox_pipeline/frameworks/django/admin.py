@@ -137,7 +137,7 @@ class FailedEventAdmin(_ModelAdmin):
             self.message_user(request, str(error), messages.ERROR)
             return HttpResponseRedirect(list_url)
         if entry is None:
-            text = f"This {self.opts.verbose_name} is gone: it was retried or discarded."
+            text = f"This {self.opts.verbose_name} no longer exists. It was retried or discarded."
             self.message_user(request, text, messages.WARNING)
             return HttpResponseRedirect(list_url)
         title = f"{str(self.opts.verbose_name).capitalize()} {entry['event_id']}"
@@ -154,7 +154,9 @@ class FailedEventAdmin(_ModelAdmin):
         with self._open_events() as events:
             entries = _find_selected(events, wanted, request)
             if not entries:
-                self.message_user(request, "Nothing is selected, or it is gone already.", messages.WARNING)
+                self.message_user(
+                    request, "No events are selected, or they no longer exist.", messages.WARNING
+                )
                 return HttpResponseRedirect(return_to)
             if action == "discard" and "confirmed" not in request.POST:
                 return self._ask_to_discard(request, entries)
@@ -163,7 +165,7 @@ class FailedEventAdmin(_ModelAdmin):
         result = "will be retried now" if action == "retry" else "discarded"
         self.message_user(request, f"{self._counted(changed)} {result}.", messages.SUCCESS)
         if len(entries) == MAX_CHANGED:
-            text = f"An action takes the oldest {MAX_CHANGED:,} events. There may be more."
+            text = f"An action applies to at most the oldest {MAX_CHANGED:,} events. There may be more."
             self.message_user(request, text, messages.WARNING)
         return HttpResponseRedirect(return_to)
 

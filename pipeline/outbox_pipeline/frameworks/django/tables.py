@@ -75,7 +75,7 @@ def require_postgresql(connection: BaseDatabaseWrapper) -> None:
         raise UsageError(
             f"outbox and inbox need PostgreSQL, not {connection.display_name}",
             where=f"DATABASES[{connection.alias!r}]",
-            remedy='use PostgreSQL, or name another alias in OUTBOX["DATABASE"]',
+            remedy='use PostgreSQL, or set another alias in OUTBOX["DATABASE"]',
         )
 
 

@@ -63,8 +63,8 @@ def _adopt_existing(
         raise Refused(
             "cannot be adopted while its plugin.name is not pgoutput",
             where=f"connector {connector.name}",
-            remedy="docs/how-to/move-to-pgoutput.md moves it over without losing an event; status, watch, "
-            "doctor, slots and audit work as it is",
+            remedy="follow docs/how-to/move-to-pgoutput.md to migrate it without losing events. The status, "
+            "watch, doctor, slots and audit commands work without migrating",
         )
     with _open_session(
         access, connector.config["database.dbname"], logins.admin_variable(connector.view, os.environ)
@@ -98,7 +98,7 @@ def _fetch_registered(
         raise UsageError(
             problem,
             where=client.where,
-            remedy="give --connector NAME or --file FILE, or --table if no connector reads the outbox",
+            remedy="pass --connector NAME or --file FILE, or --table if no connector reads the outbox",
         )
     stored = client.stored_config(names[0])
     if stored is None:

@@ -192,7 +192,7 @@ def _heartbeat_table(survey: Survey, definition: Definition) -> Iterator[Correct
     if not properties:
         return
     if has_own_heartbeat(survey):
-        cause = "nothing proves that the connector delivers; after this change, a canary does"
+        cause = "delivery cannot be verified; after this change, a canary event verifies it"
         yield Correction("no_canary", cause, properties)
         return
     cause = (
@@ -227,10 +227,10 @@ def refuse_own_tables(survey: Survey, definition: Definition) -> None:
     if fails_on_heartbeats or any(_own_tables(survey)):
         tables = ",".join(profile.pattern(str(table)) for table in survey.captured)
         raise Refused(
-            f"would capture the tables that outboxctl apply creates beside {survey.table_name}, and fail",
+            f"would capture the tables that outboxctl apply creates next to {survey.table_name}, and fail",
             where=f"connector {survey.connector.name}",
-            remedy=f"set table.include.list={tables}, without table.exclude.list, in its service and in the "
-            "file; then adopt it",
+            remedy=f"set table.include.list={tables} and remove table.exclude.list, both in the connector's "
+            "service and in the file. Then run adopt again",
         )
 
 

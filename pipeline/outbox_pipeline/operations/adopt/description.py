@@ -51,12 +51,12 @@ Tree = dict[str, Any]
 
 KAFKA_PORT: Final = 9092
 ROWS_COMMENT: Final = (
-    "With kept, a trigger refuses any DELETE but those of outboxctl, and status can say healthy. Choose it "
+    "With kept, a trigger lets only outboxctl delete rows, and status can report healthy. Choose kept "
     "only if neither your application nor a clean-up job deletes rows."
 )
 _COMMENTS: Final = {
     "pipeline": "Written by outboxctl adopt. Next: outboxctl plan, then outboxctl apply.",
-    "postgres.admin": "A libpq connection string. Empty: libpq's own PGHOST, PGUSER and so on.",
+    "postgres.admin": "A libpq connection string. If empty, PGHOST, PGUSER and so on are used.",
     "postgres.connector": "How Kafka Connect reaches the database, taken from the connector.",
     "outbox.owner": "The table's current owner. A role listed here is trusted: its triggers may run with the "
     "rights of postgres.admin.",
@@ -67,8 +67,8 @@ _COMMENTS: Final = {
     "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
     "record": "The format of the records that consumers receive today. apply refuses to change it.",
     "kafka.aggregates": "The existing topics that hold events.",
-    "connect.preserve": "Properties that apply leaves alone: unset ones, references, and values that "
-    "may be secrets. Move a property that is no secret to config, with its value.",
+    "connect.preserve": "Properties that apply does not change: unset ones, references, and values that "
+    "may be secrets. If a property is not a secret, move it to config with its value.",
     "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
     "watch.heartbeat_interval": "How often outboxctl watch advances an idle slot; off: never.",
 }
@@ -158,7 +158,7 @@ def server_access(
         client["bootstrap.servers"] = bootstrap
     elif is_guessed and _sends_secret(given):
         raise UsageError(
-            "has a login for Kafka but no address, and a guessed host gets no password",
+            "has Kafka credentials but no address, and passwords are never sent to a guessed host",
             where=str(properties),
             remedy="add bootstrap.servers, or set OUTBOX_KAFKA_BOOTSTRAP",
         )

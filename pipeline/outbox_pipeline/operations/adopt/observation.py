@@ -93,12 +93,12 @@ class Observer:
         ours = [found for found, config in configs.items() if _reads_postgres(config)]
         there = ", ".join(ours) or "there is none"
         if name is None and len(ours) != 1:
-            raise UsageError(f"{self.command} works on one connector", remedy=f"give --connector ({there})")
+            raise UsageError(f"{self.command} works on one connector", remedy=f"pass --connector ({there})")
         name = name or ours[0]
         if name not in ours:
             problem = "is not Debezium's connector for PostgreSQL" if name in configs else "does not exist"
             raise UsageError(
-                f"connector {name} {problem}", remedy=f"give one that reads PostgreSQL ({there})"
+                f"connector {name} {problem}", remedy=f"specify one that reads PostgreSQL ({there})"
             )
         return self._observe_connector(
             _without_wrong_guess(access), name, configs[name], slot, one_server=True
@@ -197,7 +197,9 @@ class Observer:
         connector = survey.with_defaults(name, stored, {"slot.name": slot} if slot else {})
         if not connector.view.get("slot.name"):
             problem = "slot.name is a reference that only Kafka Connect can resolve"
-            raise UsageError(problem, where=f"connector {name}", remedy="give it with --connector and --slot")
+            raise UsageError(
+                problem, where=f"connector {name}", remedy="specify it with --connector and --slot"
+            )
         login = self._find_login(connector, access, one_server)
         if login.doubt is not None and self.command not in _WORK_ON_ANY_SERVER:
             raise login.doubt
@@ -255,7 +257,7 @@ class Observer:
 
     def _observe_slot(self, slot: str) -> Definition:
         if self.command not in POSSIBLE[Capture.UNKNOWN]:
-            raise UsageError(f"{self.command} needs more than --slot", remedy="give --connector and --url")
+            raise UsageError(f"{self.command} needs more than --slot", remedy="pass --connector and --url")
         admin = logins.from_environment(self.environ, self.definition).value
         server, database = _locate(admin, slot)
         return replace(
@@ -306,8 +308,8 @@ def _why_not_own(chosen: source_login.ChosenLogin) -> str:
     if not errors:
         return "only Kafka Connect can resolve its login"
     if isinstance(errors[0], UnknownServer):
-        return "its own login may lead to another server from here"
-    return f"its own login does not work from here ({errors[0].problem})"
+        return "its own login may reach a different server from this machine"
+    return f"its own login does not work from this machine ({errors[0].problem})"
 
 
 def _reads_postgres(config: Mapping[str, str]) -> bool:
@@ -333,12 +335,12 @@ def _result(answer: Future[Definition]) -> Definition:
         raise
     except TimeoutError:
         problem = f"its servers did not answer within {time_limits.FLEET_LOOKUP:g} s"
-        raise Unreachable(problem, remedy="look at it alone, with --connector") from None
+        raise Unreachable(problem, remedy="inspect it separately with --connector") from None
     except psycopg.Error as error:
         raise postgres.failure(error) from error
     except Exception as error:
         problem = f"it cannot be read: {type(error).__name__}: {error}"
-        raise Failed(problem, remedy="look at it alone, with --connector and --debug") from error
+        raise Failed(problem, remedy="inspect it separately with --connector and --debug") from error
 
 
 def _find_unread_slots(connectors: Sequence[Definition]) -> list[Definition]:

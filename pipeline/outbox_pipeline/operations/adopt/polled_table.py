@@ -48,11 +48,11 @@ _REQUIRED: Final = {
 }
 _COMMENTS: Final = {
     "pipeline": f"Written by outboxctl adopt. Next: {GUIDE}.",
-    "postgres.connector": "The relay needs only the database. The rest is for outboxctl switch --to cdc: how "
-    "Kafka Connect would reach it.",
+    "postgres.connector": "The relay needs only the database name. The other settings tell Kafka Connect "
+    "how to connect after outboxctl switch --to cdc.",
     "outbox.rows": ROWS_COMMENT,
     "outbox.columns": "Guessed by name. aggregate_id becomes the record's key, payload its value.",
-    "kafka.topic": "Must name the topics that the poller writes to.",
+    "kafka.topic": "Must match the topics that the poller writes to.",
 }
 
 
@@ -140,7 +140,7 @@ def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
         )
     ]
     if not topics:
-        cause = f"no topic is named like {template}, so consumers would not get the events"
+        cause = f"no topic matches {template}, so consumers would not receive the events"
         step = NextStep("set kafka.topic to the name of the poller's topics")
         unsafe.append(Finding("no_such_topic", Severity.WARNING, cause, step))
     named = f"column {outbox.column('aggregate_type')}" if template == ANY_TOPIC else ", ".join(topics)

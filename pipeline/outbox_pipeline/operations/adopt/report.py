@@ -122,7 +122,7 @@ def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator
                 f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}; with a "
                 "definition file, even status may run that code with your rights",
                 NextStep(
-                    "review it and make a superuser its owner, or adopt and operate with its owner's login"
+                    "review the code and make a superuser its owner, or run outboxctl as its current owner"
                 ),
                 kind=FindingKind.EXPOSES,
             )

@@ -62,5 +62,5 @@ def _only_consumer() -> str:
         return consumers[0]
     raise UsageError(
         f'OUTBOX["CONSUMERS"] lists {", ".join(consumers) or "no consumer"}',
-        remedy=f"name the one to run: manage.py consume {next(iter(consumers), 'MODULE:APP')}",
+        remedy=f"specify the consumer to run: manage.py consume {next(iter(consumers), 'MODULE:APP')}",
     )
