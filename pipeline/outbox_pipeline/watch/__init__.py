@@ -7,5 +7,5 @@
     rules/    -> Finding     one function per fault, with the declaration of its verdict
     Assessor  -> Verdict     the finding that explains the others; its `step` goes from sample to verdict
 
-The steps from a sample to its verdict use no clock and no I/O, so every verdict has a unit test.
+The code that turns a sample into a verdict uses no clock and no I/O, so every verdict has a unit test.
 """

@@ -53,7 +53,7 @@ class Assessment:
 
     @property
     def nothing_seen(self) -> bool:
-        """Whether servers were asked, and each of them has failed to answer or has refused us."""
+        """Whether at least one server was queried, and all of them were unreachable or denied access."""
         sample = self.facts.sample
         answers = (sample.postgres, sample.connect, sample.kafka, sample.destination)
         asked = [answer for answer in answers if answer is not None]
@@ -62,10 +62,11 @@ class Assessment:
 
 @dataclass(slots=True)
 class Assessor:
-    """Assesses the samples of one slot, each in the light of those before it.
+    """Assesses successive samples of one slot, taking the earlier samples into account.
 
-    `note_gaps` adds the open gaps to the facts. `GapMemory.record_gaps`, which is passed for it, also stores
-    new gaps in PostgreSQL or in files, and may ask Kafka. Apart from that, a step uses no clock and no I/O.
+    `note_gaps` adds the open gaps to the facts. The usual implementation, `GapMemory.record_gaps`, also
+    stores new gaps in PostgreSQL or in files, and may query Kafka. Apart from that, `step` uses no clock and
+    no I/O.
     """
 
     thresholds: Thresholds
@@ -75,10 +76,10 @@ class Assessor:
     _previous: Verdict | None = field(default=None, init=False)
 
     def step(self, sample: Sample) -> Assessment:
-        """Remember the sample, derive the facts, note the gaps and choose the verdict.
+        """Add the sample to the history, derive the facts, record any gaps, and choose the verdict.
 
-        This replaces `self.history`. If a server has failed to answer only this once, the previous verdict
-        is kept if it was more severe.
+        This replaces `self.history`. If a server has missed only this one sample, a more severe previous
+        verdict is kept.
         """
         past = remember(self.history, sample)
         facts = self.note_gaps(facts_of(past, sample, self.thresholds))
@@ -95,9 +96,10 @@ class Assessor:
 
 
 def _unless_unseen(verdict: Verdict, previous: Verdict | None, facts: Facts) -> Verdict:
-    """Keep a worse `previous` verdict if a server has missed this one sample: its fault may only be unseen.
+    """Keep a more severe `previous` verdict if a server has missed only this sample.
 
-    If it misses the next sample too, it counts as unreachable, and that is a finding.
+    The earlier problem may still exist. If the server also misses the next sample, it is reported as
+    unreachable.
     """
     missed_once = any(facts.unreachable(server.source) is None for server in verdict.unreachable)
     if missed_once and previous is not None and rank(previous.severity) > rank(verdict.severity):
@@ -112,7 +114,7 @@ def _setup_of(facts: Facts) -> Setup:
         return Setup.OTHER_DATABASE
     if relay.relayed(facts):
         return Setup.RELAY
-    # The others are this pipeline's own slots, for another number of shards than the definition has.
+    # The "others" are this pipeline's slots, created for a different shard count than the definition's.
     return Setup.OTHER_SHARDS if slot.others_are_live(facts) else Setup.OUTBOX
 
 
@@ -134,12 +136,12 @@ def findings_of(facts: Facts) -> list[Finding]:
 
 
 def comparing(findings: Iterable[Finding]) -> bool:
-    """Return whether none of the findings keeps events from being delivered and compared."""
+    """Return False if any finding prevents events from being delivered or verified."""
     return not any(Effect.UNVERIFIED in declared()[finding.code].effect for finding in findings)
 
 
 def verdict_of(facts: Facts) -> Verdict:
-    """Run the rules, and return the most severe finding as the verdict, with the other faults beside it."""
+    """Run the rules, and return a verdict built from the most severe finding, with the others attached."""
     findings = findings_of(facts)
     unreachable = facts.sample.unreachable
     if relay.relayed(facts):
@@ -149,13 +151,13 @@ def verdict_of(facts: Facts) -> Verdict:
         findings.append(_in_order(facts))
 
     present_state = None
-    # A table's writes may be failing unseen, so that precaution is not introduced by an ok.
+    # With `database_problem`, writes to a table may already be failing, so no "ok" state is shown first.
     if findings[0].is_precaution and findings[0].code != "database_problem":
         present_state = next(finding for finding in findings if not finding.is_precaution)
         details = (Detail(RIGHT_NOW, present_state.summary), *findings[0].details)
         findings[0] = replace(findings[0], details=details)
 
-    # `address` names the pipeline in each command, and replaces the commands that cannot run for it.
+    # `address` adds the pipeline's options to each command, and replaces commands that do not apply to it.
     first, *others = (
         replace(finding, next_step=facts.names.target.address(_with_prerequisite(finding.next_step, facts)))
         for finding in _without_repeated_details(findings)
@@ -181,7 +183,7 @@ def verdict_of(facts: Facts) -> Verdict:
 
 
 def _with_prerequisite(step: NextStep, facts: Facts) -> NextStep:
-    """Add what has to be done before a step: naming a standby's primary, or preparing a recovery."""
+    """Add a step's prerequisites, such as connecting to the primary or preparing for a recovery."""
     if facts.on_standby:
         step = for_standby(step)
 
@@ -192,7 +194,7 @@ def _with_prerequisite(step: NextStep, facts: Facts) -> NextStep:
 
 
 def _without_repeated_details(findings: list[Finding]) -> Iterator[Finding]:
-    """Leave each detail, such as the time left, to the first finding that has it."""
+    """Yield the findings, keeping each detail (such as the time left) only where it first appears."""
     shown: set[Detail] = set()
     for finding in findings:
         new = tuple(detail for detail in finding.details if detail not in shown)
@@ -222,7 +224,7 @@ def _in_order(facts: Facts) -> Finding:
 
 
 def _warnings(facts: Facts) -> Iterator[str]:
-    """Yield the notes that bear on any verdict, such as a failover or a doubt about its figures."""
+    """Yield the notes that are shown with every verdict, such as a recent failover."""
     sample = facts.sample
     yield from facts.notes
     if facts.postgres is not None and facts.postgres.lock_holder is not None:
@@ -245,7 +247,7 @@ def _warnings(facts: Facts) -> Iterator[str]:
 
 
 def _blind_spots(facts: Facts) -> Iterator[str]:
-    """Yield the notes that bear only on a verdict without a fault, because a loss could go unseen."""
+    """Yield notes about ways in which a loss could go unnoticed. They are shown only if nothing is wrong."""
     for check in (connector.unknown_holder, connector.tolerated_errors, arrivals.unknown_topics):
         if note := check(facts):
             yield note
@@ -257,7 +259,7 @@ def _blind_spots(facts: Facts) -> Iterator[str]:
 
 
 def _notes(facts: Facts) -> Iterator[str]:
-    """Yield the notes about the set-up, which are left to `doctor` and JSON."""
+    """Yield notes about the setup, which are shown only by `doctor` and in the JSON output."""
     sample = facts.sample
     if facts.connect is not None and not facts.connect.offset_known:
         has_failed = connector.task_failed(facts) is not None
@@ -283,10 +285,11 @@ def _notes(facts: Facts) -> Iterator[str]:
 
 
 def without_connect(of_slot: Assessment, outage: UnreachableSource, *, is_its_slot: bool) -> Assessment:
-    """Make the assessment of a slot the answer about a connector whose configuration cannot be read.
+    """Turn a slot's assessment into one for a connector whose configuration cannot be read.
 
-    The verdict is `connect_unreachable`, with the slot's figures, and critical if the slot's own verdict is.
-    `is_its_slot` says that the answer is about this very slot, for example because the user has named it.
+    The verdict is `connect_unreachable`, with the slot's measurements. It is critical if the slot's verdict
+    is critical. `is_its_slot` is True if the slot is known to be the right one, for example because the user
+    specified it.
     """
     facts, verdict = of_slot.facts, of_slot.verdict
     state = "is still in use" if facts.slot and facts.slot.active else "has no reader"
@@ -332,7 +335,7 @@ def combine(answers: Sequence[Assessment]) -> Assessment:
     verdicts = tuple(answer.verdict for answer in answers)
     first, *others = chain.from_iterable(answer.verdict.all_findings for answer in ranked)
 
-    # Each fault is reported once, in the words of its most urgent finding.
+    # Report each problem once, using the message of its most urgent finding.
     by_code = {first.code: _with_shard_numbers(first, verdicts)}
     for finding in sorted(others, key=_urgency):
         if finding.severity is not Severity.OK and finding.code not in by_code:
@@ -366,7 +369,7 @@ def _urgency(finding: Finding) -> tuple[int, bool, int]:
 
 
 def _with_shard_numbers(finding: Finding, verdicts: Sequence[Verdict]) -> Finding:
-    """Begin the cause with the shards that have this finding, unless all of them do."""
+    """Prefix the cause with the numbers of the affected shards, unless all shards are affected."""
     numbers = []
     for shard_number, verdict in enumerate(verdicts, 1):
         if any(other.code == finding.code for other in verdict.all_findings):
@@ -380,16 +383,16 @@ def _with_shard_numbers(finding: Finding, verdicts: Sequence[Verdict]) -> Findin
 
 @dataclass(frozen=True, slots=True)
 class Remarks:
-    """What a person is shown beside a verdict. JSON and metrics list every finding."""
+    """The additional findings displayed with a verdict. The JSON output and metrics list all findings."""
 
     same_cause: str  # the headlines of the findings that the verdict explains; empty if there are none
     findings: tuple[Finding, ...]  # the other faults
-    unreachable: tuple[UnreachableSource, ...]  # the servers that did not answer, unless a finding says so
+    unreachable: tuple[UnreachableSource, ...]  # unreachable servers that no finding mentions
 
 
 def remarks(verdict: Verdict) -> Remarks:
-    """Fold the findings that have the same cause as the verdict into one line."""
-    # A server that refuses our login is running, so it neither explains an outage nor is explained by one.
+    """Return a verdict's remarks, collapsing the findings that share its cause into one line."""
+    # A server that rejects our credentials is running, so it is neither a cause nor an effect of an outage.
     refused = {f"{server.source}_unreachable" for server in verdict.unreachable if server.refused}
     explained = frozenset() if verdict.key in refused else declared()[verdict.key].explains - refused
 
@@ -431,14 +434,15 @@ class WatchCounts:
 class AssessmentLog:
     """Holds the latest assessment, the recent verdict changes and the activity counters.
 
-    Only one thread may call `step`. Any thread may read: each attribute is replaced, never changed.
+    Only one thread may call `step`. Any thread may read the attributes, because they are replaced rather than
+    mutated.
     """
 
     def __init__(self, assess: Callable[[], Assessment], clock: Callable[[], float] = time.monotonic) -> None:
         self._assess, self._clock = assess, clock
         self.answer: Assessment | None = None
         self.changes: tuple[VerdictChange, ...] = ()  # of verdict or severity, oldest first
-        self.counts = WatchCounts()  # only those of samples; the live watch adds the others to a copy
+        self.counts = WatchCounts()  # sample counters only; `RunningWatch.counts` adds the rest
         self._answered_at = float("-inf")
 
     def step(self) -> Assessment:
@@ -454,7 +458,7 @@ class AssessmentLog:
 
         seconds = self._answered_at - began
         self.counts = replace(counts, samples=counts.samples + 1, sample_seconds=seconds)
-        self.answer = answer  # last, so that a reader who sees it also sees its age and its change
+        self.answer = answer  # set last, so that other threads never see it before its age and change
         return answer
 
     def age(self) -> float:

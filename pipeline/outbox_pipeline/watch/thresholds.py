@@ -25,14 +25,15 @@ class Thresholds:
     stuck: float = 90.0
     # How much longer than usual a heartbeat may take, because watch.heartbeat_interval is longer.
     heartbeat_pause: float = 0.0
-    # A silent client counts as frozen after this time, or after half of wal_sender_timeout if that is longer.
+    # A silent client is considered frozen after this time, or after half of wal_sender_timeout if that is
+    # longer.
     frozen: float = 30.0
     # An idle server writes this much WAL by itself; a slot that is no further behind has caught up.
     quiet_bytes: int = 16 * MIB
     pinned: float = PINNED_SECONDS
     pinned_bytes: int = 64 * MIB
     idle: float = 300.0
-    # With an older proof of delivery the verdict is `verifying`.
+    # If the last completed comparison is older than this, the verdict is `verifying`.
     comparison_current: float = 10.0
     reconciliation_stale: float = 300.0
     catalog_xmin_warn: int = 50_000_000
@@ -58,7 +59,7 @@ class Thresholds:
 
 
 def thresholds_of(watch: WatchSection, interval_seconds: float = 0.0) -> Thresholds:
-    """Return the thresholds for the definition's `watch` section and the interval between two looks."""
+    """Return the thresholds for the definition's `watch` section and the sampling interval."""
     default = Thresholds()
     heartbeat_seconds = watch.heartbeat_interval.total_seconds() if watch.heartbeat_interval else 0.0
     return Thresholds(

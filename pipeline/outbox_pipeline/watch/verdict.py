@@ -28,8 +28,9 @@ class SecondsLeft:
     """A forecast of the time until the slot is invalidated or the disk is full.
 
     `earliest` is the worst case and `expected` the likely case, based on `history_seconds` of history. Either
-    is None if no end is in sight, for example because no WAL is being written. With `used_seconds`,
-    `expected` rests on only that much of the newest history, and the rest was searched for busier periods.
+    is None if no end is in sight, for example because no WAL is being written. If `used_seconds` is set,
+    `expected` is based on only that much recent history. The older history is then used only to find busier
+    periods for `earliest`.
     """
 
     end: End
@@ -46,7 +47,7 @@ class SecondsLeft:
 
     @property
     def is_premature(self) -> bool:
-        """Whether seconds of history are extrapolated to a day or more, which is not shown to a person."""
+        """Whether under a minute of history is extrapolated to a day or more. Such a forecast is hidden."""
         if self.by_timeout or self.history_seconds >= BRIEF_SECONDS:
             return False
         return self.soonest is None or self.soonest >= 86_400
@@ -80,7 +81,7 @@ class Verdict:
     details: tuple[Detail, ...] = ()
     is_precaution: bool = False
     present_state: Finding | None = None  # of a precaution: what the verdict would be without precautions
-    caveats: tuple[str, ...] = ()  # those of the notes that bear on this verdict, and are shown with it
+    caveats: tuple[str, ...] = ()  # the notes that are relevant to this verdict and are shown with it
 
     @property
     def finding(self) -> Finding:

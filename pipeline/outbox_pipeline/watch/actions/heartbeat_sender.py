@@ -25,7 +25,7 @@ from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import lsn, slots
 
-APPLICATION_NAME = slots.HEARTBEAT_SENDER  # in pg_stat_activity, where others find heartbeat senders
+APPLICATION_NAME = slots.HEARTBEAT_SENDER  # identifies heartbeat senders in pg_stat_activity
 FIRST_PAUSE_SECONDS = 0.5
 LONGEST_PAUSE_SECONDS = 30.0
 
@@ -47,7 +47,10 @@ def total(shards: Sequence[HeartbeatCounts]) -> HeartbeatCounts:
 
 
 def send_once(shard: Definition, *, only_ours: bool) -> HeartbeatCounts:
-    """Send a heartbeat. Raises Refused if it could block the connector, Failed if it cannot be written."""
+    """Send one heartbeat.
+
+    Raises Refused if the heartbeat could block the connector, and Failed if it cannot be written.
+    """
     with postgres.connect_as_admin(shard, APPLICATION_NAME) as conn:
         with closing(heartbeats.HeartbeatCheck(shard)) as check:
             reason = check.why_not(only_ours=only_ours)
@@ -99,7 +102,7 @@ def run(
 ) -> None:
     """Send a heartbeat every `interval_seconds` until `stopped()` is true, reconnecting as needed.
 
-    `connect` opens an autocommit connection. While `why_not` gives a reason, heartbeats are skipped and the
+    `connect` opens an autocommit connection. While `why_not` returns a reason, heartbeats are skipped and the
     connection is closed. `sleep` should return early when a stop is requested.
     """
     conn: psycopg.Connection[Any] | None = None

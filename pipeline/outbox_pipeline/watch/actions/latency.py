@@ -15,7 +15,7 @@ from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.servers.kafka import PerCluster
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 
-MAX_IN_FLIGHT = 32  # remember at most this many heartbeats in flight; older ones count as lost
+MAX_IN_FLIGHT = 32  # remember at most this many heartbeats in flight; older ones are treated as lost
 READ_SECONDS = 0.2
 PAUSE_SECONDS = 5.0  # before Kafka is tried again
 
@@ -111,7 +111,7 @@ class _TickReader:
                 one.topic not in found for one in probes
             ):
                 found, looked_at = reader.follow(_topics_of(probes)), time.monotonic()
-            with suppress(AccessDenied):  # to one of the topics; the others are still read
+            with suppress(AccessDenied):  # if one topic is forbidden, keep reading the others
                 for record, probe in product(reader.read(READ_SECONDS), probes):
                     if record.topic == probe.topic:
                         probe.note_arrival(record.value)

@@ -1,4 +1,4 @@
-"""Restart failed tasks for `watch --restart-failed`, with growing pauses and a limited number of attempts.
+"""Restart failed tasks for `watch --restart-failed`, with backoff and a limited number of attempts.
 
 Each attempt first checks that a restart is safe.
 """
@@ -18,7 +18,7 @@ from outbox_pipeline.watch.rules.task_failures import is_too_large
 
 FIRST_PAUSE_SECONDS = 10.0  # Connect itself needs some seconds to start a task
 LONGEST_PAUSE_SECONDS = 300.0
-ATTEMPTS = 6  # in a row, in about five minutes; after that a person has to act
+ATTEMPTS = 6  # consecutive attempts, over about five minutes; after that, an operator must step in
 STEADY_SECONDS = 600.0  # a task that has run for this long has recovered
 
 

@@ -4,8 +4,8 @@ Positions can stay unchanged while records are arriving: a connector confirms no
 transaction, and Connect stores offsets only once a minute by default. In that case, progress is measured by
 comparing the number of inserted rows with the number of records in Kafka.
 
-A point's `expected` is the running total of the changes that should have a record, and its `produced` is the
-sum of the end offsets of the publisher's topics.
+`Point.expected` is the running total of changes that should produce a record. `Point.produced` is the sum of
+the end offsets of the publisher's topics.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.thresholds import Thresholds
 
 ROW_BYTES = 16 * 1024  # the most WAL that one row and its index entries are assumed to take
-SHARE = 10.0  # a backlog that is gone in a tenth of the time left is not a danger
+SHARE = 10.0  # a backlog is harmless if it clears within a tenth of the time left
 
 
 def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: float | None) -> float | None:
     """Estimate the seconds until the connector has read up to the end of the WAL.
 
-    `undelivered` is in bytes, `drain_rate` and `wal_rate` in bytes per second. An unknown `wal_rate` counts
-    as 0. Returns None if another value is unknown or the backlog is not shrinking.
+    `undelivered` is in bytes, `drain_rate` and `wal_rate` in bytes per second. An unknown `wal_rate` is
+    treated as 0. Returns None if another value is unknown or the backlog is not shrinking.
     """
     if undelivered is None or drain_rate is None:
         return None
@@ -34,7 +34,7 @@ def by_positions(undelivered: int | None, drain_rate: float | None, wal_rate: fl
 
 
 def share_left_behind(points: Sequence[Point], sent: int | None, thresholds: Thresholds) -> float | None:
-    """Return the share of new WAL by which a steadily too slow connector falls behind; otherwise None.
+    """Return the fraction of new WAL that a persistently slow connector fails to consume, or None.
 
     Only samples in which the slot has just advanced are compared, because the backlog of any connector grows
     between two offset flushes. At each of the last two such samples, the connector must have been more than
@@ -90,10 +90,10 @@ def by_rows(
 
 
 def rows_in_delivery(points: Sequence[Point], stopped_at: float, thresholds: Thresholds) -> int:
-    """Return how many rows had no record yet at `stopped_at`, when the slot's confirmed position last moved.
+    """Return how many rows were undelivered at `stopped_at`, when the slot last advanced.
 
-    If they are one transaction, the slot cannot move again until the offset flush after their last record.
-    Once that flush is overdue, they no longer explain why the slot stands, and the result is 0.
+    If these rows belong to one transaction, the slot cannot advance again until the offset flush that follows
+    their last record. Once that flush is overdue, the rows no longer explain the stall, and the result is 0.
     """
     counts = [
         (p.at, p.expected, p.produced) for p in points if p.expected is not None and p.produced is not None
@@ -113,8 +113,8 @@ def rows_in_delivery(points: Sequence[Point], stopped_at: float, thresholds: Thr
 
 
 def _rows_without_record(counts: Sequence[tuple[int, int]]) -> int:
-    """Return the backlog at the last of these counts, which are pairs of inserted rows and records."""
-    # The two counters have different origins, so their least difference stands for no backlog.
+    """Return the latest backlog, given a series of (inserted rows, records) counts."""
+    # The counters start at different values, so their smallest difference is taken as a backlog of zero.
     differences = [expected - produced for expected, produced in counts]
     return differences[-1] - min(differences)
 

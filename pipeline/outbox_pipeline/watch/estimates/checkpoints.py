@@ -20,7 +20,7 @@ from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.sources.sample import ServerSample
 
 MAX_FOLLOWED = 50  # after this many checkpoints, the wait for one more makes no difference
-# A checkpoint counts as paced by the WAL if this share of its WAL allowance was written while it ran.
+# A checkpoint is treated as WAL-driven if this fraction of its WAL allowance was written while it ran.
 NEARLY = 0.8
 DISTANCE_ERROR = 0.02  # the share by which the WAL between two checkpoints may differ from the forecast
 ROUNDING_BYTES = 32 * 1024 * 1024  # PostgreSQL counts that WAL in whole segments, usually of 16 MB

@@ -37,7 +37,7 @@ from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import End, SecondsLeft, UnreachableSource
 
 RATE_SECONDS = 30.0  # rates are taken over the last half minute, or less if the history is shorter
-# Samples further apart than this do not confirm each other: an outage is reported at once.
+# If the previous sample is older than this, one failed sample is enough to report an outage.
 SECOND_LOOK_SECONDS = 60.0
 NOW_SECONDS = 10.0  # window for the instantaneous rate
 
@@ -91,7 +91,7 @@ class Facts:
     unconfirmed: int | None  # bytes of WAL since the slot's confirmed position
     undelivered: int | None  # WAL that neither the slot nor Connect's stored offset has passed
     wal_rate: float | None  # bytes of WAL written per second
-    wal_rates: Rates  # the same over the longer times on which the forecasts rest
+    wal_rates: Rates  # WAL rates over the longer periods that the forecasts use
     drain_rate: float | None  # bytes of WAL the consumer confirms per second
     insert_rate: float | None  # rows inserted into the outbox per second; without an outbox, rows changed
     confirmed_still: float  # observed seconds since the confirmed position last advanced
@@ -100,7 +100,7 @@ class Facts:
     decoded_since: int | None  # transactions that the slot's decoder has seen since it last advanced
     heartbeat_sender_seconds: float  # for how long a heartbeat sender has been seen
     session_seconds: float  # how long the present consumer has been seen on the slot
-    offset_still: float | None  # since the stored offset last moved; None unless it did after the slot
+    offset_still: float | None  # since the stored offset moved; None unless it moved after the slot did
     groups: tuple[GroupFacts, ...]
     eta: float | None  # seconds until the consumer has caught up; None: it is not seen to catch up
     falls_behind: bool  # the slot advances, but for minutes more slowly than WAL is written
@@ -109,7 +109,7 @@ class Facts:
     pin: OpenTransaction | None  # the server's oldest writer, if it may be old enough to blame; see `pin_of`
     other: Slot | None  # a slot that is not ours, keeps much more WAL than ours and does not advance
     reserve: tuple[SecondsLeft, ...]  # how long slot and disk would last if consumption stopped now
-    arrivals: Arrivals  # each table's statistics beside the growth of its topics
+    arrivals: Arrivals  # each table's statistics compared with the growth of its topics
 
     @property
     def names(self) -> WatchedNames:
@@ -138,7 +138,7 @@ class Facts:
 
     @property
     def rate_seconds(self) -> float:
-        """The time over which `wal_rate`, `drain_rate` and `insert_rate` were measured; 0 if none was."""
+        """The period over which `wal_rate`, `drain_rate` and `insert_rate` were measured, or 0."""
         change = _change(self.points, lambda point: point.wal, RATE_SECONDS)
         return 0.0 if change is None else change[1]
 
@@ -149,7 +149,7 @@ class Facts:
 
     @property
     def records_arrive(self) -> bool:
-        """Whether the connector's own topics have grown so recently that the slot need not show it yet."""
+        """Whether the connector's topics grew within the last `thresholds.stuck` seconds."""
         if self.names.shard is not None:  # the records may be those of another shard
             return False
 
@@ -159,7 +159,7 @@ class Facts:
 
     @property
     def unacknowledged_seconds(self) -> float:
-        """For how long the connector has confirmed nothing, although events or heartbeats were waiting."""
+        """How long the connector has confirmed nothing while events or heartbeats were waiting."""
         without_heartbeat = min(self.confirmed_still, self.heartbeat_sender_seconds)
         waited = max(without_heartbeat - self.thresholds.heartbeat_pause, self.waiting.seconds)
         # Only the time of the present session counts, but the server's flush lag may show a longer wait.
@@ -170,8 +170,8 @@ class Facts:
     def has_piled_up(self, position: int) -> bool:
         """Return whether `thresholds.quiet_bytes` or more of WAL lie beyond the LSN `position`.
 
-        This must hold in every sample of the last `report_delay`, so that the WAL could be read and its rows
-        could appear in the statistics.
+        This must be true for every sample in the last `report_delay` seconds. That gives the connector time
+        to read the WAL, and the rows time to appear in the statistics.
         """
         lately = self.sample.at - report_delay(self.thresholds)
         ends = [point.wal for point in self.points if point.at >= lately and point.wal is not None]
@@ -188,23 +188,24 @@ class Facts:
 
     @property
     def read_elsewhere(self) -> bool:
-        """Whether the server is a standby, and whoever delivers the events reads another server."""
+        """Whether this server is a standby, and the publisher reads from a different server."""
         if not self.on_standby:
             return False
-        if self.slot is None:  # the server of a connector of tables is known to be the one that it reads
+        if self.slot is None:  # without an outbox, this server is known to be the connector's source
             return self.names.capture is not Capture.TABLES
         return self.is_copy
 
     @property
     def destination(self) -> DestinationSample:
-        """The sample of the relay's destination; empty if it has no source or did not answer."""
+        """The sample of the relay's destination; empty if it is not sampled or did not respond."""
         answer = self.sample.destination
         return answer if isinstance(answer, DestinationSample) else DestinationSample()
 
     def missing_table_topics(self, *, only_with_rows: bool = False) -> list[str]:
-        """Return the sorted names of the topics that a connector of ordinary tables needs and Kafka lacks.
+        """Return the sorted names of the missing topics that a connector without an outbox needs.
 
-        A topic is left out unless its name is certain. With `only_with_rows`, empty tables do not count.
+        Topics are omitted if their names cannot be determined. With `only_with_rows`, empty tables are
+        ignored.
         """
         if self.connect is None or self.kafka is None or self.postgres is None:
             return []
@@ -222,11 +223,11 @@ class Facts:
         return sorted(needed - self.kafka.totals().keys())
 
     def unreachable(self, source: str) -> UnreachableSource | None:
-        """Return the reason why the server `source` counts as unreachable, or None if it does not.
+        """Return why the server `source` is considered unreachable, or None if it is not.
 
-        A single sample can fail just because a broker is busy or the Connect workers are rebalancing. So a
-        server normally counts as unreachable only after two failed samples in a row. One failure is enough if
-        the server rejected the request, or if no other sample was taken shortly before.
+        A single sample can fail just because a broker is busy or the Connect workers are rebalancing. A
+        server is therefore normally considered unreachable only after two failed samples in a row. One
+        failure is enough if the server rejected the request, or if no other sample was taken shortly before.
         """
         unreachable = next((u for u in self.sample.unreachable if u.source == source), None)
         if unreachable is None or unreachable.refused or not self.sample_past:
@@ -316,7 +317,7 @@ def _eta_by_rows(
     confirmed_still: float,
     thresholds: Thresholds,
 ) -> float | None:
-    """Estimate from the counts of rows and records when the connector will have caught up."""
+    """Use row and record counts to estimate the seconds until the connector has caught up."""
     in_delivery = catch_up.rows_in_delivery(points, points[-1].at - confirmed_still, thresholds)
     produced_rate = rate(points, lambda p: p.produced)
     fresh = confirmed_still < thresholds.stuck or in_delivery > 0
@@ -331,7 +332,7 @@ def _waiting(
     flush_lag: float | None,
     thresholds: Thresholds,
 ) -> WaitingRows:
-    """Estimate the rows that have waited for the connector since the slot or its stored offset last moved.
+    """Estimate the rows that became pending since the slot or the stored offset last advanced.
 
     `still_from` is the point since which the slot has not moved. If it is None, the count is unknown.
     """
@@ -350,7 +351,7 @@ def _has_heartbeat_sender(point: Point) -> bool | None:
 def _other_slot(
     sample: Sample, points: Sequence[Point], ours: Slot | None, thresholds: Thresholds
 ) -> Slot | None:
-    """Return the result of `other_slot`. The slots of this pipeline's shards do not count as other slots."""
+    """Call `other_slot`, ignoring the slots of this pipeline's other shards."""
     postgres, names = sample.postgres, sample.names
     if not isinstance(postgres, PostgresSample):
         return None
@@ -379,7 +380,10 @@ def retained_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | 
 
 
 def unconfirmed_bytes(postgres: PostgresSample | None, slot: Slot | None) -> int | None:
-    """Return how many bytes of WAL the connector has not confirmed. None for a lost slot and a copy."""
+    """Return how many bytes of WAL the connector has not confirmed.
+
+    Returns None for a lost slot, and for a standby's copy of a slot.
+    """
     if postgres is None or slot is None or slot.confirmed_lsn is None or slot.lost:
         return None
     if postgres.is_copy(slot):
@@ -424,7 +428,8 @@ def lasted(points: Sequence[Point], holds: Callable[[Point], bool | None]) -> fl
 def _offset_moved_at(points: Sequence[Point], still_from: Point | None) -> float | None:
     """Return the time of the last sample in which the stored offset moved while the slot stood still.
 
-    The slot has stood still since `still_from`. The result is None if the offset was not seen to move since.
+    `still_from` is the sample in which the slot last advanced. Returns None if no later sample shows a new
+    offset.
     """
     if still_from is None:
         return None
@@ -448,7 +453,7 @@ def unchanged_since(points: Sequence[Point], value: Callable[[Point], int | floa
 
 
 def unchanged_seconds(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> float:
-    """Return the age of `unchanged_since`, or 0 without it."""
+    """Return the seconds since a measurement last changed, or 0 if the newest sample lacks it."""
     since = unchanged_since(points, value)
     return points[-1].at - since.at if since else 0.0
 
@@ -478,7 +483,7 @@ def rate(
 def _change(
     points: Sequence[Point], value: Callable[[Point], int | None], seconds: float
 ) -> tuple[int, float] | None:
-    """Return the change of `value` over about the last `seconds`, and the seconds that it really covers."""
+    """Return the change of `value` over about the last `seconds`, and the actual time span."""
     known = [(point.at, amount) for point in points if (amount := value(point)) is not None]
     if len(known) < 2 or known[-1][0] != points[-1].at:
         return None
@@ -495,8 +500,9 @@ def _will_be_gone(
 ) -> bool:
     """Return whether the backlog will be cleared long before the slot is lost or the disk is full.
 
-    `eta` is the seconds until the connector has caught up. The result is False if that is not known, or if
-    nobody reads the slot. Otherwise it is True if `left` shows no end, or if no WAL is being written now.
+    `eta` is the number of seconds until the connector has caught up. The result is False if `eta` is unknown
+    or the slot is inactive. Otherwise, it is always True if `left` forecasts no limit or if no WAL is
+    currently being written.
     """
     if slot is None or not slot.active:
         return False
@@ -538,7 +544,7 @@ def _group(
         earlier = point.groups[group.name]
         return earlier.committed == present.committed and earlier.lag > 0
 
-    age = _lag_seconds(group.name, points, present)  # from sums, in which a busy partition hides a quiet one
+    age = _lag_seconds(group.name, points, present)  # based on totals, so it can miss a quiet partition
     if unassigned and not present.lag:
         age = None
     return GroupFacts(
@@ -555,13 +561,14 @@ def _group(
 def _stall(
     name: str, partition: tuple[str, int], unread: Unread, points: Sequence[Point]
 ) -> StuckPartition | None:
-    """Return for how long the group `name` has been at the same unread record of a partition.
+    """Return how long the group `name` has been stuck at the same unread record of a partition.
 
-    The result is None unless the two newest of `points` both show it there. Runs from cron are far apart.
-    For a short backlog, the time since the group was last seen at another offset therefore counts too, but
-    not the time before the record was written.
+    Returns None unless the two newest `points` both show the group at that offset. Samples can be far apart,
+    for example when `status` runs from cron. For a small backlog, the stall is therefore measured from the
+    last sample that showed a different offset, or from the record's timestamp if that is later.
 
-    A point keeps the offsets of only WAITING_KEPT partitions of a group, so the others never have a stall.
+    Each point stores offsets for at most WAITING_KEPT partitions per group. Stalls in other partitions are
+    not detected.
     """
     key, present = "{}/{}".format(*partition), points[-1]
     at_this_offset = list(

@@ -48,8 +48,8 @@ SIMILAR = 1.25  # the last half hour and the same time yesterday may differ by t
 BYTES_MARGIN = 0.96
 TIME_MARGIN = 0.75
 DISK_MARGIN = 0.85  # for files that no query shows, and tables that grow unevenly
-MOST_DATA_PER_WAL_BYTE = 4.0  # more is a temporary file or a copy, which does not go on with the WAL
-HORIZON_DAYS = 400  # nothing that is further away is reported
+MOST_DATA_PER_WAL_BYTE = 4.0  # faster growth comes from a temporary file or a copy, and will not last
+HORIZON_DAYS = 400  # forecasts beyond this are not reported
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +103,9 @@ def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
 
 
 def _over_longer_time(buckets: Sequence[Bucket], sampled_seconds: float) -> tuple[float, float] | None:
-    """Return the WAL rate and the seconds of the newest buckets, if they far exceed `sampled_seconds`.
+    """Return (WAL rate, seconds) for the newest buckets, if they cover far more than `sampled_seconds`.
 
-    Runs from cron take samples that are seconds apart, and a burst in those seconds is not the current rate.
+    A run from cron takes its samples only seconds apart. A burst during those seconds would distort the rate.
     """
     written = seconds = 0.0
     for bucket in reversed(buckets):
@@ -313,8 +313,9 @@ def _invalidation(
 
     The slot exceeds the limit after `safe_bytes` more of WAL. PostgreSQL invalidates it when the next
     checkpoint ends. Until the samples show how long checkpoints take, a checkpoint is assumed to end as soon
-    as it has started. Manual CHECKPOINT commands and server restarts are not taken into account.
-    A standby does it at a restartpoint, whose time depends on the primary, so `earliest` waits for none.
+    as it has started. Manual CHECKPOINT commands and server restarts are not taken into account. A standby
+    invalidates slots at a restartpoint, and the timing of restartpoints depends on the primary. On a standby,
+    `earliest` therefore includes no such delay.
     """
     pattern, follows_pattern = _pattern(rates, server.clock, float(safe_bytes))
     duration = checkpoints.observed_duration(points, server)
@@ -342,7 +343,7 @@ def _invalidation(
 
 
 def _used_seconds(rates: Rates) -> float | None:
-    """Return how much of the history `_pattern` takes its model from; None if that may be all of it."""
+    """Return how many seconds of history `_pattern` uses, or None if it may use the whole history."""
     if rates.whole_day:
         return None
     return len(rates.lately) * COARSE_SECONDS if _bursts(rates) else rates.rate_seconds
@@ -364,9 +365,9 @@ def _idle_timeout(server: ServerSample, slot: Slot, rates: Rates) -> SecondsLeft
 def wal_room(points: Sequence[Point], postgres: PostgresSample, free_bytes: int) -> float:
     """Return how many more bytes of WAL can be written until the disk is full.
 
-    The tables grow meanwhile, by as much for each byte of WAL as they did in `points`. New WAL is first
-    written over the files that are no longer needed, which gives the tables no room. WAL takes its room in
-    whole segments, so the last part of the disk is of no use.
+    Tables are assumed to keep growing in proportion to the WAL, at the ratio observed in `points`. New WAL
+    first reuses recycled segments, but tables cannot use that space. One segment is subtracted from the free
+    space, because WAL is allocated in whole segments.
     """
     wal_dir_bytes = postgres.server.wal_dir_bytes or 0
     recyclable = max(0, wal_dir_bytes - postgres.needed_wal_bytes)
@@ -376,11 +377,11 @@ def wal_room(points: Sequence[Point], postgres: PostgresSample, free_bytes: int)
 
 
 def _data_per_wal_byte(points: Sequence[Point]) -> float:
-    """Return by how many bytes the data on the disk has grown for each byte of WAL; 0 if that is unknown."""
+    """Return how much the data on disk has grown per byte of WAL, or 0 if that is unknown."""
     known = [(p.wal, p.data_bytes) for p in points if p.wal is not None and p.data_bytes is not None]
     if len(known) < 2:
         return 0.0
-    # From the least data, not the first: a table that was dropped does not hide that the others grow.
+    # Measure from the smallest size, so that a dropped table does not mask the growth of the others.
     wal_before, data_before = min(known, key=lambda sizes: sizes[1])
     wal_now, data_now = known[-1]
     if wal_now <= wal_before:

@@ -25,7 +25,7 @@ SNAPSHOT_SECONDS = 20.0  # after this time, PostgreSQL has logged an open transa
 STANDS_SECONDS = 30.0  # restart_lsn can stall for this long, even if it usually advances more often
 FIRST_STEP_SECONDS = 90.0  # used until an advance is observed: Connect stores offsets every minute by default
 PART = 3.0  # never wait for longer than a third of the time left
-STEPS = 1.25  # restart_lsn counts as stuck after this multiple of its usual interval between advances
+STEPS = 1.25  # restart_lsn is considered stuck after this multiple of its usual interval between advances
 
 
 def nearest(ends: Sequence[SecondsLeft]) -> SecondsLeft | None:
@@ -45,8 +45,9 @@ def oldest_writer(postgres: PostgresSample) -> OpenTransaction | None:
 def restart_age(points: Sequence[Point], slot: Slot, retained: int, wal_rate: float | None) -> float:
     """Estimate how many seconds ago the WAL at the slot's restart_lsn was written.
 
-    If a sample is older than that WAL, the result is a lower bound. Otherwise it is extrapolated from
-    `retained` (bytes) and `wal_rate` (bytes per second), if that gives more than the samples show.
+    If the history goes back that far, the result is a lower bound taken from the samples. Otherwise the age
+    is also extrapolated from `retained` (bytes) and `wal_rate` (bytes per second), and the larger value is
+    returned.
     """
     restart, now = slot.restart_lsn, points[-1].at
     if restart is None:
@@ -87,8 +88,9 @@ def pin_of(
     in bytes. `wal_rate` is in bytes per second. `ends` are the slot's forecasts: if little time is left, a
     younger transaction is reported.
 
-    It is the server's oldest writer, in any database, and need not have kept much WAL yet. If the role cannot
-    see its age, it is returned however young it is, unless little time is left.
+    The candidate is the oldest writing transaction in any database, even if it has not held back much WAL
+    yet. If the role cannot see the transaction's age, it is returned regardless of its age, unless little
+    time is left.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
@@ -97,7 +99,7 @@ def pin_of(
     least_seconds = young_limit(nearest(ends), thresholds)
     wal_age = restart_age(points, slot, retained, wal_rate)
     if least_seconds >= thresholds.pinned:
-        wal_age = max(wal_age, thresholds.pinned)  # not urgent, so the rule goes by retained bytes instead
+        wal_age = max(wal_age, thresholds.pinned)  # not urgent, so the rule uses retained bytes instead
     seconds = wal_age if writer.seconds is None else min(wal_age, writer.seconds)
     return writer if seconds >= least_seconds else None
 
@@ -116,8 +118,8 @@ def stalled_limit(points: Sequence[Point], stalled: float, left: SecondsLeft | N
     restart_lsn advances in steps. Normally the limit is somewhat longer than the usual time between
     two steps.
 
-    The limit is lower if the slot will soon be lost: it never exceeds half of the sum of `stalled`, the
-    seconds for which restart_lsn has stood still, and `left`, the estimated time until the slot is lost.
+    The limit is lower if the slot will soon be lost. It never exceeds half of `stalled + left`, where
+    `stalled` is the duration of the stall so far and `left` is the estimated time until the slot is lost.
     """
     step = usual_step(points)
     earliest = left.earliest if left else None
@@ -177,7 +179,7 @@ def left_of(
 
 
 def left_while_behind(ends: Sequence[SecondsLeft], share: float | None) -> SecondsLeft | None:
-    """Return the time left for a slot that advances, but keeps `share` of the WAL that is written."""
+    """Return the time left for a slow slot, which falls behind by the fraction `share` of all new WAL."""
     end = nearest(ends)
     if end is None or share is None:
         return None
@@ -188,10 +190,10 @@ def left_while_behind(ends: Sequence[SecondsLeft], share: float | None) -> Secon
 def other_slot(
     points: Sequence[Point], postgres: PostgresSample, ours: Slot | None, thresholds: Thresholds
 ) -> Slot | None:
-    """Find another slot that is stalled and retains much WAL.
+    """Find another slot that is stalled and retains a lot of WAL.
 
-    It retains much more than this pipeline's slot. Failing that, it is inactive and retains at least
-    `thresholds.other_slot_bytes`, on a server that sets no limit.
+    A slot qualifies if it retains much more WAL than this pipeline's slot. If the server has no WAL limit, an
+    inactive slot that retains at least `thresholds.other_slot_bytes` also qualifies.
     """
     retaining = [slot for slot in postgres.slots if slot.restart_lsn is not None and not slot.lost]
     others = [slot for slot in retaining if ours is None or slot.name != ours.name]
@@ -211,8 +213,8 @@ def _is_stalled_far_behind(
 ) -> bool:
     """Return whether the oldest of the other slots is stalled and retains much more WAL than ours.
 
-    With a similar amount, both slots are held back by the same cause, such as an open transaction. The slot
-    is stalled if it is inactive, or has been seen at its position for STANDS_SECONDS.
+    If both slots retain a similar amount, they are held back by the same cause, such as an open transaction.
+    A slot is stalled if it is inactive or has not advanced for STANDS_SECONDS.
     """
     if oldest.restart_lsn is None or postgres.is_copy(oldest):
         return False

@@ -1,9 +1,11 @@
-"""Tell for how long the reader of a slot has sent no status update to PostgreSQL. Performs no I/O.
+"""Measure the time since a slot's reader last sent PostgreSQL a status update. Performs no I/O.
 
-The only trace of an update is `reply_time` in pg_stat_replication, which the reader sets by its own clock.
-That clock may be wrong in any way. In pgjdbc up to 42.7.7, and so in Debezium up to 3.5, it stands in 1999
-and runs at a thousandth of the real speed (pgjdbc pull request 3906). So silence is measured by how long the
-samples show the same value, and the value is read as a time only for the part that no sample covers.
+The only evidence of an update is `reply_time` in pg_stat_replication, which comes from the reader's clock.
+That clock is unreliable. In pgjdbc up to 42.7.7 (Debezium up to 3.5), it reports a date in 1999 and runs at a
+thousandth of the real speed (pgjdbc pull request 3906).
+
+The silence is therefore measured as the time for which the samples show the same `reply_time`. The value is
+interpreted as a timestamp only for the period that no sample covers.
 """
 
 from __future__ import annotations
@@ -20,19 +22,19 @@ TIMEOUT_MARGIN_SECONDS = 10.0  # the server may end a silent session this long a
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """The seconds since the last status update, from two sources."""
+    """The seconds since the last status update, measured in two ways."""
 
     observed: float = 0.0  # between the first and the last sample that show this update
     dated: float = 0.0  # by the reader's clock; 0 if that clock is known to be wrong
 
     @property
     def seconds(self) -> float:
-        """The silence. The reader's clock counts only after an update that was due has not come."""
+        """The best estimate. The reader's clock is used only once an expected update has been missed."""
         return max(self.observed, self.dated) if self.observed >= UPDATE_SECONDS else self.observed
 
 
 def silence_of(points: Sequence[Point], server: ServerSample) -> Silence:
-    """Return for how long the slot's reader has sent no status update; zero if none is known.
+    """Return the time since the slot's reader last sent a status update, or zero if that is unknown.
 
     `server` belongs to the same sample as the last of `points`.
     """
@@ -40,8 +42,8 @@ def silence_of(points: Sequence[Point], server: ServerSample) -> Silence:
     if present.reply_at is None:
         return Silence()
 
-    # Go back to the last sample that shows another update. The silence cannot be older than that sample,
-    # than the server's start, or than wal_sender_timeout allows.
+    # Find the last sample that shows a different update. The silence cannot have started before that sample
+    # or before the server started, and cannot last longer than wal_sender_timeout.
     observed = 0.0
     longest_possible = server.clock - server.started_at
     for point in reversed(points):

@@ -1,10 +1,10 @@
-"""Estimate from the tables' statistics whether rows wait for the connector, and for how long. No I/O.
+"""Use table statistics to estimate how many rows are waiting for the connector, and for how long.
 
-The statistics come late: by up to a second, or ten if the session has gone idle (pgstat.c). So a row may be
-counted after it was delivered.
+Statistics lag by up to a second, or up to ten seconds if the session has gone idle (pgstat.c). A row may
+therefore be counted after it was delivered. This module performs no I/O.
 
-A point's `expected` is the running total of the changes that should have a record, and its `produced` is the
-sum of the end offsets of the publisher's topics.
+`Point.expected` is the running total of changes that should produce a record. `Point.produced` is the sum of
+the end offsets of the publisher's topics.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ LONGEST_DELAY_SECONDS = 12.0
 
 @dataclass(frozen=True, slots=True)
 class WaitingRows:
-    """The changes since the connector's last progress that should have a record, and have none yet."""
+    """The changes that were committed since the connector last made progress and are not in Kafka yet."""
 
     count: int | None = None  # None: not known yet
     seconds: float = 0.0  # since the first of them was seen
-    flush_lag: float = 0.0  # the server's, if it tells how long rows have waited before the first sample
+    flush_lag: float = 0.0  # the server's flush lag, if it shows a wait from before the first sample
     written: int = 0  # all such changes, including those whose records have arrived
 
 
 def report_delay(thresholds: Thresholds) -> float:
-    """Return the seconds that are allowed for a committed row to appear in the statistics."""
+    """Return how many seconds to allow for a committed row to appear in the statistics."""
     return min(LONGEST_DELAY_SECONDS, thresholds.stuck / 4)
 
 
@@ -43,11 +43,11 @@ def waiting_rows(
     *,
     in_flight: bool,
 ) -> WaitingRows:
-    """Count the rows since `progress_at`, the time of the sample in which slot or stored offset last moved.
+    """Count the rows written since `progress_at`, when the slot or the stored offset last advanced.
 
-    `flush_lag` is None if the slot was seen to move. Records that have arrived since then are subtracted,
-    unless a comparison by ids has found events `in_flight`. The count of the result is None if the samples
-    do not tell it yet.
+    `flush_lag` is None if the samples show that the slot advanced. Records that have arrived since
+    `progress_at` are subtracted, unless the reconciliation has found undelivered events (`in_flight`). The
+    result's `count` is None if there are not enough samples yet.
     """
     present = points[-1]
     delay = report_delay(thresholds)
@@ -56,8 +56,8 @@ def waiting_rows(
     if not in_flight and present.produced is not None:
         produced_at_start = next((point.produced for point in counted if point.produced is not None), None)
 
-    # Rows that were counted soon after the progress may have been delivered by it, so counting starts later.
-    # That is not needed if the flush lag shows that the progress was well before `progress_at`.
+    # Rows counted just after `progress_at` may already have been delivered, so start counting a little later.
+    # This is unnecessary if the flush lag shows that the last progress was well before `progress_at`.
     if flush_lag is None or flush_lag - (present.at - progress_at) < max(delay, USUAL_DELAY_SECONDS):
         counted = [point for point in counted if point.at >= progress_at + USUAL_DELAY_SECONDS]
         unsettled = sum(point.at <= progress_at + delay for point in counted)

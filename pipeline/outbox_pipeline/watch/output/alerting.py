@@ -20,7 +20,7 @@ def rules(definition: Definition, file: str = OWN) -> str:
 
 
 def dashboard() -> str:
-    """Return the Grafana dashboard as JSON. It serves every pipeline: Grafana offers them in a menu."""
+    """Return the Grafana dashboard as JSON. It has a menu for choosing the pipeline."""
     return resources.files(__package__).joinpath("dashboard.json").read_text("utf-8")
 
 
@@ -42,7 +42,7 @@ def verdicts_of(alert: str) -> list[str]:
 
 def _matcher(alert: str) -> str:
     keys = verdicts_of(alert)
-    # By exclusion, so that installed rules also cover the verdicts of later versions.
+    # Match by exclusion, so that installed rules also cover verdicts added in later versions.
     if alert == DEFAULT_ALERT:
         return f'key!~"{"|".join(key for key in declared() if key not in keys)}"'
     return f'key="{keys[0]}"' if len(keys) == 1 else f'key=~"{"|".join(keys)}"'

@@ -1,11 +1,12 @@
-# Alert rules for pipeline $pipeline, on the metrics of `outboxctl watch --serve` and `outboxctl relay --listen`.
-# A relay needs no watch. Each alert has a unit test and a runbook (outboxctl runbook ALERT). The verdict names the
-# cause, so there is one alert per cause.
+# Alert rules for pipeline $pipeline, on the metrics of `outboxctl watch --serve` and `outboxctl relay
+# --listen`. A relay does not need a watch. Each alert has a unit test and a runbook (outboxctl runbook
+# ALERT). The verdict identifies the cause, so each cause fires one alert.
 groups:
   - name: outbox-$pipeline
     rules:
-      # The definition does not say who publishes. This series is 1 from the first scrape of a relay until a watch
-      # reports that the connector publishes. It repeats its own last value, so a dead relay is never forgotten.
+      # The definition file does not specify the publisher. This series is 1 from the first scrape of a relay
+      # until a watch reports that the connector publishes. It carries its last value forward, so a dead relay
+      # is still detected.
       - record: pipeline:outbox_relay:expected
         expr: group by (pipeline) (outbox_relay_healthy{pipeline="$pipeline"}) or max by (pipeline) (outbox_relay_publishes{pipeline="$pipeline"}) == 0 or last_over_time(pipeline:outbox_relay:expected{pipeline="$pipeline"}[15d])
 
@@ -195,9 +196,10 @@ groups:
           summary: "a process of consumer {{ $$labels.consumer }} is stalled or cannot reach its servers"
           runbook: outboxctl runbook OutboxConsumerUnhealthy
 
-      # The alerts on these series use the last value of 15 days, Prometheus's default retention, so they go on
-      # while the consumer is down. The series have no instance label, so a 0 from a new process ends an alert.
-      # The pipeline label keeps the rule files of several pipelines from writing the same series.
+      # The alerts on these series use the last value within 15 days (Prometheus's default retention), so they
+      # keep firing while the consumer is down. The series have no instance label, so a 0 from a new process
+      # clears an alert. The pipeline label prevents the rule files of different pipelines from writing the
+      # same series.
       - record: consumer:outbox_consumer_dead_letters:max
         expr: max by (consumer) (outbox_consumer_dead_letters)
         labels: {pipeline: "$pipeline"}
@@ -261,7 +263,8 @@ groups:
           summary: "the watch of pipeline {{ $$labels.pipeline }} has been unable to query {{ $$labels.source }} for 15 minutes"
           runbook: outboxctl runbook OutboxWatchBlind
 
-      # With a relay the watch is optional, so it is missed only for a day after its last scrape.
+      # With a relay, the watch is optional, so its absence is reported only for one day after its last
+      # scrape.
       - alert: OutboxWatchGone
         expr: (absent(outbox_severity{pipeline="$pipeline"}) unless (pipeline:outbox_relay:expected{pipeline="$pipeline"} == 1 unless on (pipeline) last_over_time(outbox_severity{pipeline="$pipeline"}[1d]))) or (time() - outbox_last_sample_timestamp_seconds{pipeline="$pipeline"} > 120)
         for: 3m

@@ -142,7 +142,7 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
 
 
 def _publisher(facts: Facts) -> str | None:
-    """Return "relay" or "connector"; None if neither this sample nor an earlier one tells which."""
+    """Return "relay" or "connector", or None if no sample so far shows which of them publishes."""
     if facts.postgres is None and all(point.relayed is None for point in facts.sample_past):
         return None
     return "relay" if relayed(facts) else "connector"
@@ -164,7 +164,7 @@ def _relay(facts: Facts) -> dict[str, Any] | None:
 
 
 def _destination(facts: Facts, name: str) -> dict[str, Any] | None:
-    """Describe the destination `name`; None if it is not this pipeline's, or nothing is known about it."""
+    """Describe the destination `name`. Return None if the pipeline does not use it, or there is no data."""
     if name != facts.names.destination.name or not facts.destination.document:
         return None
     relay = facts.postgres.relay if facts.postgres else None

@@ -1,7 +1,7 @@
-"""Lay out a finding as text: its cause in one sentence, then labelled figures, then the step.
+"""Format a finding as text: a one-sentence cause, then labelled measurements, then the next step.
 
-`status`, `doctor`, the terminal view and the log all use this layout. The functions escape foreign text.
-Their `width` is in columns; with None, no line is wrapped.
+`status`, `doctor`, the terminal view and the log all use this layout. The functions escape untrusted text.
+`width` is in columns, and None disables wrapping.
 """
 
 from __future__ import annotations
@@ -17,27 +17,28 @@ from outbox_pipeline.watch.rules.figures import WAL_LABELS
 from outbox_pipeline.watch.verdict import Verdict
 
 LABEL_COLUMNS = 13  # with the colon and a space
-LINES_BEFORE_STEP = 7  # below a cause of two lines, the step then begins within the first ten
+LINES_BEFORE_STEP = 7  # with a two-line cause, the next step then starts within the first ten lines
 INDENT = " " * LABEL_COLUMNS
 
 
 def title(finding: Finding) -> str:
-    """Return the words with which the first line of a finding begins."""
+    """Return the prefix of a finding's first line: its severity and its code."""
     return f"{finding.severity}: {finding.code}"
 
 
 def finding_lines(finding: Finding, width: int | None) -> list[str]:
-    """Return the lines of a finding, from its title to its step."""
+    """Format a complete finding, from its title to its next step."""
     kind = f" ({finding.kind.replace('_', ' ')})" if finding.kind is not None else ""
     headline = wrapped(f"{title(finding)}{kind}: {excerpt(finding.summary)}", width, INDENT)
     return [*headline, *body_lines(finding, width)]
 
 
 def body_lines(finding: Finding, width: int | None) -> list[str]:
-    """Return the lines below the cause of a finding: its figures, its explanation and its step.
+    """Format the body of a finding: its measurements, its explanation and its next step.
 
-    If these are unusually long, such as a server's error message, the last of them follow the step. For a
-    failed task, the figures about the WAL always follow it, because they do not help with the repair.
+    If the details are unusually long, such as a server's error message, the last ones are moved below the
+    next step. For a failed task, the WAL measurements always come last, because they do not help with the
+    repair.
     """
     rows, last_rows = finding.labelled(), []
     if finding.code == "task_failed":
@@ -45,7 +46,7 @@ def body_lines(finding: Finding, width: int | None) -> list[str]:
         rows = [row for row in rows if row.label not in WAL_LABELS]
 
     step = finding.next_step.labelled()
-    starts = [index for index, row in enumerate(rows) if row.label]  # a row without one continues another
+    starts = [index for index, row in enumerate(rows) if row.label]  # unlabelled rows are continuations
 
     place = len(rows)
     while starts and len(labelled_lines(rows[:place], width)) > LINES_BEFORE_STEP:
@@ -54,7 +55,7 @@ def body_lines(finding: Finding, width: int | None) -> list[str]:
 
 
 def remark_lines(verdict: Verdict, width: int | None) -> list[str]:
-    """Return the lines below a verdict's step: its runbook, the other faults and the notes that matter."""
+    """Format the lines that follow a verdict: its runbook, the other findings and the relevant notes."""
     return labelled_lines(_remarks(verdict), width)
 
 
@@ -75,11 +76,11 @@ def _remarks(verdict: Verdict) -> Iterator[tuple[str, str]]:
 
 
 def labelled_lines(rows: Iterable[tuple[str, str]], width: int | None) -> list[str]:
-    """Align pairs of a label and a text at their colons."""
+    """Format (label, text) pairs as lines, with the colons aligned."""
     lines = []
     for label, text in rows:
         margin = f"{label}: ".rjust(LABEL_COLUMNS) if label else INDENT
-        if label == "run":  # whole and in one line, so that it can be copied
+        if label == "run":  # never shortened or wrapped, so that it can be copied
             lines.append(margin + escaped(text))
         else:
             lines += wrapped(margin + excerpt(text), width, INDENT)

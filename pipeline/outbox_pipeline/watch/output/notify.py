@@ -111,12 +111,12 @@ def document(notice: Notice, status: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def text(notice: Notice, pipeline: str) -> str:
-    """Format a notification as text: a line for the verdict, and then its figures and its next step."""
+    """Format a notification as text: the verdict, followed by its measurements and its next step."""
     verdict = notice.now
     again = "still " if notice.repeated else ""
     first = f"[{verdict.severity.value}] pipeline {pipeline}: {again}{verdict.key}: "
     first += excerpt(verdict.finding.summary)
-    # A chat has no columns in which the labels could be aligned.
+    # Chat messages have no fixed-width columns, so the labels are not aligned.
     body = [line.lstrip() for line in layout.body_lines(verdict.finding, None)]
     return "\n".join((first, *body))
 
@@ -138,7 +138,7 @@ def run_command(command: str, content: Mapping[str, Any]) -> None:
         try:
             _, stderr = process.communicate(json.dumps(content, default=str).encode(), COMMAND_SECONDS)
         except subprocess.TimeoutExpired as error:
-            with suppress(ProcessLookupError):  # it has just ended
+            with suppress(ProcessLookupError):  # it has just exited
                 os.killpg(process.pid, signal.SIGKILL)
             problem = f"the command did not end within {COMMAND_SECONDS:g} s"
             raise Failed(problem, where="--on-change") from error

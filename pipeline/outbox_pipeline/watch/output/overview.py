@@ -18,7 +18,7 @@ HEADER = ("PIPELINE", "SEVERITY", "VERDICT", "WAL KEPT", "TIME LEFT", "CAUSE")
 
 
 def row(answer: Assessment) -> tuple[str, ...]:
-    """Return the columns in HEADER."""
+    """Return a pipeline's table row, with one value for each column in HEADER."""
     verdict, retained, left = answer.verdict, answer.facts.retained, _seconds_left(answer)
     return (
         answer.facts.names.pipeline,
@@ -31,7 +31,7 @@ def row(answer: Assessment) -> tuple[str, ...]:
 
 
 def _seconds_left(answer: Assessment) -> float:
-    """Return the earliest forecast of a lost slot or a full disk, in seconds; infinity without one."""
+    """Return the worst-case seconds until the slot is lost or the disk is full, or infinity if unknown."""
     left = answer.facts.left
     if left is None or left.earliest is None or left.is_premature:
         return math.inf

@@ -1,4 +1,4 @@
-// Keeps the page up to date, and says so when it cannot.
+// Refreshes the page periodically, and shows a notice if a refresh fails.
 const main = document.querySelector("main");
 const pause = main.dataset.seconds * 1000;
 

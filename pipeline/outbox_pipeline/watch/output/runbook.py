@@ -1,4 +1,4 @@
-"""The runbooks of verdicts and alerts: one Markdown file each, in the folder `runbooks`."""
+"""Load the runbooks for verdicts and alerts, which are Markdown files in the `runbooks` folder."""
 
 from __future__ import annotations
 

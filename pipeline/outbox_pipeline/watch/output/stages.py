@@ -161,7 +161,7 @@ def _narrow(stages: list[Stage], place: int, label: str, width: int) -> Iterator
 
 
 def _sources(facts: Facts) -> list[Stage]:
-    """Return the stages before the topics: the table or the database, and what publishes its changes."""
+    """Return the stages that precede the topics: the table or database, and its publisher."""
     if facts.names.capture is Capture.OUTBOX:
         return [_table(facts), *_publishers(facts)]
     rate = figures.insert_rate(facts, "changes")
@@ -194,9 +194,9 @@ def _table(facts: Facts) -> Stage:
 
 
 def _publishers(facts: Facts) -> list[Stage]:
-    """Return the relay and its destination, or else the slot and the connector.
+    """Return the publisher's stages: either the relay and its destination, or the slot and the connector.
 
-    A relay that does not publish is still shown, before the slot, while it has workers or dead letters.
+    If the connector publishes, the relay is still shown above the slot while it has workers or dead letters.
     """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):
@@ -231,7 +231,7 @@ def _destination(facts: Facts) -> Iterator[Stage]:
 def _absent(depth: int, kind: str, name: str, sample: object) -> Stage:
     """Return the stage of an object that was not found.
 
-    It is "missing" if its server gave a `sample`, and "not seen" if the server was unreachable or not asked.
+    The state is "missing" if the server was sampled, and "not seen" if it was unreachable or was not queried.
     """
     if isinstance(sample, UnreachableSource) or sample is None:
         return Stage(depth, kind, name, "not seen", "", None)
@@ -326,7 +326,7 @@ def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
     state = f"{group.group.state.lower()}, {count(group.group.members, 'member')}"
     age = f", oldest {duration(group.lag_seconds)}" if lag and group.lag_seconds is not None else ""
 
-    # The rules see only this group, so that the severity is its own.
+    # Run the rules on this group alone, so that other groups do not affect its severity.
     names = replace(facts.names, groups=(group.group.name,))
     alone = replace(facts, groups=(group,), sample=replace(facts.sample, names=names))
     finding = records_expired(alone) or group_stopped(alone) or group_lagging(alone)

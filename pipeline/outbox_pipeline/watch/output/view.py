@@ -126,14 +126,14 @@ def _change(change: VerdictChange) -> Text:
 
 
 def log_lines(change: VerdictChange) -> list[str]:
-    """Format a verdict change for the log: a line with its time and cause, then its figures and its step."""
+    """Format a verdict change for the log: its time and cause, followed by the details and next step."""
     at = datetime.fromtimestamp(change.at).astimezone().isoformat(timespec="seconds")
     finding = change.verdict.finding
     return [f"{at} {finding.severity} {finding.code}: {finding.summary}", *layout.body_lines(finding, None)]
 
 
 def status_line(answer: Assessment) -> str:
-    """Format the current status as a log line. Unless all is well, the cause precedes the figures."""
+    """Format the current status as a log line, including the cause if there is a problem."""
     facts = answer.facts
     at = datetime.fromtimestamp(facts.sample.at).astimezone().isoformat(timespec="seconds")
     parts = [f"{size(facts.unconfirmed)} unconfirmed"] if facts.unconfirmed is not None else []

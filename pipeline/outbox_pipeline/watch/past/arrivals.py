@@ -3,17 +3,17 @@
 The watch reads PostgreSQL's statistics and the topics' end offsets in every sample. If the counters of a
 table rise, the connector reads past that point in the WAL, and the table's topics do not grow, then changes
 were lost, whatever the cause. This module collects those observations and performs no I/O; `rules.arrivals`
-reports them. The comparison is used where rows cannot be looked up on Kafka by their ids: for a connector of
-ordinary tables, and for an outbox whose rows are not kept or not ordered.
+reports them. The comparison is used where rows cannot be looked up in Kafka by id. This applies to connectors
+that capture ordinary tables, and to outboxes whose rows are not kept or not ordered.
 
 There are two checks. The first waits for any record at all after rows were committed; rows in that state are
 called *awaited*. The second keeps running totals of rows and records, the *tally* (see `past.tally`), and so
 notices a partial loss while the topic keeps growing.
 
-PostgreSQL's statistics mislead in two ways (pgstat_relation.c, pgstat.c). Most counters include rows that
-were rolled back; see `committed_rows`. And a session updates the counters late: up to ten seconds after it
-has gone idle, or at the end of its next transaction if it has begun one. PostgreSQL 14 always waits for the
-next transaction. A record can therefore be on Kafka long before its row is counted, and
+PostgreSQL's statistics are inexact in two ways (pgstat_relation.c, pgstat.c). First, most counters include
+rows that were rolled back; see `committed_rows`. Second, a session updates the counters late: up to ten
+seconds after it goes idle, or at the end of its next transaction if it has started one. PostgreSQL 14 always
+waits for the next transaction. A record can therefore be in Kafka long before its row is counted.
 `TableArrivals.ahead` is the number of such records.
 """
 
@@ -101,9 +101,9 @@ class _Topics:
 def compared(before: Arrivals, sample: Sample) -> Arrivals:
     """Return the state `before`, updated with the row counters and end offsets of a new sample.
 
-    The state is unchanged if a server that the comparison needs did not answer. The comparison starts over on
-    another PostgreSQL server or timeline. The result is empty for an outbox that needs no such comparison, or
-    allows none; see `_listing`.
+    The state is unchanged if a required server did not respond. The comparison starts over if the PostgreSQL
+    server or its timeline has changed. The result is empty for an outbox if the comparison is unnecessary or
+    impossible; see `_listing`.
     """
     postgres = sample.postgres
     if not isinstance(postgres, PostgresSample):
@@ -193,7 +193,7 @@ def _renamed(before: Arrivals, listing: TableListing) -> Iterator[AskedTable]:
     """Yield the tables that the connector's include list no longer matches after a rename or a move.
 
     Records are still expected for such a table until the include or exclude list is changed, or another table
-    takes the former name. Debezium goes on using the former topic until its task restarts (measured on
+    takes the former name. Debezium continues to use the former topic until its task restarts (measured on
     3.7.1.Final).
     """
     if before.lists != listing.lists:
@@ -213,8 +213,8 @@ def _topics(
 ) -> _Topics | None:
     """Return the size of each topic according to Kafka, or according to Connect if no broker is configured.
 
-    Returns None if a server that is needed did not answer, or if the outbox's topics cannot be distinguished
-    from the other topics of the cluster.
+    Returns None if a required server did not respond, or if the outbox's topics cannot be distinguished from
+    the other topics of the cluster.
     """
     kafka, connect = sample.kafka, sample.connect
     wanted = {topic for table in asked for topic in table.topics}
@@ -259,11 +259,11 @@ def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics 
 def _counted(
     entry: TableArrivals, before: Arrivals, postgres: PostgresSample, topics: _Topics, at: float
 ) -> TableArrivals:
-    """Return `entry` with the rows and records added that are new in the sample taken at time `at`.
+    """Update `entry` with the new rows and records in the sample taken at time `at`.
 
-    Rows without a record become awaited once late statistics can no longer explain the difference. Any new
-    record in the table's topics ends the wait for all earlier rows. After that, only the tally can show that
-    some of those rows got no record.
+    Rows without a record are marked as awaited once delayed statistics can no longer explain the difference.
+    Any new record in the table's topics clears that mark for all earlier rows. After that, only the tally can
+    show that some of those rows produced no record.
     """
     table = entry.table
     records = 0
@@ -310,7 +310,7 @@ def _counted(
 def _followed(
     entry: TableArrivals, before: Arrivals, sample: Sample, postgres: PostgresSample, listing: TableListing
 ) -> TableArrivals:
-    """Return `entry` with the connector's progress towards the awaited rows, in `sent_at` and `passed`."""
+    """Update `sent_at` and `passed`, which track how far the connector has read towards the awaited rows."""
     slot = postgres.slot(sample.names.slot)
     # The table may have been given another name or a row filter since it was listed.
     if not entry.awaited_at or entry.passed or slot is None or listing.read_at_wal < entry.awaited_wal:
@@ -333,12 +333,12 @@ def _followed(
 
 
 def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: int) -> TableArrivals:
-    """Return `entry` with a loss noted if the tally has too few records for rows that the slot has passed.
+    """Mark a loss in `entry` if the slot has passed more rows than there are records in the tally.
 
     `passed_wal` is a WAL position that the slot had confirmed before the topics were read. `at` is the time
-    of this sample, and `wal_position` the end of the WAL at that time. A shortfall that is new in this sample
-    is judged only when the slot has reached `wal_position`, since the records may still be on their way. A
-    shortfall counts if it is at least LOST_ROWS rows and a tenth of all rows in the tally (see `past.tally`).
+    of this sample, and `wal_position` the end of the WAL at that time. A new shortfall is evaluated only
+    after the slot has reached `wal_position`, because the records may still be in flight. A shortfall is a
+    loss if it is at least LOST_ROWS rows and at least a tenth of the rows in the tally (see `past.tally`).
     """
     tally = entry.tally
     if entry.unknown or not tally.rows:
@@ -363,15 +363,15 @@ def _with_new_tally(entry: TableArrivals, at: float) -> TableArrivals:
 
 
 def scope_of(entry: TableArrivals, milliseconds: int) -> ScopePart:
-    """Return the part of `write-off --scope` for a table's rows that were counted up to an epoch time."""
+    """Return the `write-off --scope` entry for a table's rows up to the epoch time `milliseconds`."""
     return ScopePart.of(LossKind.TABLE, milliseconds, entry.table.name)
 
 
 def written_off(arrivals: Arrivals, parts: Iterable[ScopePart]) -> Arrivals:
     """Return `arrivals` without the lost rows that an operator has accepted with `outboxctl write-off`.
 
-    `parts` are the scopes of the write-offs, each of which names a table and a time. A table's loss is still
-    reported if more rows were counted after that time.
+    `parts` are the scopes of the write-offs, each of which identifies a table and a time. A table's loss is
+    still reported if more rows were counted after that time.
     """
     accepted = [part for part in parts if part.kind is LossKind.TABLE]
 
@@ -398,7 +398,7 @@ def _without_awaited_rows(entry: TableArrivals) -> TableArrivals:
 
 
 def shared_topics(arrivals: Arrivals) -> set[str]:
-    """Return the topics to which several tables are routed. Their growth proves nothing about one table."""
+    """Return the topics shared by several tables. Their growth cannot be attributed to a single table."""
     users = Counter(topic for entry in arrivals.tables for topic in entry.table.topics)
     return {topic for topic, tables in users.items() if tables > 1}
 

@@ -1,7 +1,7 @@
 """Count the committed changes that should have produced a record. No I/O.
 
-Every rule takes that number from here, so that none of them waits for a change which the connector was told
-to leave out. `sources.asked_tables` reads from the configuration which changes those are.
+All rules use this count, so that no rule waits for a change that the connector is configured to exclude.
+`sources.asked_tables` determines the excluded changes from the connector's configuration.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from outbox_pipeline.watch.sources.sample import PostgresSample, TableStatistics
 
 @dataclass(frozen=True, slots=True)
 class ExpectedChanges:
-    """A running total of the changes that Kafka should have been given, and the statistics counted last."""
+    """A running total of the changes that should be in Kafka, with the latest table statistics."""
 
     total: int = 0
     counts: Mapping[int, TableStatistics] = field(default_factory=dict)
 
 
 def add_changes(before: ExpectedChanges, postgres: PostgresSample) -> ExpectedChanges:
-    """Add the changes since the previous sample. A table counts from the first sample that has it."""
+    """Add the changes since the previous sample. A new table is counted from its first sample onwards."""
     total, counts = before.total, {}
     for oid, operations in _expected_operations(postgres).items():
         counts[oid] = postgres.counts[oid]
@@ -33,7 +33,7 @@ def add_changes(before: ExpectedChanges, postgres: PostgresSample) -> ExpectedCh
 
 
 def _expected_operations(postgres: PostgresSample) -> dict[int, str]:
-    """Return, by the oid of each table, the operations that always become a record."""
+    """Map each table's oid to the operations that always produce a record."""
     if postgres.outbox is not None:
         return dict.fromkeys(postgres.counts, INSERT)
 
@@ -45,12 +45,13 @@ def _expected_operations(postgres: PostgresSample) -> dict[int, str]:
 
 
 def committed_rows(before: TableStatistics, after: TableStatistics, operations: str) -> int | None:
-    """Return a lower bound on the committed changes of these kinds; None if the statistics do not tell.
+    """Return a lower bound on the number of committed changes, or None if it cannot be determined.
 
-    `operations` is a string of the one-letter constants INSERT, UPDATE and DELETE: the kinds to count.
+    `operations` selects the changes to count, as a string of the one-letter constants INSERT, UPDATE and
+    DELETE.
 
-    Only `since_analyze` and `live` leave out what was rolled back. ANALYZE sets the first to zero and
-    estimates the second anew, so `live` is believed only if it has grown just as the other counters have.
+    Only the counters `since_analyze` and `live` exclude rolled-back changes. ANALYZE resets `since_analyze`
+    and re-estimates `live`, so `live` is trusted only if its growth matches the other counters.
     """
     tried = {
         INSERT: after.inserted - before.inserted,
@@ -65,7 +66,7 @@ def committed_rows(before: TableStatistics, after: TableStatistics, operations: 
     committed = after.since_analyze - before.since_analyze
     if committed < 0:
         committed = after.since_analyze
-    # The committed changes are not counted by kind, so assume that all of the other kinds are among them.
+    # Commits are not counted per operation, so assume that all changes of the other operations committed.
     rows = committed - (sum(tried.values()) - wanted)
 
     added = tried[INSERT] - tried[DELETE]

@@ -1,10 +1,10 @@
-"""Keep on this machine the gaps that cannot be stored in the database.
+"""Store gaps in local files when they cannot be stored in the database.
 
-A gap stays until somebody writes it off, or until `run.gap_memory` finds that the gap table has taken it over
-or that it no longer applies.
+A gap is kept until it is written off, or until `run.gap_memory` finds that it is now in the gap table or no
+longer applies.
 
-Each gap is a file of its own, so a watch, `status` and `write-off` may run at once without a lock. The id
-of such a gap is the time at which its cause last appeared, in epoch milliseconds.
+Each gap has a separate file, so `watch`, `status` and `write-off` can run concurrently without a lock. A
+gap's id is the time at which its cause last appeared, in epoch milliseconds.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class GapFiles:
         return cls(local_state.path_of(environ, prefix, os.path.abspath(definition.source)))
 
     def read(self) -> tuple[Gap, ...]:
-        """Return the open gaps, oldest first. A file that cannot be read still counts as a gap."""
+        """Return the open gaps, oldest first. An unreadable file is also reported as a gap."""
         try:
             paths = list(self.folder.glob("*.json"))
         except OSError:
@@ -50,11 +50,11 @@ class GapFiles:
         return tuple(sorted(filter(None, map(_read, paths)), key=lambda gap: gap.seen_at or 0.0))
 
     def check_format(self, gap: Gap) -> None:
-        """Raise UnknownFormat if the gap's file has another format number. A damaged file passes."""
+        """Raise UnknownFormat if the gap's file has a different format number. Damaged files are ignored."""
         format_number.check_file(self._path(gap), FORMAT)
 
     def record(self, gap: Gap) -> None:
-        """Store a gap in place of one with the same code. Raises OSError or UnknownFormat."""
+        """Store a gap, replacing any gap with the same code. Raises OSError or UnknownFormat."""
         self.check_format(gap)
 
         document = {
@@ -68,7 +68,7 @@ class GapFiles:
         local_state.write(self._path(gap), json.dumps(document))
 
     def remove(self, gap: Gap) -> Gap | None:
-        """Remove a gap's file, unless it holds a newer gap by now, which is then returned.
+        """Remove a gap's file. If the file now holds a newer gap, keep the file and return that gap.
 
         Raises OSError or UnknownFormat.
         """
@@ -80,14 +80,14 @@ class GapFiles:
         return None
 
     def write_off(self, gaps: tuple[Gap, ...], reason: str, tables: Sequence[ScopePart] = ()) -> list[Gap]:
-        """Append the gaps and the reason to a log in the folder, and forget them. Raises OSError.
+        """Record the gaps and the reason in the write-off log, and remove the gaps' files. Raises OSError.
 
-        `tables` name the changes without a record that were shown with the gaps. The watch reads the log
-        back, so as not to report these losses again. A gap's file of another format raises UnknownFormat,
-        after the log has been written.
+        `tables` identifies the undelivered table changes that were reported together with the gaps. The watch
+        reads the log to avoid reporting these losses again. If a gap's file has an unknown format,
+        UnknownFormat is raised after the log has been written.
 
-        A gap that has been recorded again since it was read stays open, because nobody has seen that loss.
-        Such gaps are returned.
+        If a gap was recorded again after it was read, it stays open, because the operator has not seen the
+        new loss. Returns the gaps that stayed open.
         """
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         entry = {
@@ -103,7 +103,7 @@ class GapFiles:
         return list(filter(None, map(self.remove, gaps)))
 
     def read_written_off(self) -> list[ScopePart]:
-        """Return what has been written off here. A line of the log that cannot be read accepts nothing."""
+        """Return the scopes that were written off on this machine, skipping unreadable lines of the log."""
         parts: list[ScopePart] = []
         for line in self._read_log():
             with suppress(ValueError, TypeError, KeyError, UsageError):
@@ -111,7 +111,7 @@ class GapFiles:
         return parts
 
     def read_closed(self) -> list[Gap]:
-        """Return the gaps that have been written off here, with only their codes."""
+        """Return the gaps that were written off on this machine. Only their codes are filled in."""
         gaps: list[Gap] = []
         for line in self._read_log():
             with suppress(ValueError, TypeError, KeyError):
@@ -129,7 +129,7 @@ class GapFiles:
 
 
 def _read(path: Path) -> Gap | None:
-    """Return a file's gap, or None if the file is gone. One that cannot be read gives a gap that says so."""
+    """Read a gap from a file. Return None if the file is gone, and a placeholder gap if it is unreadable."""
     try:
         document = json.loads(path.read_text("utf-8"))
         format_number.check(document, FORMAT, str(path))

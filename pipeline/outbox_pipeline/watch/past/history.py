@@ -60,13 +60,13 @@ class History:
 def remember(history: History, sample: Sample) -> History:
     """Return the history with the sample added and expired entries removed.
 
-    Points that are not older than the sample are dropped. If the sample is of a server with another system
-    identifier, everything but the points starts afresh.
+    Points that are not older than the sample are dropped. If the server's system identifier has changed,
+    everything except the points is reset.
     """
     point = point_of(sample)
     if isinstance(sample.postgres, PostgresSample):
         if _latest_server(history.points) not in (None, point.system_identifier):
-            # The points stay, because they show whether a stored offset has outlived its server.
+            # Keep the points, because they show whether the stored offset dates from the previous server.
             history = History(history.points)
         history = replace(history, expected=add_changes(history.expected, sample.postgres))
         point = replace(point, expected=history.expected.total)
@@ -83,7 +83,7 @@ def _latest_server(points: Sequence[Point]) -> str | None:
 
 
 def since_replacement(points: Sequence[Point]) -> tuple[Point, ...]:
-    """Return the points from the first look at the present server on; all, if no other server was seen."""
+    """Return the points since the server was last replaced, or all points if it never was."""
     server, first = _latest_server(points), 0
     for index in reversed(range(len(points))):
         if points[index].system_identifier == server:
@@ -94,9 +94,9 @@ def since_replacement(points: Sequence[Point]) -> tuple[Point, ...]:
 
 
 def shifted(history: History, seconds: float) -> History:
-    """Return the history as if this machine's clock, which was just set, had always been `seconds` later.
+    """Shift the history's timestamps by `seconds`, to compensate for a jump in the local clock.
 
-    The buckets and the trend keep their times.
+    The buckets and the trend are not shifted.
     """
     points = tuple(replace(point, at=point.at + seconds) for point in history.points)
     return replace(history, points=points, arrivals=arrivals.shifted(history.arrivals, seconds))
@@ -105,8 +105,8 @@ def shifted(history: History, seconds: float) -> History:
 def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
     """Downsample the history of measurements.
 
-    Those older than RECENT_SECONDS are reduced to one per ten seconds, and dropped after KEPT_SECONDS. Of
-    the rest, only the newest POINTS are kept.
+    Points older than RECENT_SECONDS are reduced to one per ten seconds, and are dropped after KEPT_SECONDS.
+    Of the remaining points, only the newest POINTS are kept.
     """
     now = points[-1].at
     kept: list[Point] = []
@@ -120,12 +120,12 @@ def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
         kept.append(point)
 
     if len(kept) == 1 and len(points) > 1:
-        kept.insert(0, points[-2])  # a watch that looks once an hour still has something to compare with
+        kept.insert(0, points[-2])  # so that even an hourly check has a previous point to compare with
     return tuple(kept[-POINTS:])
 
 
 def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
-    """Return the buckets with the WAL written since the last point spread over them, for the last day.
+    """Distribute the WAL written since the last point over the buckets, and return the last day's buckets.
 
     Nothing is added if the server or its timeline has changed, if the time or the WAL position has gone
     backwards, or if the last point is more than a day old.
@@ -144,7 +144,7 @@ def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
 
 
 def _shares(start: float, end: float) -> list[tuple[int, float]]:
-    """Return the number of each bucket between two times, with the seconds that fall into it."""
+    """Split a time range into (bucket number, seconds in that bucket) pairs."""
     shares = []
     number = int(start // BUCKET_SECONDS)
     while start < end:

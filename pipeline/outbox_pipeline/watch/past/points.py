@@ -8,7 +8,7 @@ from math import inf
 
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample, Sample
 
-WAITING_KEPT = 32  # per group, the partitions whose next record is the oldest
+WAITING_KEPT = 32  # partitions kept per group, oldest unread record first
 LATELY_SECONDS = 600.0
 CALM = 2.0  # the restarts are over when a session lasts this many times longer than those before it
 
@@ -17,8 +17,8 @@ CALM = 2.0  # the restarts are over when a session lasts this many times longer 
 class GroupPoint:
     """One sample of a Kafka consumer group's progress.
 
-    `committed` (the committed offsets) and `lag` are sums over all partitions that the group reads.
-    A partition counts with the offset of its next record to read, so `committed` also rises if Kafka deletes
+    `committed` (the committed offsets) and `lag` are sums over all partitions that the group reads. Each
+    partition contributes the offset of its next unread record, so `committed` also rises if Kafka deletes
     unread records.
     """
 
@@ -64,7 +64,7 @@ class Point:
 
     @property
     def system_identifier(self) -> str | None:
-        """What a server shares with its standbys and physical backups, but not with one that is made anew."""
+        """The server's system identifier, which its standbys and physical backups share."""
         return self.cluster.partition("/")[0] if self.cluster else None
 
 

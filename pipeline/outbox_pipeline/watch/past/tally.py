@@ -1,7 +1,8 @@
-"""Add up a table's committed rows and its records, to notice a loss while its topic goes on growing. No I/O.
+"""Count a table's committed rows and its records, to detect a loss while the topic is still growing.
 
-The rows are a lower bound and the records an upper bound, so a shortfall has only three explanations: the
-records are still on their way, they arrived before the statistics counted their rows, or they are lost.
+The row count is a lower bound, and the record count is an upper bound. If there are too few records, they are
+therefore still in flight, arrived before the statistics counted their rows, or are lost. This module performs
+no I/O.
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ from typing import Final, NamedTuple
 
 # A smaller shortfall may be noise: an INSERT ... ON CONFLICT that loses a race is counted, but not sent.
 NOISE_SHARE: Final = 0.1
-DOUBTFUL_ROWS: Final = 20  # with this shortfall, the table's changes are not said to have arrived
-LOST_ROWS: Final = 100  # with this one, a loss is reported once the slot has passed the rows
+DOUBTFUL_ROWS: Final = 20  # from this shortfall on, the table is no longer reported as delivered
+LOST_ROWS: Final = 100  # from this shortfall on, a loss is reported once the slot has passed the rows
 
 
 class Tally(NamedTuple):
-    """The sums of one table since they were last started. Times are in epoch seconds; 0 stands for never."""
+    """One table's row and record counts since the last reset. Times are epoch seconds, or 0 for never."""
 
     earlier: int = 0  # records from before the start whose rows may be counted after it
     rows: int = 0
@@ -23,18 +24,19 @@ class Tally(NamedTuple):
     due: int = 0  # the rows that must have a record once the slot has passed `due_wal`
     due_wal: int = 0
     due_at: float = 0.0
-    short_at: float = 0.0  # the previous sums ended with a shortfall
+    short_at: float = 0.0  # when the previous tally was reset with a shortfall
 
     @property
     def is_short(self) -> bool:
-        """Whether clearly fewer records than rows were seen, for whatever reason."""
+        """Whether significantly fewer records than rows were counted, for any reason."""
         return _exceeds(self.rows, self.records, DOUBTFUL_ROWS)
 
 
 def with_due_rows(tally: Tally, at: float, wal_position: int) -> Tally:
-    """Return the tally with its rows due at `wal_position`, if clearly too few of them have records.
+    """Mark the tally's rows as due at `wal_position` if there are significantly fewer records than rows.
 
-    It is unchanged if rows are due already, or if late statistics or noise can explain the shortfall.
+    The tally is returned unchanged if rows are already due, or if delayed statistics or noise can explain the
+    shortfall.
     """
     due = tally.rows - tally.earlier
     if tally.due or not _exceeds(due, tally.records, LOST_ROWS):
@@ -43,7 +45,7 @@ def with_due_rows(tally: Tally, at: float, wal_position: int) -> Tally:
 
 
 def lost_rows(tally: Tally) -> int:
-    """Return how many of the due rows clearly have no record, given that the slot has passed them."""
+    """Return how many due rows are lost, or 0 if the shortfall is small. The slot must have passed them."""
     return tally.due - tally.records if _exceeds(tally.due, tally.records, LOST_ROWS) else 0
 
 

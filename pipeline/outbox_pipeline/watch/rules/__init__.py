@@ -1,8 +1,8 @@
-"""The verdicts. Each is declared once, by a `VerdictKind` on the rule that finds it.
+"""Rules that diagnose a pipeline. Each verdict is declared once, by a `VerdictKind` decorator on its rule.
 
 `task_failures` explains why a Connect task has failed, `pins` lists the likely causes of a growing slot, and
-`figures` has the wording of measurements. Build every printed command with `shared.text.shell.command`, which
-quotes its values.
+`figures` formats measurements. Build every printed command with `shared.text.shell.command`, which quotes its
+values.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NO_KAFKA = UNREAD | RELAY_WAITS | {"kafka_unreachable", "connect_unreachable"}
 
 
 class Setup(Flag):
-    """What is watched, which decides the rules that apply."""
+    """The kind of pipeline being watched, which determines the rules that apply."""
 
     OUTBOX = auto()  # published by a connector
     RELAY = auto()  # there is no slot, and the connector is stopped on purpose
@@ -45,7 +45,7 @@ class Setup(Flag):
 
 
 class Effect(Flag):
-    """What a finding accounts for, so that it is not reported as another fault."""
+    """The consequences of a finding, which are then not reported as separate problems."""
 
     NONE = 0
     UNVERIFIED = auto()  # events are not delivered, or not compared; drops `reconciliation_stale`
@@ -55,10 +55,11 @@ class Effect(Flag):
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """What a rule has found. It has the severity of its verdict, unless it gives `severity` or `stalled`.
+    """The result of a rule that has found a problem.
 
-    With `stalled`, the seconds for which delivery has stood still, `urgency` raises the severity.
-    The other fields are those of `Finding`.
+    The severity defaults to the verdict's severity. `stalled` is the number of seconds for which delivery has
+    been stalled. If it is set, `urgency` may raise the severity. The other fields are the same as in
+    `Finding`.
     """
 
     cause: str
@@ -70,17 +71,17 @@ class Diagnosis:
     is_precaution: bool = False
 
 
-# A check may pass on the `Finding` of a predicate that it shares with other commands.
+# A check may also return a `Finding` produced by code that is shared with other commands.
 Check: TypeAlias = Callable[[Facts], Diagnosis | Finding | None]
 Rule: TypeAlias = Callable[[Facts], Finding | None]
 
 
 @dataclass(frozen=True, slots=True)
 class VerdictKind:
-    """Declares a verdict, and decorates the rule that finds it in `setups`.
+    """Declares a verdict. As a decorator, it registers the rule that detects the verdict in `setups`.
 
-    Alerts and scripts use the key, so a change is one for the changelog. Among equal severities the lower
-    `precedence` wins, so a cause has a lower one than its effects.
+    Alerts and scripts depend on the key, so any change to it belongs in the changelog. If two findings are
+    equally severe, the lower `precedence` wins. Give a cause a lower value than its effects.
     """
 
     key: str
@@ -92,10 +93,10 @@ class VerdictKind:
     precedence_in: Mapping[Setup, int] = field(default_factory=dict)
     alerts: tuple[str, ...] = (DEFAULT_ALERT,)  # those of `alerts.yml` that it fires
     effect: Effect = Effect.NONE
-    explains: frozenset[str] = frozenset()  # findings that go when it is repaired; shown as "same cause"
+    explains: frozenset[str] = frozenset()  # findings that this one causes; shown as "same cause"
     hides: frozenset[str] = frozenset()  # findings that are dropped, as their steps would do harm
-    # If rows are skipped while it is critical: the cause, a format of `WatchedNames`, of the gap that is then
-    # stored unless the rows can be compared.
+    # Set this if a critical finding means that rows are skipped. It is the cause of the gap that is then
+    # stored, unless the rows can be compared with Kafka. The string is formatted with `WatchedNames`.
     gap: str = ""
 
     def __post_init__(self) -> None:
@@ -113,7 +114,7 @@ _RULES: list[tuple[str, Setup, Rule]] = []
 def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
     """Return a decorator that registers a check as a rule of the verdict `key`, which applies in `setups`.
 
-    Use it for a further rule of a verdict that is declared elsewhere. The decorated function returns a
+    Use it to add another rule to a verdict that is declared elsewhere. The decorated function returns a
     `Finding` with the code `key` in place of the check's `Diagnosis`, or None if the check finds no fault.
     """
 
@@ -164,9 +165,9 @@ def rules_in(setup: Setup) -> tuple[tuple[str, Rule], ...]:
 def urgency(facts: Facts, base: Severity, stalled: float = 0.0) -> Severity:
     """Return the severity for a finding whose normal severity is `base`.
 
-    A warning becomes critical once `stalled`, the seconds for which delivery has stood still, reaches
-    `thresholds.stalled_critical`. Any severity is raised if the slot will soon be lost or the disk full.
-    That is judged only while WAL piles up, since `facts.left` is None otherwise.
+    A warning becomes critical once delivery has been `stalled` for `thresholds.stalled_critical` seconds. The
+    severity is also raised if the slot will soon be lost or the disk will soon be full. This applies only
+    while WAL is piling up, because `facts.left` is None otherwise.
     """
     if base is Severity.WARNING and stalled >= facts.thresholds.stalled_critical:
         return Severity.CRITICAL

@@ -1,6 +1,6 @@
-"""Report the tables whose rows change while their topics do not grow, and say what an ok rests on.
+"""Report tables that change while their topics do not grow, and summarize which tables were checked.
 
-This is the net beneath the rules that know a cause. `past.arrivals` collects the evidence.
+These checks catch losses that no more specific rule explains. `past.arrivals` collects the evidence.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ LOOK_FOR_THE_CAUSE = NextStep(
 
 
 def overdue(facts: Facts) -> list[TableArrivals]:
-    """Return the tables with rows that should have become records by now, those with the most rows first.
+    """Return the tables with rows that should be in Kafka by now, sorted by descending row count.
 
-    The connector has confirmed a later position, or has been sent that position a while ago. The latter
-    counts because a connector that discards every change may confirm nothing.
+    Rows are overdue if the connector has confirmed a later WAL position, or if PostgreSQL sent it that
+    position at least `thresholds.stuck` seconds ago. The second condition is needed because a connector that
+    discards every change may never confirm anything.
     """
     if facts.postgres is None or facts.slot is None:
         return []
@@ -43,10 +44,10 @@ def overdue(facts: Facts) -> list[TableArrivals]:
 
 
 def gap_of_skipped_rows(facts: Facts, stored: Gap | None) -> Gap | None:
-    """Return a gap if the slot has passed rows that got no record, since later records do not bring them.
+    """Return a gap if the slot has passed rows that produced no record. Such rows will never be delivered.
 
-    Returns None if there are no such rows, or if all were counted before the `stored` gap. Those are no new
-    loss, so its printed write-off stays valid.
+    Returns None if there are no such rows, or if all were counted before the `stored` gap. In that case there
+    is no new loss, so the write-off command printed for that gap stays valid.
     """
     passed = [entry for entry in overdue(facts) if entry.passed]
     stored_at = (stored.id or 0) if stored else 0  # the id is a time, in epoch milliseconds
@@ -59,13 +60,14 @@ def gap_of_skipped_rows(facts: Facts, stored: Gap | None) -> Gap | None:
 def awaited(facts: Facts) -> set[str]:
     """Return the names of the tables whose latest rows have no record yet.
 
-    Rows that late statistics can explain do not count. Those that the slot has passed do.
+    Rows are ignored if delayed statistics can explain them. Rows that the slot has already passed are
+    included.
     """
     return {entry.table.name for entry in facts.arrivals.tables if entry.awaited_at}
 
 
 def unknown_topics(facts: Facts) -> str | None:
-    """Return a note for the user if the outbox's topics cannot be told from the others of the cluster."""
+    """Return a note for the user if the outbox's topics cannot be distinguished from other topics."""
     if facts.kafka is None or facts.kafka.foreign_topics is not None or facts.sample.unreachable:
         return None
     return (
@@ -76,7 +78,7 @@ def unknown_topics(facts: Facts) -> str | None:
 
 @rule_of("events_unknown", Setup.TABLES)
 def _changes_without_records(facts: Facts) -> Diagnosis | None:
-    """Report the overdue tables. The one with the most rows decides the cause and the next step.
+    """Report the overdue tables. The cause and next step describe the table with the most overdue rows.
 
     The verdict is declared in `delivery`, as a warning.
     """
@@ -124,7 +126,7 @@ def _changes_without_records(facts: Facts) -> Diagnosis | None:
 
 
 def summary(facts: Facts) -> tuple[str, dict[str, object]]:
-    """Say how many tables were seen to arrive, were quiet, or cannot be compared.
+    """Summarize how many tables delivered changes, were idle, or could not be checked.
 
     Returns the text and the evidence for JSON. The evidence is empty if no table was compared.
     """
@@ -169,20 +171,20 @@ def summary(facts: Facts) -> tuple[str, dict[str, object]]:
 
 @dataclass(frozen=True, slots=True)
 class _Groups:
-    """The names of the tables, by what is known about them."""
+    """Table names, grouped by delivery status."""
 
     arrived: list[str] = field(default_factory=list)
     awaited: list[str] = field(default_factory=list)
     quiet: list[str] = field(default_factory=list)
-    # The quiet ones with rows and an empty topic, which is no fault if the rows are older than the connector.
+    # Idle tables that have rows but an empty topic. This is normal if the rows predate the connector.
     never: list[str] = field(default_factory=list)
     not_compared: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))  # by the reason
 
 
 def _grouped(arrivals: Arrivals) -> _Groups:
-    """Sort the tables by what was seen of their changes since `arrivals.since`.
+    """Group the tables by their delivery status since `arrivals.since`.
 
-    That time moves on, so that a running watch sums up about the last 30 to 60 minutes.
+    `arrivals.since` advances periodically, so a running watch summarizes about the last 30 to 60 minutes.
     """
     groups, shared = _Groups(), shared_topics(arrivals)
     for entry in arrivals.tables:

@@ -1,8 +1,8 @@
 """Rules that detect a failed, stopped or hung connector, or another process on its slot.
 
-A warning whose `Diagnosis` gives `stalled` becomes critical after `thresholds.stalled_critical` seconds, or
-when the slot will soon be lost or the disk full. `facts.connect` is None if Connect was not asked, or did not
-answer.
+If a `Diagnosis` sets `stalled`, a warning becomes critical after `thresholds.stalled_critical` seconds, or
+when the slot will soon be lost or the disk will soon be full. `facts.connect` is None if Kafka Connect was
+not queried or did not respond.
 """
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ def down_seconds(facts: Facts) -> float:
 def slot_taken(facts: Facts) -> Diagnosis | None:
     """Report another connector with the same slot, or a reader that is not known to be our connector.
 
-    A Debezium reader that cannot be identified is only a warning. While a task of our connector runs, it is
-    no finding at all, but the note of `unknown_holder`.
+    An unidentified Debezium reader causes only a warning. If our connector has a running task, there is no
+    finding, and `unknown_holder` adds a note instead.
     """
     sender, slot, names = facts.sender, facts.slot, facts.names
     if facts.connect is not None and facts.connect.rivals and facts.connect.state != "STOPPED":
@@ -118,7 +118,7 @@ def slot_taken(facts: Facts) -> Diagnosis | None:
 
 
 def _shared_slot(facts: Facts, rivals: tuple[str, ...]) -> Diagnosis:
-    """Describe a slot that the connectors named in `rivals` are configured to read too."""
+    """Report that the connectors in `rivals` are configured to read the same slot as ours."""
     return Diagnosis(
         f"connector {facts.names.connector} shares slot {facts.names.slot} with {', '.join(rivals)}. Only "
         "one connector can read a slot at a time, so each misses the changes that the other consumes",
@@ -131,7 +131,7 @@ def _shared_slot(facts: Facts, rivals: tuple[str, ...]) -> Diagnosis:
 
 
 def tolerated_errors(facts: Facts) -> str | None:
-    """Return a note for the user if the connector skips records that fail, and has no outbox."""
+    """Return a note for the user if a connector without an outbox is set to skip failed records."""
     config = (facts.connect.config if facts.connect else None) or {}
     if facts.names.capture is Capture.OUTBOX or config.get("errors.tolerance", "").strip().lower() != "all":
         return None
@@ -144,7 +144,7 @@ def tolerated_errors(facts: Facts) -> str | None:
 def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
     """Return a reason and a step if the connector's role lacks a privilege, or no WAL sender is free.
 
-    Privileges are known only without an outbox, and only while nobody reads the slot.
+    Privileges are known only without an outbox, and only while the slot is inactive.
     """
     if facts.postgres is None or facts.postgres.server.free_wal_senders != 0:
         return missing_privilege(facts) if task_runs(facts.connect) else None
@@ -272,7 +272,7 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
         f"connector {facts.names.connector} {words}, so nothing is delivered",
         RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
-        stalled=max(down_seconds(facts), facts.unacknowledged_seconds),  # never below what it explains
+        stalled=max(down_seconds(facts), facts.unacknowledged_seconds),  # as severe as what it explains
         details=wal_figures(facts),
     )
 
@@ -320,16 +320,16 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
 
 
 def _release_frozen(facts: Facts, sender: Sender) -> NextStep:
-    """Return the step for a silent reader.
+    """Return the next step for a reader that has stopped responding.
 
-    Only if there is no outbox and Connect still answers, it ends the session, so that another worker can take
-    the slot.
+    If there is no outbox and Kafka Connect still responds, the step terminates the reader's session, so that
+    another worker can take over the slot. Otherwise it only shows the connector's status.
     """
     if facts.connect is None or facts.names.capture is Capture.OUTBOX or sender.reply_at is None:
         return look_at_connector(
             "if Connect does not respond either, restart the worker; otherwise check the network"
         )
-    # The condition leaves a reader alone that has answered since.
+    # The WHERE clause spares a reader that has responded in the meantime.
     end = _END_SILENT_SENDER.format(sender.pid, ceil(sender.reply_at))
     return NextStep(
         "Kafka Connect still responds, so a single worker is hung or unreachable and has kept the slot "
@@ -345,12 +345,12 @@ def is_frozen(facts: Facts) -> bool:
 
 
 def _longest_silence(facts: Facts, postgres: PostgresSample) -> float:
-    """Return for how many seconds a reader may be silent: the server asks it after half its time-out."""
+    """Return how long a reader may be silent. PostgreSQL requests a reply after half its timeout."""
     return max(facts.thresholds.frozen, postgres.server.settings.wal_sender_timeout / 2)
 
 
 def may_be_frozen(facts: Facts) -> bool:
-    """Return whether the reader is either frozen or its clock is behind, which later samples will show."""
+    """Return whether the reader looks frozen but may just have a slow clock. Later samples will tell."""
     if facts.postgres is None:
         return False
     silence = silence_of(facts.points, facts.postgres.server)
@@ -460,7 +460,10 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     explains=UNREAD,
 )
 def connect_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that Connect has refused us or does not answer. A running watch overlooks one missed sample."""
+    """Report that Kafka Connect denies access or does not respond.
+
+    A single failed sample is not always enough; see `Facts.unreachable`.
+    """
     unreachable = facts.unreachable("connect")
     if unreachable is None:
         return None
@@ -494,10 +497,10 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
 )
 def connector_down(facts: Facts) -> Diagnosis | None:
-    """Report a slot that nobody reads, or a RUNNING connector without a task whose slot is held.
+    """Report an inactive slot, or a slot that is in use although the RUNNING connector has no task.
 
-    It is no fault that nobody reads a standby's copy of the slot, or the slot during a snapshot. A lost
-    slot does not count as `unread`; it has a verdict of its own.
+    An inactive slot is normal during a snapshot, and for a standby's copy of the slot. A lost slot is
+    reported by a separate verdict.
     """
     slot, connect = facts.slot, facts.connect
     if slot is None or facts.is_copy or snapshot_session(facts):
@@ -534,7 +537,7 @@ def connector_down(facts: Facts) -> Diagnosis | None:
 
 
 def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
-    """Return a reason and a step for an unread slot, from Connect's status of the connector `name`."""
+    """Explain an inactive slot from the status of the connector `name`, and suggest a next step."""
     if connect is None:
         return (
             "the reason is unknown, because the connector's status could not be read from Kafka Connect",

@@ -24,7 +24,7 @@ from outbox_pipeline.watch.verdict import rank
     alerts=("OutboxDatabaseProblem",),
 )
 def database_problem(facts: Facts) -> Diagnosis | None:
-    """Report the first problem with its step and its severity, and list the others after it."""
+    """Report the problems in the connector's database. The first one sets the severity and next step."""
     if facts.postgres is None or facts.read_elsewhere:
         return None
 
@@ -45,7 +45,7 @@ def database_problem(facts: Facts) -> Diagnosis | None:
 
 @rule_of("database_problem", Setup.RELAY)
 def _locked_table(facts: Facts) -> Diagnosis | None:
-    """Report a locked table, which is the only one of these problems that concerns a relay."""
+    """Report a locked table, the only database problem that also affects a relay."""
     lock = facts.postgres.lock if facts.postgres else None
     return Diagnosis(lock.cause, lock.next_step, {"findings": [lock.code]}, lock.severity) if lock else None
 

@@ -1,4 +1,4 @@
-"""Say what the reconciliation knows about delivery, and report drift in the connector's configuration."""
+"""Report the results of the reconciliation, and drift in the connector's configuration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, arrivals,
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
 
-# The absence of a fault. One shard that is not verified decides for the pipeline.
+# Verdicts for a pipeline without problems. If any shard is unverified, so is the whole pipeline.
 VerdictKind("unverified", "", "Delivery cannot be verified", Severity.OK, precedence=9000, alerts=())
 VerdictKind("verifying", "", "Delivery is being verified", Severity.OK, precedence=9010, alerts=())
 VerdictKind("healthy", "", "The pipeline is healthy", Severity.OK, precedence=9020, alerts=())
@@ -53,7 +53,7 @@ PUBLISH_UNKNOWN = NextStep(
     alerts=("OutboxEventsAtRisk",),
 )
 def events_missing(facts: Facts) -> Diagnosis | None:
-    """Report events whose records the reconciliation has found missing, and the open gaps.
+    """Report the events that the reconciliation could not find in Kafka, and any open gaps.
 
     Gaps for records that expired before a group read them are left to `groups.records_expired`.
     """
@@ -86,7 +86,7 @@ def _groups(status: ReconciliationStatus, *outcomes: Outcome) -> list[OutcomeCou
 
 
 def _first_few(names: list[str], total: int) -> str:
-    """Join the first SHOWN names, and add an ellipsis if they are fewer than `total`."""
+    """Join the first SHOWN names, and add an ellipsis if `total` is larger."""
     shown = names[:SHOWN]
     ellipsis = ", ..." if total > len(shown) else ""
     return ", ".join(shown) + ellipsis
@@ -111,8 +111,8 @@ def _describe_missing(status: ReconciliationStatus) -> str:
 def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
     """Return the next step for missing events and open gaps.
 
-    Whatever still loses new events is repaired first. Then a recovery publishes the rows. A write-off is
-    advised only if nothing is left to publish.
+    If new events are still being lost, the step fixes that cause first. Otherwise it is a recovery, which
+    republishes the rows. A write-off is suggested only if there is nothing left to publish.
     """
     for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
         if facts.slot is not None and (fault := rule(facts)) is not None:
@@ -123,7 +123,7 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
         return RECREATE_TOPIC
 
     if status.unavailable and status.repair:
-        # Until then, the checkpoint cannot learn what a recovery has published.
+        # Repair first, because otherwise the checkpoint cannot record what the recovery publishes.
         return NextStep(status.remedy, (*status.repair, RECOVER))
 
     if status.missing > status.missing_without_row or any(gap.needs_repair for gap in remembered(facts)):
@@ -145,7 +145,7 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
 
 
 def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
-    """Return the step for open gaps while no event is known to be missing: a recovery or a write-off.
+    """Choose between a recovery and a write-off when gaps are open but no event is known to be missing.
 
     A write-off is advised only for gaps that no audit can close. That requires that a publisher is in place,
     that the comparison is current and has passed every gap, and that rows could be deleted at the time.
@@ -171,7 +171,8 @@ def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
 def _decide_unknown(status: ReconciliationStatus) -> NextStep:
     """Return the next step for events whose delivery is unknown.
 
-    It is a write-off if a recovery can settle none of the reasons. Otherwise it publishes the events again.
+    The step is a write-off if a recovery cannot resolve any of the causes. Otherwise it republishes the
+    events.
     """
     reasons = {group.reason for group in _groups(status, Outcome.UNKNOWN)}
     beyond_recovery = {
@@ -201,7 +202,7 @@ def _decide_unknown(status: ReconciliationStatus) -> NextStep:
     alerts=("OutboxEventsUnknown",),
 )
 def events_unknown(facts: Facts) -> Diagnosis | None:
-    """Report events that were not found on Kafka for a reason that may be harmless, such as retention."""
+    """Report events that were not found in Kafka for a reason that may be harmless, such as retention."""
     status = facts.sample.reconciliation
     if status is None:
         return None
@@ -219,7 +220,7 @@ def events_unknown(facts: Facts) -> Diagnosis | None:
 
 
 def comparison_age(facts: Facts) -> float | None:
-    """Return how many seconds ago every row had been compared; None if never, or if that cannot be told."""
+    """Return the age in seconds of the point up to which all rows were compared, or None if unknown."""
     status = facts.sample.reconciliation
     if status is None or status.unavailable or status.compared_until is None or facts.postgres is None:
         return None
@@ -227,13 +228,13 @@ def comparison_age(facts: Facts) -> float | None:
 
 
 def is_current(facts: Facts) -> bool:
-    """Return whether every row has been compared, except those of the last seconds."""
+    """Return whether all rows have been compared with Kafka, apart from the last few seconds."""
     age = comparison_age(facts)
     return age is not None and age <= facts.thresholds.comparison_current
 
 
 def oldest_in_flight(facts: Facts) -> float | None:
-    """Return an upper bound on the age of the oldest event in flight: 0 without one, None if unknown."""
+    """Return an upper bound on the age of the oldest event in flight: 0 if there is none, None if unknown."""
     status = facts.sample.reconciliation
     if status and not status.in_flight and is_current(facts):
         return 0.0
@@ -250,10 +251,11 @@ def oldest_in_flight(facts: Facts) -> float | None:
     alerts=("OutboxReconciliationStale",),
 )
 def reconciliation_stale(facts: Facts) -> Diagnosis | None:
-    """Report a comparison of rows with Kafka that is broken or has fallen too far behind.
+    """Report that the reconciliation is failing or has fallen too far behind.
 
-    Where not every event is compared, also report rows that were written while no topic grew. The assessment
-    drops this finding if another one already says that events are not delivered or not compared.
+    If the reconciliation does not cover every event, also report rows that were written while no topic grew.
+    The assessment drops this finding if another finding already reports that events are not being delivered
+    or compared.
     """
     status, age = facts.sample.reconciliation, comparison_age(facts)
     if status is None or facts.postgres is None:
@@ -299,9 +301,9 @@ def _describe_behind(facts: Facts, status: ReconciliationStatus) -> str:
 def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
     """Return the finding of a pipeline without faults: `healthy`, `idle`, `verifying` or `unverified`.
 
-    Its cause says what is known about delivery. `flow` is a text that describes the traffic.
-    If no events are being written, the caller also passes the text `idle`. That replaces `flow`, and turns
-    `healthy` into `idle`.
+    The cause summarizes what is known about delivery, and `flow` describes the traffic. If no events are
+    being written, the caller also passes an `idle` text. This text replaces `flow`, and the verdict is `idle`
+    instead of `healthy`.
     """
     status = facts.sample.reconciliation
     key = "idle" if idle else "healthy"
@@ -331,7 +333,7 @@ def in_order(facts: Facts, flow: str, idle: str | None = None) -> Finding:
 
 
 def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
-    """Say which events are known to be delivered, claiming no more than the comparison has shown."""
+    """Describe which events the reconciliation has shown to be delivered."""
     until = f"up to {duration(comparison_age(facts) or 0.0)} ago"
     others = {
         "superseded by compaction": status.superseded,
@@ -398,7 +400,7 @@ def restore(facts: Facts, *, lost: bool) -> NextStep:
     to belong to someone else, such as one that reads another database. In that case, the command is
     `outboxctl connectors register --accept-change`, for the configuration that was seen.
 
-    `lost` says that events have not arrived, and adds the command that publishes them again.
+    If `lost` is True, a command that republishes the missing events is added.
     """
     restore_command = APPLY
     if facts.sample.drift_guarded:

@@ -1,6 +1,7 @@
-"""The labelled figures that are shown below a cause.
+"""Format the labelled measurements that are shown below a finding's cause.
 
-A rate or a forecast says over what time it was measured. A figure that could not be read is unknown.
+Rates and forecasts include the period over which they were measured. A value that could not be read is shown
+as unknown.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from outbox_pipeline.watch.sources.sample import DiskSample, PostgresSample
 from outbox_pipeline.watch.verdict import BRIEF_SECONDS, End, SecondsLeft
 
 FAR_SECONDS = 90 * 86_400.0  # a loss that is further away is not forecast
-TOTAL_SECONDS = 3600.0  # a history of this length is worth its own figure beside the present rate
+TOTAL_SECONDS = 3600.0  # with this much history, the total WAL is shown as well as the current rate
 TIME_LEFT = "time left"
 WAL_LABELS = (TIME_LEFT, "WAL kept", "limit", "growth")  # those of `wal_figures`
 DISK_SIZE_HINT = "pass --disk-size SIZE (or set watch.disk.size) to estimate the time until the disk is full"
@@ -24,7 +25,7 @@ _NO_DISK_SIZE = "unknown (pass --disk-size SIZE or set watch.disk.size to get an
 def wal_figures(facts: Facts) -> tuple[Detail, ...]:
     """Return the time left, the WAL that the slot keeps, its limit and its growth.
 
-    There are none if the slot was not seen, or is missing, lost or a standby's copy.
+    The result is empty if the slot was not sampled, is missing or lost, or is a standby's copy.
     """
     if facts.postgres is None or facts.retained is None:
         return ()
@@ -41,7 +42,7 @@ def wal_figures(facts: Facts) -> tuple[Detail, ...]:
 
 
 def disk_figures(facts: Facts, postgres: PostgresSample) -> tuple[Detail, ...]:
-    """Return the time left and the growth for WAL that something other than our slot keeps."""
+    """Return the time left, the size of pg_wal and its growth, for WAL that our slot is not retaining."""
     left = _NO_DISK_SIZE
     if facts.disk_forecast is not None:
         left = time_left_text(facts.disk_forecast)
@@ -54,7 +55,7 @@ def disk_figures(facts: Facts, postgres: PostgresSample) -> tuple[Detail, ...]:
 
 
 def _time_left(facts: Facts, postgres: PostgresSample) -> str:
-    """Word the forecast for our slot. While WAL does not pile up, it is the one for a slot that stops now."""
+    """Format the forecast for our slot. If WAL is not piling up, assume that the slot stops advancing now."""
     if facts.left is not None:
         return time_left_text(facts.left)
     if (reserve := nearest(facts.reserve)) is not None:
@@ -64,7 +65,7 @@ def _time_left(facts: Facts, postgres: PostgresSample) -> str:
 
 
 def time_left_text(left: SecondsLeft) -> str:
-    """Word a forecast: `42 min to 48 min until the disk is full (from 2 min of history)`."""
+    """Format a forecast: `42 min to 48 min until the disk is full (from 2 min of history)`."""
     if left.is_premature:
         return "not known yet (a forecast needs a minute of history; try again later)"
     if left.soonest is None or left.soonest > FAR_SECONDS:
@@ -75,7 +76,7 @@ def time_left_text(left: SecondsLeft) -> str:
 
 
 def basis(left: SecondsLeft) -> str:
-    """Say what a forecast rests on: `from 3 h of history`."""
+    """Describe the basis of a forecast, such as `from 3 h of history`."""
     if left.by_timeout:
         return "by idle_replication_slot_timeout"
     if left.used_seconds is not None and left.used_seconds < left.history_seconds * 0.9:
@@ -84,7 +85,7 @@ def basis(left: SecondsLeft) -> str:
 
 
 def wal_limit(postgres: PostgresSample, disk: DiskSample) -> Detail:
-    """Return what limits the WAL of a slot: the server's setting, and the disk."""
+    """Describe the limits on a slot's WAL: max_slot_wal_keep_size and the free disk space."""
     cap = postgres.server.settings.slot_cap_bytes
     text = "none (max_slot_wal_keep_size is -1)" if cap is None else f"{size(cap)} (max_slot_wal_keep_size)"
     if disk.free_bytes is not None:
@@ -95,7 +96,7 @@ def wal_limit(postgres: PostgresSample, disk: DiskSample) -> Detail:
 
 
 def growth(rates: Rates) -> Detail:
-    """Return how fast the server writes WAL. A total is given only for a time that was observed."""
+    """Describe the server's WAL rate, and the total written if there is at least an hour of history."""
     if rates.rate is None or rates.rate_seconds is None:
         return Detail("growth", "unknown until there is a second sample")
 
@@ -108,14 +109,14 @@ def growth(rates: Rates) -> Detail:
 
 
 def insert_rate(facts: Facts, unit: str) -> str:
-    """Word the rate at which rows are written, counted in `unit`: `41 rows/s over 30 s`."""
+    """Format the rate at which rows are written, such as `41 rows/s over 30 s` if `unit` is "rows"."""
     if facts.insert_rate is None:
         return "rate unknown"
     return f"{number(facts.insert_rate)} {unit}/s over {_exact(facts.rate_seconds)}"
 
 
 def measured(seconds: float) -> str:
-    """Return the basis of a rate: `(measured over 2 min)`."""
+    """Format the period over which a rate was measured, such as `(measured over 2 min)`."""
     return f"(measured over {_period(seconds)})"
 
 

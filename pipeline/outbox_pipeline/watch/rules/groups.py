@@ -1,7 +1,8 @@
 """Rules about consumer groups. Like Burrow, they evaluate committed offsets over time, not just the lag.
 
-A group's `stuck` is the partition that has stood at one unread record for longest, even if only for two
-samples. Its `still_seconds` is the time for which it has had a lag and has moved in no partition.
+`GroupFacts.stuck` is the partition that has been at the same unread record the longest, even if only for two
+samples. `GroupFacts.still_seconds` is how long the group has had unread records without advancing in any
+partition.
 """
 
 from __future__ import annotations
@@ -81,7 +82,10 @@ def _replay_command(expired: ExpiredRecords) -> str:
     alerts=("OutboxGroupBehind",),
 )
 def group_stopped(facts: Facts) -> Diagnosis | None:
-    """Report a group that has no consumer or commits nothing: the most severe, then the furthest behind."""
+    """Report a consumer group that has no running consumer or commits nothing.
+
+    If there are several, the most severe case is reported. Ties go to the group with the largest lag.
+    """
     stopped = [group for group in facts.groups if _why_stopped(facts, group)]
     if not stopped:
         return _topic_without_member(facts)
@@ -112,10 +116,10 @@ def group_stopped(facts: Facts) -> Diagnosis | None:
 
 
 def _topic_without_member(facts: Facts) -> Diagnosis | None:
-    """Warn of a running group that has unread records in a topic that none of its members reads.
+    """Warn if a running group has unread records in a topic that none of its members reads.
 
-    Kafka shows the same whether the topic's worker has died or the topic was dropped on purpose, so this
-    never becomes critical.
+    This never becomes critical, because Kafka cannot show whether the topic's worker has died or the group
+    has unsubscribed on purpose.
     """
     affected = [group for group in facts.groups if group.unassigned]
     if not affected:
@@ -153,7 +157,7 @@ def _is_critical(facts: Facts, stopped: GroupFacts) -> bool:
 
 
 def _why_stopped(facts: Facts, group: GroupFacts) -> str:
-    """Say why a group counts as stopped, in words that follow its name; "" if it reads or has no lag."""
+    """Return why a group is considered stopped, as a phrase to follow its name, or "" if it is not."""
     if group.lag == 0:
         return ""
     if group.group.state.upper() in GONE or group.group.members == 0:

@@ -1,4 +1,4 @@
-"""The verdict on a database that is not the pipeline's. No other rule applies: their steps would do harm."""
+"""Report that this is not the pipeline's database. No other rule runs, as its advice could do harm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The verdict on Kafka transactions that block the consumers of a partition."""
+"""Report hanging Kafka transactions that block the consumers of a partition."""
 
 from __future__ import annotations
 

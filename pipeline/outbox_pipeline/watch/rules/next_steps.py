@@ -22,8 +22,8 @@ _DROP_ON_STANDBY: Final = (
     "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots "
     "WHERE slot_name = {} AND restart_lsn {} AND NOT active AND pg_is_in_recovery()"
 )
-# ALTER SYSTEM takes no condition, so an error before it has to stop psql. ASSERT would not do: the setting
-# plpgsql.check_asserts turns it off.
+# ALTER SYSTEM cannot be made conditional, so this check raises an error that stops psql first. ASSERT is not
+# used, because the setting plpgsql.check_asserts can disable it.
 _CHECK_LIMIT: Final = (
     "DO $$BEGIN IF EXISTS (SELECT FROM pg_replication_slots WHERE wal_status IN ('reserved', 'extended') "
     "AND {} - restart_lsn > pg_size_bytes({})) THEN RAISE 'a slot keeps more by now'; END IF; END$$"
@@ -78,19 +78,20 @@ def look_at_slot(slot: Slot) -> NextStep:
 
 
 def look_at_connector(advice: str) -> NextStep:
-    """Return the command that shows the state of the connector and its task, with this advice."""
+    """Return a next step with `advice` and the command that shows the connector's status."""
     return NextStep(advice, ("outboxctl connectors status",))
 
 
 def change_setting(name: str, value: str, advice: str) -> NextStep:
-    """Return the command that changes a setting of the server without a restart, with this advice."""
+    """Return a next step with `advice` and a command that changes a server setting without a restart."""
     return NextStep(advice, (psql(f"ALTER SYSTEM SET {name} = {quoted(value)}", "SELECT pg_reload_conf()"),))
 
 
 def limit_wal(value: str, advice: str, *, on_standby: bool) -> NextStep:
     """Return the command that sets max_slot_wal_keep_size to `value`, a size with its unit.
 
-    When it is run, the command fails without a change if a usable slot already keeps more WAL than that.
+    The command fails without changing anything if, by the time it runs, a usable slot retains more WAL than
+    `value`.
     """
     wal_end = "pg_last_wal_replay_lsn()" if on_standby else "pg_current_wal_lsn()"
     check = _CHECK_LIMIT.format(wal_end, quoted(value))

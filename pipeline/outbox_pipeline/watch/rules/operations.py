@@ -1,4 +1,4 @@
-"""Rules about the operator's own commands: a recovery that is running, and maintenance that is not."""
+"""Rules that report a running recovery and overdue maintenance."""
 
 from __future__ import annotations
 
@@ -40,9 +40,12 @@ _REPAIRED: Final = {"slot_lost", "slot_missing", "slot_taken", "history_diverged
 def recovery_running(facts: Facts) -> Diagnosis | None:
     """Report that a recovery is running.
 
-    It is a warning if no event is missing, and events flow or the connector could resume. Otherwise it is a
-    repair, which stays critical until events flow again, in case it hangs. While no events flow, the warning
-    also becomes critical if the slot has been unused for too long, or if little time is left.
+    The finding is a warning if no event is missing, and either events are flowing or the connector could
+    resume. Otherwise the recovery is repairing a broken pipeline and might hang, so the finding stays
+    critical until events flow again.
+
+    While no events flow, a warning also becomes critical if the slot has been inactive for too long, or if
+    little time is left.
     """
     holder = facts.postgres.lock_holder if facts.postgres else None
     if holder is None or holder.application != RECOVER:
@@ -60,13 +63,13 @@ def recovery_running(facts: Facts) -> Diagnosis | None:
         NextStep("wait until the recovery has finished, and do not change the connector in the meantime"),
         evidence={"pid": holder.pid},
         severity=Severity.WARNING if is_intact else Severity.CRITICAL,
-        stalled=None if delivers else down_seconds(facts),  # never below connector_stopped, which it hides
+        stalled=None if delivers else down_seconds(facts),  # as severe as connector_stopped, which it hides
         details=wal_figures(facts),
     )
 
 
 def _can_resume(facts: Facts) -> bool:
-    """Return whether the stored offset is known to fit the slot. During a repair it does not."""
+    """Return whether the stored offset is known to be valid for the slot. During a repair, it is not."""
     if facts.postgres is None or facts.connect is None or facts.connect.offset_lsn is None:
         return False
     findings = judge(state_of(facts, facts.postgres))
@@ -84,7 +87,8 @@ def _can_resume(facts: Facts) -> bool:
 def maintenance_overdue(facts: Facts) -> Diagnosis | None:
     """Report daily partitions that are running out, and old rows that are not pruned.
 
-    The tables are judged, so it does not matter whether the watch, the relay or a job does the maintenance.
+    The rule inspects the tables, so it works whether the watch, the relay or a scheduled job does the
+    maintenance.
     """
     postgres = facts.postgres
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
@@ -104,7 +108,7 @@ def maintenance_overdue(facts: Facts) -> Diagnosis | None:
 
 
 def _few_partitions(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> str | None:
-    """Say when the daily partitions run out; None if there are none, or enough for the days ahead."""
+    """Return a warning if the daily partitions are running out, or None if there are enough or none."""
     if not (facts.names.daily and outbox.partitions):
         return None
 
@@ -124,16 +128,16 @@ def _end_of_last_day(partitions: Iterable[str]) -> float:
     for match in filter(None, map(_DAY_OF_PARTITION.search, partitions)):
         try:
             ends.append(datetime.strptime(match[1], "%Y%m%d").replace(tzinfo=UTC).timestamp() + DAY_SECONDS)
-        except ValueError:  # somebody else has named it
+        except ValueError:  # the partition was not named by outboxctl
             continue
     return max(ends)
 
 
 def _old_rows(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> str | None:
-    """Say which table has a row that should have been pruned days ago; None if there is no such sign."""
+    """Return a warning if a table has a row that should have been pruned days ago, or else None."""
     retention, status = facts.names.retention_seconds, facts.sample.reconciliation
     if retention is None or (status and (status.missing or status.unknown)):
-        return None  # such rows must be kept, and have a verdict of their own
+        return None  # such rows must be kept, and are reported by another verdict
 
     ages = {f"{facts.names.table}_history": postgres.relay.history_seconds if postgres.relay else None}
     if not relayed(facts):  # a relay's outbox holds only rows that are not published yet

@@ -87,9 +87,10 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
 
 @rule_of("pinned_by_transaction", Setup.ANY_SLOT)
 def _slot_creation_waits(facts: Facts) -> Diagnosis | None:
-    """Report a slot that is being created, which takes until all transactions that have written have ended.
+    """Report a slot that is still being created, because it must wait for open transactions to finish.
 
-    Until then, the slot is active and has no confirmed position (measured on PostgreSQL 18).
+    Only transactions that have written data delay it. Meanwhile, the slot is active and has no confirmed
+    position (measured on PostgreSQL 18).
     """
     slot, postgres = facts.slot, facts.postgres
     if slot is None or postgres is None or slot.kind != "logical" or facts.is_copy:
@@ -136,7 +137,7 @@ def _pinned_bytes_limit(facts: Facts) -> int:
     effect=Effect.WAL_GROWS,
 )
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
-    """Report another stalled slot that keeps much WAL, if nothing limits it or the disk will soon be full."""
+    """Report another stalled slot that retains a lot of WAL, if there is no limit or the disk is filling."""
     other, postgres = facts.other, facts.postgres
     if other is None or postgres is None:
         return None
@@ -160,7 +161,7 @@ def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
 
 
 def _grows_unchecked(facts: Facts, postgres: PostgresSample, other: Slot) -> bool:
-    """Return whether nothing limits the WAL of a slot that has no reader, or has stood still for minutes."""
+    """Return whether WAL retention is unlimited and `other` is inactive or has been stalled for minutes."""
     if postgres.server.settings.slot_cap_bytes is not None:
         return False
     still_seconds = unchanged_seconds(facts.points, lambda point: point.other_restart)
@@ -215,22 +216,24 @@ def time_running_out_severity(facts: Facts) -> Severity:
 def _awaits_next_flush(facts: Facts, slot: Slot, left: SecondsLeft) -> bool:
     """Return whether restart_lsn may be standing still only because it awaits the next offset flush.
 
-    restart_lsn follows a record by up to two offset flushes, each a minute by default. So it still stands
-    when a quiet spell has just ended, and when a busy one ends it keeps the WAL of the last minute or two.
-    The result is False if nobody reads the slot, a transaction holds it back, or only minutes are left.
+    restart_lsn lags behind a record by up to two offset flushes, which are a minute apart by default. Just
+    after an idle period, it has therefore not moved yet. Just after a busy period, it still retains the last
+    minute or two of WAL.
+
+    The result is False if the slot is inactive, a transaction holds it back, or only minutes are left.
     """
     is_end_near = left.earliest is not None and left.earliest < facts.thresholds.stalled_critical
     last_move = unchanged_since(facts.points, lambda point: point.restart)
     if not slot.active or facts.pin is not None or is_end_near or last_move is None:
         return False
 
-    # It was seen to move, and little WAL has piled up since.
+    # restart_lsn was seen to advance, and little WAL has piled up since.
     if last_move is not facts.points[0] and not facts.has_piled_up(
         min(last_move.wal or 0, slot.confirmed_lsn or 0)
     ):
         return True
 
-    # Or records have only just begun to arrive after a quiet spell.
+    # Or records have only just started to arrive after an idle period.
     quiet_until = max(point.at for point in facts.points if point.produced == last_move.produced)
     return facts.records_arrive and facts.sample.at - quiet_until < 2 * facts.thresholds.stuck
 
@@ -238,8 +241,8 @@ def _awaits_next_flush(facts: Facts, slot: Slot, left: SecondsLeft) -> bool:
 def without_explained(findings: list[Finding]) -> list[Finding]:
     """Return the findings, leaving out `time_running_out` if it is redundant.
 
-    `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding names
-    the cause and is at least as severe.
+    `time_running_out` is a general warning that WAL is piling up. It is redundant if another finding
+    identifies the cause and is at least as severe.
     """
     causes = [finding for finding in findings if Effect.WAL_GROWS in declared()[finding.code].effect]
     worst_rank = max((rank(finding.severity) for finding in causes), default=-1)

@@ -1,7 +1,7 @@
-"""Name the privilege that the role of a connector of ordinary tables lacks, and the statement that gives it.
+"""Report a privilege missing from the role of a connector without an outbox, and how to grant it.
 
-The catalogs are asked, because there may be no trace: after such an error in a snapshot, Debezium retries
-forever and its task stays RUNNING (measured on 3.7.1.Final).
+The system catalogs are checked because there may be no stack trace. After a permission error during a
+snapshot, Debezium retries forever and its task stays RUNNING (measured on 3.7.1.Final).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PRIVILEGE_CODES = ("no_replication", "unreadable_table")
 
 
 def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if the connector's role may not replicate, or read what its snapshot needs.
+    """Return a reason and a next step if the connector's role cannot replicate or read the snapshot tables.
 
     Returns None if the role lacks nothing, if the slot is being read, or if the connector has an outbox.
     """

@@ -1,4 +1,4 @@
-"""Find the faults of a relay that publishes to RabbitMQ."""
+"""Rules for a relay that publishes to RabbitMQ."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
     explains=RELAY_WAITS,
 )
 def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that the broker does not answer or rejects the login.
+    """Report that the broker does not respond or rejects the credentials.
 
     A single failed sample is not always enough; see `Facts.unreachable`.
     """

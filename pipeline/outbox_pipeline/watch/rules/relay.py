@@ -29,9 +29,9 @@ _STEPS_OF_A_SWITCH = frozenset({"slot_missing", "connector_stopped", "connector_
 def relayed(facts: Facts) -> bool:
     """Return whether the relay publishes the outbox.
 
-    Normally the stored publisher decides, so no worker need be running. Where a connector is possible, the
-    answer is False while its slot exists. If PostgreSQL is unreachable, the answer comes from the last
-    successful sample.
+    This is normally determined by the publisher stored in the database, so no worker needs to be running. If
+    the destination also supports a connector, the result is False while the connector's slot exists. If
+    PostgreSQL is unreachable, the last successful sample is used.
     """
     if facts.names.destination.only_relay:
         return True
@@ -41,7 +41,7 @@ def relayed(facts: Facts) -> bool:
 
 
 def oldest_event_seconds(facts: Facts) -> float | None:
-    """Return the age in seconds of the oldest unpublished event: 0 without one, None if unknown.
+    """Return the age in seconds of the oldest unpublished event: 0 if there is none, None if unknown.
 
     If a connector publishes the outbox, the age is an upper bound.
     """
@@ -114,7 +114,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def two_publishers(facts: Facts) -> Diagnosis | None:
-    """Report a slot that was created, or a connector that is not stopped, although the relay publishes."""
+    """Report that a slot exists or the connector is not stopped, although the relay is the publisher."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
@@ -208,8 +208,8 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
 def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     """Report stripes without a worker while other workers run.
 
-    Workers need a moment to take over a stripe. So nothing is reported until stripes have been free, or a
-    publishable row has waited, for `thresholds.relay_unowned` seconds.
+    Workers need a moment to take over a stripe. Nothing is therefore reported until stripes have been
+    unowned, or a publishable row has waited, for `thresholds.relay_unowned` seconds.
     """
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
@@ -250,9 +250,10 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
 )
 def relay_behind(facts: Facts) -> Diagnosis | None:
-    """Report running workers whose oldest publishable row has waited for `thresholds.relay_behind`.
+    """Report that workers are running, but a publishable row has waited for `thresholds.relay_behind`.
 
-    A row's age comes from occurred_at, which the writer may set. While records arrive, this is a warning.
+    A row's age is based on occurred_at, which the application can set. The finding stays a warning while
+    records are arriving in Kafka.
     """
     relay = seen(facts)
     if relay is None or not relayed(facts) or not relay.workers:
@@ -372,13 +373,13 @@ def while_rows_wait(facts: Facts, cause: str, next_step: NextStep) -> Diagnosis:
 
 
 def destination_fault(facts: Facts, key: str) -> Diagnosis | None:
-    """Report the fault `key` as one that stops the relay; None if the destination's sample lacks it."""
+    """Report the destination's problem `key`, which stops the relay. Return None if it is not present."""
     fault = next((fault for fault in facts.destination.faults if fault.code == key), None)
     return while_rows_wait(facts, fault.cause, fault.next_step) if fault else None
 
 
 def _backlog(relay: RelaySample | None) -> Detail:
-    """Return the figure that says how long the oldest unpublished event has waited."""
+    """Return a detail line that shows how long the oldest unpublished event has waited."""
     if relay is None or not relay.backlog_known:
         return Detail("backlog", "unknown, because it could not be read")
     if relay.oldest_seconds is None:

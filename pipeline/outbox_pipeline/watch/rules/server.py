@@ -48,7 +48,7 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     effect=Effect.UNVERIFIED,
 )
 def postgres_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that PostgreSQL did not answer: as a warning at once, as critical once that has lasted.
+    """Report that PostgreSQL did not respond. This starts as a warning, and becomes critical if it lasts.
 
     It stays a warning if the server rejects this client, or if records still arrive in Kafka.
     """
@@ -71,7 +71,7 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     "topic",
     "Kafka cannot be reached",
     Severity.WARNING,
-    precedence=600,  # before Connect, which keeps its state in Kafka and does not answer without it
+    precedence=600,  # before Connect, which keeps its state in Kafka and cannot respond without it
     setups=Setup.CONNECTOR,
     alerts=("OutboxDeliveryStopped",),
     effect=Effect.UNVERIFIED,
@@ -81,7 +81,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
     """Report that this process cannot reach Kafka, and what is known about delivery meanwhile.
 
     A single failed sample is not always enough; see `Facts.unreachable`. The duration alone never makes this
-    critical. If the connector holds the slot and data waits, `kafka_not_acking` reports the standstill.
+    critical. If the connector holds the slot and data is waiting, `kafka_not_acking` reports the stall.
     """
     unreachable = facts.unreachable("kafka")
     if unreachable is None:
@@ -103,7 +103,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
         f"{effect}: {unreachable.reason}{since(seconds)}",
         NextStep(unreachable.remedy or "start the brokers; the connector resumes automatically"),
         evidence={"seconds": seconds},
-        stalled=down_seconds(facts) if connector_down(facts) else 0.0,  # never below what it explains
+        stalled=down_seconds(facts) if connector_down(facts) else 0.0,  # as severe as what it explains
         details=wal_figures(facts),
     )
 
@@ -111,7 +111,8 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 def still_delivers(facts: Facts) -> bool:
     """Return whether the connector is still delivering, although this process cannot reach Kafka.
 
-    The evidence is that the slot has advanced lately, and more than ACKNOWLEDGED_SECONDS into the outage.
+    This is assumed if the slot advanced recently, and more than ACKNOWLEDGED_SECONDS after the outage
+    started.
     """
     if facts.slot is None or facts.confirmed_still >= facts.thresholds.stuck:
         return False
@@ -149,9 +150,9 @@ def wal_unbounded(facts: Facts) -> Diagnosis | None:
 
 
 def _limit_wal(facts: Facts, postgres: PostgresSample) -> NextStep:
-    """Return the step that sets a limit which fits the disk, and which invalidates no slot at once.
+    """Suggest a WAL limit that fits on the disk and does not immediately invalidate any slot.
 
-    If no limit does both, the step is advice without a command.
+    If there is no such limit, the step contains advice but no command.
     """
     advice = (
         "set a limit that is larger than the WAL written during your longest outage, but at most half the "
@@ -172,19 +173,19 @@ def _limit_wal(facts: Facts, postgres: PostgresSample) -> NextStep:
 
 
 def _stays_far_below(facts: Facts, postgres: PostgresSample, most_retained: int, limit: int) -> bool:
-    """Return whether no slot is likely to come near `limit` within the hour in which a step may be pasted."""
+    """Return whether all slots should stay well below `limit` for an hour, until the command is run."""
     rate = facts.wal_rates.rate
     if rate is None:
         return False
 
-    # Seconds of history can miss a burst, all of which a slot without a reader would keep.
+    # A short history can miss a burst of WAL, and an inactive slot would retain all of it.
     is_any_unread = any(not slot.active and retained_bytes(postgres, slot) for slot in postgres.slots)
     share = 0.01 if is_any_unread else 0.5
     return most_retained + rate * 3600 <= limit * share
 
 
 def _kept_most(facts: Facts) -> str:
-    """Return a message suffix that names a stalled slot which keeps more WAL than ours; empty without one."""
+    """Return a sentence about a stalled slot that retains more WAL than ours, or "" if there is none."""
     kept_bytes = retained_bytes(facts.postgres, facts.other)
     if facts.other is None or kept_bytes is None:
         return ""
@@ -202,8 +203,8 @@ def _kept_most(facts: Facts) -> str:
 def unexplained_wal(facts: Facts) -> Diagnosis | None:
     """Report an archiver that has stalled, or a pg_wal that is larger than slots and settings account for.
 
-    One cause of the latter is an idle server that writes nothing but non-transactional logical messages. Such
-    a server keeps its WAL even though no slot needs it (measured on PostgreSQL 14, 15 and 18).
+    One cause of a large pg_wal is an idle server that writes nothing but non-transactional logical messages.
+    Such a server keeps its WAL even though no slot needs it (measured on PostgreSQL 14, 15 and 18).
     """
     postgres = facts.postgres
     if postgres is None or postgres.server.in_recovery:
@@ -248,10 +249,11 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
 
 
 def _archiver_stalled_seconds(server: ServerSample) -> float:
-    """Return for how long nothing has been archived although a file waits; 0 if none is known to wait.
+    """Return how long the archiver has made no progress on waiting files, or 0 if none are known to wait.
 
-    The waiting files are the better evidence, because pg_stat_archiver counts no failure for a command that
-    hangs or is not found. A role that may not list them gets the time since the last success.
+    Waiting files are more reliable than pg_stat_archiver, which records no failure if the command hangs or is
+    not found. If the role cannot list those files and archiving is failing, the time since the last success
+    is used.
     """
     is_failing_unlisted = server.wal_dir_bytes is None and server.archive_failing
     if server.unarchived_since is None and not is_failing_unlisted:
@@ -280,7 +282,7 @@ def explained_bytes(postgres: PostgresSample) -> int:
     setups=Setup.OUTBOX | Setup.RELAY,
 )
 def outbox_not_vacuumable(facts: Facts) -> Diagnosis | None:
-    """Report that the outbox has many dead rows, if a transaction or slot is found that keeps them."""
+    """Report that the outbox has many dead rows because a transaction or slot is blocking vacuum."""
     postgres, limits = facts.postgres, facts.thresholds
     if postgres is None or postgres.outbox is None or postgres.server.in_recovery:
         return None
@@ -348,9 +350,9 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
 
 
 def _has_old_xmin(facts: Facts, slot: Slot) -> bool:
-    """Return whether the history shows that a slot's xmin began `thresholds.vacuum_holder` ago or earlier.
+    """Return whether the samples show that a slot's xmin is at least `thresholds.vacuum_holder` old.
 
-    The xmin of a healthy standby trails too, but only by the seconds between two of its reports.
+    A healthy standby's xmin also lags, but only by the few seconds between its feedback messages.
     """
     long_ago = facts.sample.at - facts.thresholds.vacuum_holder
     earlier = [point.next_xid for point in facts.past if point.at <= long_ago and point.next_xid is not None]
@@ -444,8 +446,8 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
 def failover_not_ready(facts: Facts) -> Diagnosis | None:
     """Report that the slot would be missing or unusable after a failover, or waits for an absent standby.
 
-    Failover slots require PostgreSQL 17 or later. On a standby, its copy of the slot is judged, unless the
-    connector reads from that standby.
+    Failover slots require PostgreSQL 17 or later. On a standby, the rule checks the standby's copy of the
+    slot, unless the connector reads from that standby.
     """
     postgres, slot = facts.postgres, facts.slot
     if postgres is None:
@@ -486,7 +488,7 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
 def _standby_not_ready(facts: Facts, slot: Slot | None) -> Diagnosis | None:
     """Report why a standby's copy of the slot would not survive a promotion; None if it would.
 
-    `slot` is the standby's slot with the name of ours, or None if it has none.
+    `slot` is the standby's slot with the same name as ours, or None if there is no such slot.
     """
     if slot is not None and slot.synced and not slot.lost and not slot.temporary:
         return None

@@ -1,4 +1,4 @@
-"""Report what `doctor` knows to skip rows right now, and the gaps of a slot without an outbox."""
+"""Report misconfigurations that currently cause rows to be skipped, and gaps of a slot without an outbox."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _gaps(facts: Facts) -> Diagnosis | None:
 
 @rule_of("events_unknown", Setup.TABLES)
 def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
-    """Report an earlier loss of which only the statistics know: as a warning, since they are no proof.
+    """Report an earlier loss that only the table statistics indicate. This is a warning, as it is unproven.
 
     While a table's changes are still overdue, a rule in `arrivals` reports the loss instead.
     """
@@ -48,7 +48,7 @@ def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
 
 def _diagnosis_of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Diagnosis:
     """Describe the gaps and the tables whose changes lack records, with a command that writes off both."""
-    # The rows that a gap has skipped were counted, and would otherwise be reported next.
+    # The statistics also counted the rows lost in a gap. Include them, or they would be reported next.
     tables = [entry for entry in facts.arrivals.tables if entry.rows or entry.tally.due][:NAMES_IN_EVIDENCE]
     names = [entry.table.name for entry in tables]
     counted = (
@@ -67,7 +67,7 @@ def _diagnosis_of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Diagnosis:
 
 @rule_of("table_not_published", Setup.TABLES)
 def _captured_tables(facts: Facts) -> Diagnosis | None:
-    """Report a table whose changes do not arrive: as a warning, while nothing was ever written to it."""
+    """Report a table whose changes are skipped. This is only a warning if the table was never written to."""
     if facts.postgres is None or not facts.postgres.skipped or _publication_is_being_updated(facts):
         return None
 
@@ -81,7 +81,7 @@ def _captured_tables(facts: Facts) -> Diagnosis | None:
 
 
 def _publication_is_being_updated(facts: Facts) -> bool:
-    """Return whether Debezium will fit the publication to its filters before it reads the slot again."""
+    """Return whether Debezium will update the publication to match its filters before it resumes reading."""
     config = (facts.connect.config if facts.connect else None) or {}
     reads = facts.slot is not None and facts.slot.active
     return config.get("publication.autocreate.mode") == "filtered" and not reads
@@ -89,7 +89,7 @@ def _publication_is_being_updated(facts: Facts) -> bool:
 
 @rule_of("table_not_published", Setup.OUTBOX)
 def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
-    """Report partitions of the outbox that are published under names which the connector's filters omit.
+    """Report outbox partitions that are published under their own names but excluded by the connector.
 
     Nothing is reported if the publication itself is at fault, or if the filters cannot be evaluated here.
     """
@@ -119,7 +119,7 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
 
 @rule_of("configuration_drift", Setup.OUTBOX)
 def _router_is_bypassed(facts: Facts) -> Finding | None:
-    """Report a predicate that keeps rows from the router, unless a comparison of the rows would show it."""
+    """Report a predicate that makes rows bypass the event router, unless the reconciliation can detect it."""
     status = facts.sample.reconciliation
     config = facts.connect.config if facts.connect else None
     if facts.sample.drift or status is None or status.covers_every_event or not config:
@@ -130,7 +130,7 @@ def _router_is_bypassed(facts: Facts) -> Finding | None:
 
 
 def _rows_are_routed(facts: Facts, topic_prefix: str) -> bool:
-    """Return whether the connector has written to the event topics, and never to that of the table itself."""
+    """Return whether the connector has written to the event topics, and never to the table's own topic."""
     used_topics = (facts.connect.used_topics if facts.connect else None) or ()
     end_offsets = (facts.kafka.own_totals() if facts.kafka else None) or {}
     if f"{topic_prefix}.{facts.names.table}" in used_topics or overdue(facts):
@@ -140,7 +140,7 @@ def _rows_are_routed(facts: Facts, topic_prefix: str) -> bool:
 
 @rule_of("configuration_drift", Setup.CONNECTOR)
 def _router_does_not_fit(facts: Facts) -> Finding | None:
-    """Report a column on which the next event will fail the task. From then on, `task_failed` says why."""
+    """Report a column mismatch that will fail the task at the next event. `task_failed` then takes over."""
     if facts.postgres is None or facts.connect is None or facts.sample.drift:
         return None
     if any(task.state == "FAILED" for task in facts.connect.tasks):
@@ -148,8 +148,8 @@ def _router_does_not_fit(facts: Facts) -> Finding | None:
     return next((problem for problem in facts.postgres.problems if problem.code in ROUTER_COLUMN_CODES), None)
 
 
-@lru_cache(maxsize=1024)  # a watch asks again at every sample, for each of its connectors
+@lru_cache(maxsize=1024)  # called for every sample of every connector
 def _predicate_mistake(config: tuple[tuple[str, str], ...]) -> Finding | None:
-    """Return the finding `predicate_pattern` of a configuration, given as items so that it is hashable."""
+    """Return a configuration's `predicate_pattern` finding, if any. `config` is a tuple, to be hashable."""
     findings = checks.check(dict(config), own_format=True)
     return next((finding for finding in findings if finding.code == "predicate_pattern"), None)

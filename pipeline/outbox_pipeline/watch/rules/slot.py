@@ -1,7 +1,7 @@
 """Rules that detect problems with the slot, shards, publication, outbox table and offset.
 
 A rule without `setups` is registered only for an outbox that a connector publishes. `position` returns None
-if PostgreSQL did not answer, or is a standby that the connector does not read.
+if PostgreSQL did not respond, or is a standby that the connector does not read.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _REASONS = {
     gap="slot {0.slot} was lost",
 )
 def slot_lost(facts: Facts) -> Diagnosis | None:
-    """Report that PostgreSQL has invalidated the slot, why, and how far it had delivered."""
+    """Report that PostgreSQL has invalidated the slot, with the reason and the last confirmed position."""
     slot, finding = facts.slot, position(facts, PositionCode.SLOT_LOST)
     if slot is None or finding is None:
         return None
@@ -84,7 +84,7 @@ def slot_lost(facts: Facts) -> Diagnosis | None:
 
 
 def loss_of(slot: Slot) -> tuple[str, str]:
-    """Return PostgreSQL's name for the reason why a slot is lost, and its meaning."""
+    """Return PostgreSQL's invalidation reason for a lost slot, and an explanation of that reason."""
     # On PostgreSQL 16, `conflicting` is also true for wal_removed. Only that reason clears restart_lsn.
     conflicts = slot.conflicting and slot.restart_lsn is not None
     reason = slot.invalidation_reason or ("rows_removed" if conflicts else "wal_removed")
@@ -154,9 +154,10 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     explains=NO_TASK,
 )
 def slot_foreign(facts: Facts) -> Diagnosis | None:
-    """Report a slot with the pipeline's name that is physical or temporary, or otherwise does not fit.
+    """Report a slot that has the expected name but cannot be used by the connector.
 
-    A slot does not fit if its plug-in or its database differs from the connector's.
+    The slot is unusable if it is physical or temporary, or if its plug-in or database differs from the
+    connector's.
     """
     slot, finding = facts.slot, position(facts, PositionCode.SLOT_FOREIGN)
     if slot is None or finding is None:
@@ -232,7 +233,7 @@ def _beyond(slot: Slot) -> str:
 
 
 def _due(seconds: float) -> str:
-    """Return the clause that says when the next checkpoint begins, which is `seconds` from now."""
+    """Return a phrase saying that the next checkpoint starts within `seconds`."""
     return (
         "which may already have started"
         if seconds < 1
@@ -251,7 +252,7 @@ def _due(seconds: float) -> str:
     gap="publication {0.publication} was missing",
 )
 def publication_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the publication does not exist on the connector's server, or did not for some changes."""
+    """Report that the publication does not exist, or was created after changes that are still in the slot."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or facts.read_elsewhere or _awaits_relay(facts):
         return None
@@ -292,7 +293,7 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     gap="table {0.table} was missing or renamed",
 )
 def table_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the outbox does not exist. The step is to create it only if nothing else is set up yet."""
+    """Report that the outbox table does not exist. Suggest creating it only if nothing else is set up yet."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.outbox is not None:
         return None
@@ -309,7 +310,7 @@ def _was_set_up(facts: Facts, postgres: PostgresSample) -> bool:
 
 
 def _find_table(names: WatchedNames) -> NextStep:
-    """Return the step for an outbox that has disappeared. An empty one in its place would hide the fault."""
+    """Return a step that searches for a missing outbox table. Recreating the table would hide the problem."""
     return NextStep(
         "run this query to list the tables that have the outbox's key column. If the outbox table was "
         "renamed, rename it back or set outbox.table to the new name. If it was dropped, restore it",
@@ -415,7 +416,7 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     finding = position(facts, PositionCode.OFFSET_BEHIND_SLOT)
     if slot is None or connect is None or connect.offset_lsn is None or finding is None:
         return None
-    # An unfinished recovery has stored this mark. It is no position, so there is no distance to tell.
+    # This is a marker left by an unfinished recovery, not a WAL position, so no distance can be reported.
     if connect.offset_lsn == UNFINISHED_OFFSET:
         return finding
 
@@ -471,9 +472,9 @@ def offset_unreadable(facts: Facts) -> Diagnosis | None:
 def others_are_live(facts: Facts) -> bool:
     """Return whether the pipeline runs with a different shard count than its definition specifies.
 
-    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then names
-    slots that are not in use, so findings about those slots would be misleading, and `shards_differ` is the
-    only rule that runs for the connectors.
+    For example, the definition says 4 shards, but the pipeline still runs with 2. The definition then refers
+    to slots that are not in use, so findings about those slots would be misleading, and `shards_differ` is
+    the only rule that runs for the connectors.
     """
     return facts.postgres is not None and not facts.postgres.layout.serves(facts.names.shard_count)
 
@@ -491,7 +492,7 @@ def others_are_live(facts: Facts) -> bool:
 def shards_differ(facts: Facts) -> Finding | None:
     """Report an unfinished reshard, or a number of live shards that differs from the definition.
 
-    The finding is always critical if the slots that the definition names are not the live ones.
+    The finding is always critical if the definition's slots are not the ones in use.
     """
     if facts.postgres is None:
         return None

@@ -32,14 +32,14 @@ from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.past.points import Point
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
 
-# The sources of a sample answer one after the other, up to this long apart.
+# Within one sample, the servers may respond up to this many seconds apart.
 SAMPLE_SECONDS = 5.0
 
 
 def position(facts: Facts, code: PositionCode) -> Finding | None:
     """Check the slot and the stored offset for the problem `code`, and return its finding or None.
 
-    The result is always None if PostgreSQL did not answer, or is a standby that the connector does not read.
+    The result is always None if PostgreSQL did not respond, or is a standby that the connector does not read.
     """
     if facts.postgres is None or facts.read_elsewhere:
         return None
@@ -67,14 +67,14 @@ def state_of(facts: Facts, postgres: PostgresSample) -> SlotAndOffset:
 
 
 def offset_unknown(facts: Facts) -> bool:
-    """Return whether the stored offset can never be read: there is no REST API, or no endpoint for it."""
+    """Return whether the stored offset is unavailable, because there is no REST API or offsets endpoint."""
     return facts.names.external or (facts.connect is not None and not facts.connect.offset_known)
 
 
 def _may_have_offset(facts: Facts, postgres: PostgresSample) -> bool:
     """Return whether the connector may have stored an offset that cannot be read from here.
 
-    If so, a missing slot counts as one that has existed, and `recover` is advised in place of `apply`.
+    If so, a missing slot is assumed to have existed, and `recover` is suggested instead of `apply`.
     """
     if facts.names.external and postgres.publication is None:
         return False  # apply has not run yet
@@ -110,12 +110,12 @@ def confirmed_before(facts: Facts) -> int | None:
 def holder(facts: Facts) -> HolderKind:
     """Determine who is using the replication slot: this pipeline's connector or another client.
 
-    The result is UNKNOWN if that cannot be told, and also if nobody uses the slot.
+    The result is UNKNOWN if the client cannot be identified, or if the slot is inactive.
     """
     sender, connect = facts.sender, facts.connect
     if sender is None:
         return HolderKind.UNKNOWN
-    if connect is not None and connect.state is None:  # no such connector, so some other one reads
+    if connect is not None and connect.state is None:  # ours does not exist, so another client is reading
         return HolderKind.UNKNOWN
     if not sender.application and sender.backend_type not in (None, "walsender"):
         return HolderKind.UNKNOWN
@@ -135,7 +135,7 @@ def task_runs(connect: ConnectSample | None) -> bool:
 
 
 def is_snapshot_due(facts: Facts) -> bool:
-    """Return whether the connector reads the rows of its tables when its task starts."""
+    """Return whether the connector will take a snapshot when its task starts."""
     if facts.connect is None:
         return False
     # `offset_type` is also empty if no offset is stored, or if the worker cannot show it.
@@ -146,7 +146,7 @@ def snapshot_session(facts: Facts) -> OpenTransaction | None:
     """Return the transaction in which the connector takes a snapshot before it reads the slot, if any."""
     if facts.postgres is None or facts.slot is None or facts.slot.active or not task_runs(facts.connect):
         return None
-    # At every start the connector reads its tables' columns in such a transaction, too.
+    # The connector also opens such a transaction at every start, to read the schema of its tables.
     if not is_snapshot_due(facts):
         return None
 
@@ -175,7 +175,7 @@ def _slot_as_before(facts: Facts, slot: Slot) -> Slot:
 
 
 def _stored_offset(connect: ConnectSample | None) -> StoredOffset | None:
-    """Return the stored offset, without a position if it is unreadable; None if none is known."""
+    """Return the stored offset, or None if none is known. An unreadable offset has no position."""
     if connect is None or (connect.offset_lsn is None and not connect.offset_unreadable):
         return None
     return StoredOffset(connect.offset_lsn)
@@ -206,8 +206,8 @@ def diverged(facts: Facts) -> bool:
     """Return whether the connector's offset points into WAL that a restore or failover discarded.
 
     Once the new WAL has grown past such an offset, it looks valid again, so the evidence comes from earlier
-    samples and from the open gaps. Servers that are made anew repeat the positions of the old ones, so an
-    offset is the same only if its time is too.
+    samples and from the open gaps. A recreated server reuses the WAL positions of the old one, so two offsets
+    are considered equal only if their timestamps match too.
     """
     offset = facts.present.offset
     if offset is None:
@@ -232,16 +232,16 @@ def diverged(facts: Facts) -> bool:
 
 
 def reader_passed_offset(facts: Facts) -> bool:
-    """Return whether the connector itself has moved the slot past its stored offset, which skips no row.
+    """Return whether the connector itself advanced the slot past its stored offset, which loses no rows.
 
-    The JDBC driver confirms WAL without changes on its own: in Debezium with `lsn.flush.mode` set to
-    `connector_and_driver`, and in some releases always.
+    The JDBC driver can confirm WAL that contains no captured changes. It does so if Debezium's
+    `lsn.flush.mode` is `connector_and_driver`, and some releases always do.
     """
     config = (facts.connect.config if facts.connect else None) or {}
     if config.get("lsn.flush.mode") == "connector_and_driver":
         return True
 
-    # Otherwise, one and the same session must have held the slot while restart_lsn passed the offset.
+    # Otherwise, the same session must have held the slot while restart_lsn passed the offset.
     offset = facts.present.offset or 0
     with_slot = [point for point in facts.points if point.restart is not None]
     return any(
@@ -252,7 +252,7 @@ def reader_passed_offset(facts: Facts) -> bool:
 
 
 def open_gaps(facts: Facts) -> tuple[Gap, ...]:
-    """Return the open gaps of all kinds: the sample's own if it has them, or else those of the gap table."""
+    """Return all open gaps. They are taken from the sample if it lists them, or else from the gap table."""
     if facts.sample.gaps is not None:
         return facts.sample.gaps
     table = facts.postgres.gap_table if facts.postgres else None

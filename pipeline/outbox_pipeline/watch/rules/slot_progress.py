@@ -56,8 +56,9 @@ _CHECK_KAFKA = NextStep(
 def kafka_not_acking(facts: Facts) -> Diagnosis | None:
     """Report a connector that reads the slot, but confirms nothing although data is waiting.
 
-    This must have lasted for `thresholds.stuck` seconds, and so must a snapshot that delivers nothing. A
-    missing topic can be reported before any data waits for it. `connector_frozen` reports a frozen connector.
+    The stall must have lasted for `thresholds.stuck` seconds. The same limit applies to a snapshot that
+    delivers nothing. A missing topic can be reported before any data is waiting for it. A frozen connector is
+    reported by `connector_frozen` instead.
     """
     if snapshot := snapshot_session(facts):
         is_overdue = (snapshot.seconds or facts.confirmed_still) >= facts.thresholds.stuck
@@ -77,7 +78,7 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
         if still_delivers(facts) or not facts.unconfirmed:
             return None  # unreachable only from here, or nothing to deliver
         if stalled < facts.thresholds.stuck:
-            return None  # too early to tell, which `kafka_unreachable` says
+            return None  # too early to tell; `kafka_unreachable` reports the outage
         reason = f"Kafka is unreachable: {outage.reason}"
         step = NextStep("start the brokers; the connector resumes automatically")
     else:
@@ -106,16 +107,19 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
 def _rows_waiting(facts: Facts) -> int | None:
     """Estimate how many outbox rows, or changes of captured tables, are waiting for delivery.
 
-    The statistics count them since the slot or the stored offset last moved, and records that have arrived
-    since are normally subtracted. In a sharded pipeline, that number is too high, because it includes the
-    rows of other shards. To avoid a false alarm, 0 is returned while the reconciliation is up to date. The
-    same holds if the stored offset is not known: the slot confirms delivered rows only with the next record.
+    The estimate is the number of changes in the table statistics since the slot or the stored offset last
+    advanced. Records that have arrived since then are normally subtracted.
+
+    The estimate is too high in two cases. In a sharded pipeline, it includes the rows of other shards. If the
+    stored offset is unknown, it includes delivered rows, because these are confirmed to the slot only with
+    the next record. To avoid a false alarm in these cases, 0 is returned while the reconciliation is up to
+    date.
 
     The result is None if the number is not known yet.
     """
     too_high = facts.names.shard is not None or offset_unknown(facts)
     status = facts.sample.reconciliation
-    # An outbox in which no row was ever found, because all are deleted at once, is always up to date.
+    # If all rows are deleted immediately, the reconciliation finds none and always looks up to date.
     has_rows = status is not None and (status.rows_kept or status.delivered > 0)
     if too_high and has_rows and delivery.is_current(facts):
         return 0
@@ -156,7 +160,7 @@ def _topic_missing(facts: Facts) -> Diagnosis | None:
 
 
 def _topic_not_created(facts: Facts) -> Diagnosis | None:
-    """Report a topic that a connector of ordinary tables waits for, because nobody creates it.
+    """Report that a connector without an outbox is waiting for a topic that is not created automatically.
 
     The task stays RUNNING, and stores no offset (measured on Debezium 2.7 with Kafka Connect 4.3).
     """
@@ -205,8 +209,9 @@ def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None
 def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
     """Report a connector that takes a snapshot and has written no record, although its tables have rows.
 
-    The caller has seen that the snapshot is over, or has run for a while. Connect lists a topic as soon as
-    Kafka has acknowledged a record for it (KIP-558), so this rule does not need Kafka's address.
+    The caller must have checked that the snapshot has finished or has been running for a while. Kafka Connect
+    lists a topic as soon as Kafka has acknowledged a record for it (KIP-558), so this rule needs no access to
+    Kafka.
     """
     connect = facts.connect
     if connect is None or not facts.past:
@@ -240,7 +245,7 @@ def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
 
 
 def _tables_that_must_have_records(facts: Facts, view: View) -> list[str]:
-    """Return the captured tables that have rows, unless a filter may rightly keep these from Kafka."""
+    """Return the captured tables that have rows, except those whose rows a filter may exclude."""
     postgres = facts.postgres
     if postgres is None:
         return []
@@ -258,7 +263,7 @@ def _tables_that_must_have_records(facts: Facts, view: View) -> list[str]:
 
 
 def _why_not_taken(facts: Facts) -> str:
-    """Say why Kafka takes no records from an outbox's connector: a missing topic, or the possible causes."""
+    """Explain why an outbox connector's records are not reaching Kafka: a missing topic, or likely causes."""
     missing = facts.kafka.missing_topics if facts.kafka else ()
     if missing:
         return f"Topic {missing[0]} does not exist, and Connect's producer waits for it forever"
@@ -269,12 +274,12 @@ def _why_not_taken(facts: Facts) -> str:
     )
     if facts.names.external:
         reason += ". The connector may also be paused, or may not match the output of outboxctl render"
-    # Measured on Debezium 3.2: if Kafka is away while a task stops, its reader of the slot lives on.
+    # Measured on Debezium 3.2: a task that stops while Kafka is down keeps its connection to the slot.
     return reason + ". Alternatively, a task that was stopped during an outage may still hold the slot"
 
 
 def _without_outbox(facts: Facts) -> tuple[str, NextStep]:
-    """Say what has been ruled out for a connector of ordinary tables, and where the cause can be found."""
+    """For a connector without an outbox, describe which causes are ruled out and where to look next."""
     in_the_log = (
         "search the worker's log for the WARN and ERROR lines of this connector, which show the topic and "
         'the Kafka error. If the log contains "Failed to close source task", a stopped task still holds '
@@ -363,27 +368,28 @@ def heartbeat_missing(facts: Facts) -> Diagnosis | None:
 
 
 def _has_just_reconnected(facts: Facts) -> bool:
-    """Return whether the connector has had no time yet to deliver what was written while it was away.
+    """Return whether the connector reconnected too recently to have delivered its backlog.
 
-    That is assumed if another process, or none, held the slot within the last third of `thresholds.stuck`.
+    This is assumed if the slot was inactive or held by another process within the last third of
+    `thresholds.stuck`.
     """
     lately = facts.sample.at - facts.thresholds.stuck / 3
     return any(point.pid != facts.present.pid for point in facts.past if point.at >= lately and point.wal)
 
 
 def _has_changes_without_progress(facts: Facts) -> bool:
-    """Return whether rows have changed lately, of whatever kind, while the slot stood still."""
+    """Return whether any rows were recently inserted, updated or deleted while the slot was stalled."""
     seconds_since_change = unchanged_seconds(facts.points, lambda point: point.inserted)
-    # The statistics come late, so a change counted just after the slot's last advance may precede it.
+    # The statistics lag, so a change counted just after the slot's last advance may precede it.
     return seconds_since_change < min(facts.thresholds.stuck, facts.confirmed_still - LONGEST_DELAY_SECONDS)
 
 
 def _offset_shows_standstill(facts: Facts) -> bool:
-    """Return whether the age of the stored offset shows a standstill that the history is too short for.
+    """Return whether the stored offset's age reveals a stall, even if the history is too short to show it.
 
-    This applies only to a connector without an outbox in which `doctor` finds no heartbeat. It must have read
-    all WAL. There must be at least two samples, and all must show the same confirmed position and the same
-    count of changes.
+    This applies only to a connector that has no outbox and, according to `doctor`, no heartbeat. The
+    connector must have read all WAL. There must be at least two samples, all with the same confirmed position
+    and change count.
     """
     postgres, connect = facts.postgres, facts.connect
     if postgres is None or postgres.no_heartbeat is None or connect is None or connect.offset_at is None:
@@ -396,8 +402,8 @@ def _offset_shows_standstill(facts: Facts) -> bool:
 def _cannot_wait(facts: Facts) -> bool:
     """Return whether the slot has never been seen to advance, and its WAL is already approaching the limit.
 
-    Waiting for more history would not avoid an alarm. It would only leave it to `time_running_out`, which
-    blames the connector.
+    Waiting for more samples would not avoid an alert. `time_running_out` would fire instead, and blame the
+    connector.
     """
     has_advanced = len({point.confirmed for point in facts.points}) > 1
     return not has_advanced and _has_read_all(facts) and time_running_out_severity(facts) is not Severity.OK
@@ -428,7 +434,7 @@ def _heartbeat_step(facts: Facts) -> NextStep:
 
 
 def _without_heartbeat_sender(facts: Facts) -> NextStep:
-    """Return the step for a connector to which this definition sends no heartbeats."""
+    """Return the next step for a connector that gets no heartbeats from the watch."""
     view, target = View((facts.connect.config if facts.connect else None) or {}), facts.names.target
     if view.heartbeats and view.get("heartbeat.action.query"):
         return NextStep(
@@ -467,9 +473,10 @@ def _without_heartbeat_sender(facts: Facts) -> NextStep:
     alerts=(),
 )
 def catching_up(facts: Facts) -> Diagnosis | None:
-    """Report a backlog of WAL in an active slot, which is no fault in itself.
+    """Report a backlog of WAL in an active slot, which is not a problem in itself.
 
-    If the slot was unused or a server unreachable within the last two minutes, a much smaller backlog counts.
+    A much smaller backlog is reported if, within the last two minutes, the slot was inactive or a server was
+    unreachable.
     """
     slot = facts.slot
     if slot is None or not slot.active or facts.undelivered is None:
@@ -495,7 +502,7 @@ def catching_up(facts: Facts) -> Diagnosis | None:
 
 
 def _keeps_up(facts: Facts) -> bool:
-    """Return whether the unconfirmed WAL only waits for Connect's next offset flush, and is no backlog."""
+    """Return whether the connector is up to date, and the unconfirmed WAL just awaits an offset flush."""
     if not _has_read_all(facts):
         return False
 
@@ -504,5 +511,5 @@ def _keeps_up(facts: Facts) -> bool:
         return delivery.is_current(facts)
 
     tables = facts.arrivals.tables
-    # By the statistics, no table has committed rows whose records are still expected.
+    # According to the statistics, no table has committed rows whose records are still expected.
     return bool(tables) and not any(entry.awaited_at or entry.tally.due for entry in tables)

@@ -1,6 +1,6 @@
-"""Rules for a slot without an outbox: a connector of ordinary tables, or a reader that is not known.
+"""Rules for a slot without an outbox, read by a connector for ordinary tables or by an unknown client.
 
-A rule whose `setups` include an outbox, such as `snapshot_running`, applies to its connector too.
+Some of these rules, such as `snapshot_running`, also apply to outbox connectors; see their `setups`.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
     if facts.slot is not None or facts.postgres is None or facts.read_elsewhere:
         return None
     if fails_before_first_offset(facts) and not seen_before(facts):
-        return None  # the task has not come as far as creating it, and `task_failed` says why
+        return None  # the task failed before creating the slot; `task_failed` reports the reason
 
     connect = facts.connect
     if connect and not View(connect.config or {}).streams:
@@ -104,7 +104,7 @@ def publication_missing(facts: Facts) -> Finding | None:
     alerts=(),
 )
 def snapshot_running(facts: Facts) -> Diagnosis | None:
-    """Report that the connector is taking a snapshot, initial or incremental, which is no fault."""
+    """Report that the connector is taking an initial or incremental snapshot. This is not a problem."""
     session, name = snapshot_session(facts), facts.names.connector
     if session is not None:
         began = f" for {duration(session.seconds)}" if session.seconds is not None else ""
@@ -122,10 +122,10 @@ def snapshot_running(facts: Facts) -> Diagnosis | None:
 def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     """Report a slot that does not advance, without assuming what kind of program reads it.
 
-    This function is registered once for each of three verdicts, and `key` says for which. It runs the rules
-    that those verdicts have for connectors, and takes the first finding. That finding is reworded and
-    returned only if its code is `key`, so at most one of the three verdicts is reported. The reader may run
-    on a schedule, so the finding becomes critical only if little time is left.
+    This function is registered for three verdicts, and `key` identifies the verdict. It runs the connector
+    rules of all three and takes the first finding. If the finding's code is `key`, the finding is reworded
+    and returned, so at most one of the three verdicts is reported. The reader may run on a schedule, so the
+    finding becomes critical only if little time is left.
     """
     finding = (
         connector.connector_down(facts)
@@ -167,7 +167,7 @@ for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):
 
 
 def in_order(facts: Facts) -> Finding:
-    """Return the finding for a slot without faults: `unverified`, since there are no event ids to compare."""
+    """Return the finding for a healthy slot. It is `unverified`, as there are no event ids to compare."""
     flow = [figures.insert_rate(facts, "changes")]
     if facts.unconfirmed is not None:
         flow.append(f"{size(facts.unconfirmed)} of WAL unconfirmed")

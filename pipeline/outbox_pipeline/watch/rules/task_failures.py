@@ -2,9 +2,10 @@
 
 Each cause is recognized by the class and message of one exception in the chain. Kafka's and Debezium's
 messages are always in English. PostgreSQL's messages depend on lc_messages and have no SQLSTATE in the trace,
-so they are recognized only in English, except for a refused login, which newer versions of Debezium mark as
-not retriable. The severity FATAL names no cause: a shutdown has it too. The patterns are tested with the
-traces of real failures (Debezium 3.7 and 3.8, Kafka Connect 4.3 and 4.4, PostgreSQL 18 and 19).
+so they are recognized only in English. The exception is a failed login, which newer versions of Debezium mark
+as not retriable. The severity FATAL does not identify a cause, because a shutdown uses it too. The patterns
+are tested with the traces of real failures (Debezium 3.7 and 3.8, Kafka Connect 4.3 and 4.4, PostgreSQL 18
+and 19).
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ PATTERNS = (
     FailurePattern(FailureCause.TOPIC_RIGHT, r"TopicAuthorizationException"),
     FailurePattern(FailureCause.CLUSTER_RIGHT, r"ClusterAuthorizationException"),
     FailurePattern(FailureCause.TRANSACTION_RIGHT, r"TransactionalIdAuthorizationException"),
-    # The leader's answer has the text of the exception, but not its class.
+    # The leader's response contains the exception's message, but not its class.
     FailurePattern(FailureCause.TRANSACTION_RIGHT, r"\w+", r"(?i)Transactional ?Id ?authorization"),
     FailurePattern(FailureCause.TOPIC_CREATION, r"ConnectException", r"^Unable to create topic"),
     FailurePattern(
@@ -295,7 +296,7 @@ def _adjusted_meaning(
     return meaning, step
 
 
-# The causes whose step needs neither an outbox nor a definition.
+# For these causes, the next step works without an outbox or a definition file.
 _OF_ANY_CONNECTOR = frozenset(
     (
         *(FailureCause.DATABASE_OUT_OF_REACH, FailureCause.OFFSET_GONE, FailureCause.OFFSET_UNREADABLE),
@@ -569,7 +570,7 @@ def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
 
 
 def _password_step(context: FailureContext) -> NextStep:
-    """Return the step that has the operator type the role's password, which the definition does not hold."""
+    """Return a step that prompts for the role's password, because the definition does not contain it."""
     ask = psql(rf"\password {identifier(context.names.connector_user)}")
     return NextStep(
         "at the prompt, enter the password that the worker uses for database.password", (ask, APPLY)
@@ -601,7 +602,7 @@ def _topic_right(exceptions: Sequence[str], context: FailureContext) -> tuple[st
 def _grant_step(context: FailureContext, right: Sequence[object]) -> NextStep:
     """Return the step that grants an ACL to the connector's producer and restarts the task.
 
-    `right` holds the options of kafka-acls.sh that name the operations and the resource. The principal is
+    `right` holds the options of kafka-acls.sh that specify the operations and the resource. The principal is
     left as a shell variable, because only the broker knows its name.
     """
     grant = shell.command(
@@ -618,7 +619,7 @@ def _grant_step(context: FailureContext, right: Sequence[object]) -> NextStep:
 
 
 def _limit_was_lowered(exceptions: Sequence[str]) -> bool:
-    """Return whether the trace names a max.request.size below the producer's default."""
+    """Return whether the trace mentions a max.request.size below the producer's default."""
     limit_matches = map(_REQUEST_LIMIT.search, exceptions)
     limits = [int(match[1]) for match in limit_matches if match]
     return bool(limits) and limits[0] < DEFAULT_REQUEST_BYTES

@@ -1,1 +1,1 @@
-"""Run the watch: sample, assess, act and serve, once or until it is stopped."""
+"""Run the watch, either once or continuously until it is stopped."""

@@ -23,13 +23,13 @@ from outbox_pipeline.watch.run.live import RunningWatch
 from outbox_pipeline.watch.run.turns import Turns
 
 START_GAP_SECONDS = 0.1  # between two pipelines, so that they do not all connect and sample at once
-# First samples and maintenance open connections, and cost several times as much as a later sample. They fall
-# due for all pipelines together, so that without a narrow queue healthy servers would seem not to answer.
+# First samples and maintenance open connections, and cost several times as much as a later sample. They
+# become due for all pipelines at once. Without this limit, healthy servers would appear to time out.
 COSTLY_AT_ONCE = 2
 COSTLY_SILENT_SECONDS = 5.0  # on a busy machine, a login can take this long
 RESTART_SECONDS = 30.0
 
-# Creates the watch of a pipeline, and the function that gets its assessments.
+# Creates a pipeline's watch, and the callback that receives its assessments.
 NewWatch = Callable[[Definition], tuple[RunningWatch, Callable[[Assessment], None]]]
 
 
@@ -80,7 +80,8 @@ class CombinedWatch:
     def _keep_watching(self, definition: Definition, pause_seconds: float) -> None:
         """Watch a pipeline until `stop` is called, beginning after `pause_seconds`.
 
-        A failure is reported and kept for the status pages, and a new watch starts after RESTART_SECONDS.
+        If the watch fails, the error is logged and shown on the status pages. A new watch then starts after
+        RESTART_SECONDS.
         """
         while not self._stopped.wait(pause_seconds):
             pause_seconds = RESTART_SECONDS
@@ -99,7 +100,7 @@ class CombinedWatch:
         """Choose the queue in which a pipeline's monitor waits to take its next sample.
 
         Pipelines with an unresponsive server share a separate queue, so that they cannot delay the healthy
-        pipelines. First samples share a narrow queue with maintenance.
+        pipelines. First samples and maintenance share a queue with a lower concurrency limit.
         """
         answer = watch.state.answer
         if answer is None:
@@ -107,7 +108,7 @@ class CombinedWatch:
         return self._silent if answer.facts.sample.unreachable else self._answering
 
     def _watch(self, definition: Definition) -> None:
-        """Create a pipeline's watch and run it until it stops. Raises Failed if a thread of it fails."""
+        """Create a pipeline's watch and run it until it stops. Raises Failed if one of its threads fails."""
         watch, show = self._new_watch(definition)
         self._running[definition.pipeline] = watch
         self._errors.pop(definition.source, None)

@@ -1,11 +1,11 @@
 """Record that events were lost, in the cases where the lost events cannot be identified afterwards.
 
 Once a broken slot or publication has been repaired, nothing in PostgreSQL shows that it skipped changes. If
-the outbox keeps its rows, the reconciliation finds the lost events by looking for each row on Kafka. That is
-impossible for a connector without an outbox, and for an outbox whose rows may be deleted. For these
-pipelines the watch stores the fault itself, as a *gap*, and reports the gap until it is closed.
+the outbox keeps its rows, the reconciliation finds the lost events by looking for each row in Kafka. That is
+impossible for a connector without an outbox, and for an outbox whose rows may be deleted. For these pipelines
+the watch stores the fault itself, as a *gap*, and reports the gap until it is closed.
 
-A gap is stored in the gap table beside the outbox (see `servers.state.gap_table`). If that table is missing
+A gap is stored in the gap table next to the outbox (see `servers.state.gap_table`). If that table is missing
 or may not be written, the gap is stored in a local file (see `past.gap_files`).
 """
 
@@ -52,8 +52,8 @@ _STORED_LOCALLY = (
 def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
     """Return a gap for each fault that is making the connector skip rows at present. Performs no I/O.
 
-    `compared` means that the reconciliation looks for every row on Kafka, so that skipped rows need no gap.
-    A stored offset from before a database restore gets a gap even then, because the fault becomes invisible
+    `compared` means that the reconciliation looks for every row in Kafka, so that skipped rows need no gap. A
+    stored offset from before a database restore gets a gap even then, because the fault becomes invisible
     once the WAL has grown past that offset.
     """
     offset = facts.present.offset
@@ -90,9 +90,9 @@ def recreated_slot(facts: Facts, since: float) -> Gap | None:
 
     The earlier sample is ignored if it was taken before the epoch time `since`.
 
-    PostgreSQL gives a slot no identity, so a new slot soon looks like the old one. But the slot's counter of
-    decoded transactions, total_txns, starts again at zero. Otherwise that happens only when the statistics
-    are reset, for example by a crash. A new slot whose counter has overtaken the old value is not noticed.
+    Slots have no unique identifier, so a recreated slot soon looks like the old one. However, its count of
+    decoded transactions (total_txns) restarts at zero. The only other cause of that is a statistics reset,
+    for example after a crash. A new slot is not detected if its count has already overtaken the old value.
     """
     now = facts.present
     before = next((point for point in reversed(facts.sample_past) if point.wal is not None), None)
@@ -147,8 +147,9 @@ class GapMemory:
                 if self._remove_file(gap):
                     on_machine.pop(gap.code, None)
 
-        # A local gap that is later than the table's gap with its code is a loss of its own. It renews the
-        # table's gap, or else is reported beside it, so that an earlier write-off command cannot accept it.
+        # A local gap that is newer than the table's gap with the same code is a separate loss. It either
+        # updates the table's gap or is reported separately, so that an earlier write-off command cannot
+        # accept it.
         later = []
         for gap in [gap for gap in on_machine.values() if gap.code in in_table]:
             if self._may_write_table(facts) and self._hand_over(gap):
@@ -325,7 +326,7 @@ def _have_one_subject(gap: Gap, other: Gap) -> bool:
 
 
 def _is_covered(local: Gap, stored: Gap | None) -> bool:
-    """Return whether the gap table's gap with the same code stands for the loss of a local gap too."""
+    """Return whether `stored`, the gap table's entry with the same code, also covers the local gap's loss."""
     if stored is None:
         return False
     if local.needs_repair or ExpiredRecords.of(local):  # the offset or the code identifies the loss
@@ -334,7 +335,7 @@ def _is_covered(local: Gap, stored: Gap | None) -> bool:
 
 
 def _is_decided(facts: Facts, gap: Gap) -> bool:
-    """Return whether the reconciliation has looked for every row on Kafka since the gap was seen.
+    """Return whether the reconciliation has looked for every row in Kafka since the gap was seen.
 
     The gap is then no longer needed, because any lost events are reported by their ids.
     """

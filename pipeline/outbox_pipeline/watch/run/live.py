@@ -44,8 +44,8 @@ SAVE_SECONDS = 60.0
 STOP_SECONDS = 2.0  # how long to wait for a thread to close its sessions
 LOOKS = 20.0  # take at least this many samples in the time that is left
 SHORTEST_SECONDS = 0.5  # never sample more often than this
-FIRST_SECONDS = 60.0  # a watch that ends within this time runs no job
-CLOCK_STEP_SECONDS = 1.0  # a larger move of the time of day against the monotonic clock is a step
+FIRST_SECONDS = 60.0  # maximum delay before a periodic job first runs
+CLOCK_STEP_SECONDS = 1.0  # a larger shift between the wall clock and the monotonic clock is a jump
 
 Turn = Callable[[], AbstractContextManager[None]]
 
@@ -77,8 +77,8 @@ def repeat(
 ) -> None:
     """Run `job` every `every_seconds`, each time within a `turn`, until `stopped()` is true.
 
-    The first run comes after FIRST_SECONDS at the latest. What the job returns is reported unless it is
-    empty. A failure is reported and counted in `runs`, and the job runs again when it is next due.
+    The first run starts after at most FIRST_SECONDS. The job's result is logged unless it is empty. A failure
+    is logged and counted in `runs`, and the job runs again at the next interval.
     """
     wait(min(every_seconds, FIRST_SECONDS))
     while not stopped():
@@ -125,7 +125,7 @@ class WatchOptions:
     send_heartbeats: bool = True
     sample: bool = True  # False: only send heartbeats
     history_file: Path | None = None
-    store: bool = True  # False: remember no gap or proof in the database
+    store: bool = True  # False: store no gaps or checkpoints in the database
     only_ours: bool = True  # send heartbeats and maintain only if apply created the connector
     maintain: Callable[[], object] | None = None  # its result is reported unless it is empty
     maintenance_seconds: float = 6 * 3600.0
@@ -134,7 +134,7 @@ class WatchOptions:
 
 
 class _WatchedShard:
-    """What a watch keeps for one slot: its sampler, history, heartbeats and automatic restarts."""
+    """The watch's state for one slot: its sampler, history, heartbeats and automatic restarts."""
 
     def __init__(
         self,
@@ -173,7 +173,7 @@ class _WatchedShard:
         )
 
     def step(self) -> Assessment:
-        """Take a sample of the servers and assess it, which stores any gaps that it shows."""
+        """Sample the servers, assess the sample, and store any gaps that it reveals."""
         self._follow_clock()
         sample = self.sampler.take(
             self.latency.seconds(3 * self.heartbeat_seconds) if self.heartbeat_seconds else None
@@ -187,14 +187,14 @@ class _WatchedShard:
         return self._assessor.step(sample)
 
     def _follow_clock(self) -> None:
-        """Keep a step of this machine's clock from counting as time in which nothing has moved."""
+        """Shift the history if the local clock has jumped, so that the jump is not mistaken for a stall."""
         origin = time.time() - time.monotonic()
         if abs(origin - self._clock_origin) > CLOCK_STEP_SECONDS:
             self._assessor.history = history.shifted(self._assessor.history, origin - self._clock_origin)
         self._clock_origin = origin
 
     def _check_heartbeat(self, check: HeartbeatCheck) -> str | None:
-        """Return why no heartbeat may be sent, or None if one may. Asks the servers through `check`."""
+        """Return why no heartbeat may be sent, or None if one may. Queries the servers through `check`."""
         if self._relayed:
             return "the relay publishes the outbox, and there is no slot to advance"
         return check.why_not(only_ours=self._options.only_ours)
@@ -219,7 +219,7 @@ class _WatchedShard:
         try:
             return postgres.connect_as_admin(self._definition, HEARTBEAT_SENDER)
         except Refused as error:  # a pooler, for example; the heartbeat sender retries only after Unreachable
-            if not self._options.sample:  # no verdict would tell that no heartbeat is sent
+            if not self._options.sample:  # no verdict would report the missing heartbeats
                 raise
             raise Unreachable(str(error)) from error
 
@@ -334,7 +334,10 @@ class RunningWatch:
         self._save()
 
     def _start(self, stack: ExitStack, name: str, work: Callable[[], object]) -> None:
-        """Run `work` in a thread until `stack` closes. If it fails the watch stops, or it would look well."""
+        """Run `work` in a thread until `stack` closes.
+
+        If `work` raises, the watch is stopped, because it would otherwise still appear healthy.
+        """
 
         def run() -> None:
             try:
@@ -360,7 +363,7 @@ class RunningWatch:
             ).close()
 
     def _sample(self, show: Callable[[Assessment], None], turn: Turn) -> None:
-        """Assess the pipeline again and again, until the watch stops.
+        """Assess the pipeline in a loop until the watch stops.
 
         Each assessment is shown, and may lead to a notification or to the restart of a failed task. The
         history is saved every SAVE_SECONDS.
@@ -413,7 +416,7 @@ class RunningWatch:
         )
 
     def _check_ownership(self) -> str | None:
-        """Ask the servers, and return the reason to skip outbox maintenance, or None if it should run.
+        """Query the servers, and return the reason to skip outbox maintenance, or None if it should run.
 
         Maintenance runs only on pipelines that outboxctl manages. This means that either the connector was
         created by `outboxctl apply`, or the events are published by the built-in relay.
@@ -425,7 +428,7 @@ class RunningWatch:
             return check.why_foreign()
 
     def _announce(self, line: str) -> None:
-        """Report `line`, which is about an automatic restart, and send it as a notification."""
+        """Log a message about an automatic restart, and send it as a notification."""
         self._report(line)
         answer = self.state.answer
         status = document.status(answer.facts, answer.verdict) if answer else None
@@ -445,9 +448,9 @@ class RunningWatch:
             threading.Thread(target=self._send, args=(content, message), name="notify").start()
 
     def _send(self, content: Mapping[str, object] | None, message: str) -> None:
-        """Run the `on_change` command with `content`, if there is any, and post `message` to `notify_url`.
+        """Pass `content`, if any, to the `on_change` command, and post `message` to `notify_url`.
 
-        Each is done only if that option is set. A failure is reported, not raised.
+        Channels that are not configured are skipped. Failures are logged, not raised.
         """
         command, url = self._options.on_change, self._options.notify_url
         channels = [partial(notify.run_command, command, content)] if command and content else []

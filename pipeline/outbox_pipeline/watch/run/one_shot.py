@@ -19,10 +19,10 @@ from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
 
-SILENCE_SECONDS = 2.5  # a server that gives no answer for this long counts as unreachable
+SILENCE_SECONDS = 2.5  # a server that does not respond for this long is considered unreachable
 FRESH_SECONDS = 60.0  # one sample is enough if the last command took one within this time
 REPLY_POLL_SECONDS = 2.0
-# Waiting can end these faults: it finds records that came late, and its heartbeats advance an idle slot.
+# Waiting can clear these findings, because late records arrive and heartbeats advance an idle slot.
 _ENDED_BY_WAITING = frozenset({"events_missing", "heartbeat_missing"})
 
 
@@ -39,30 +39,31 @@ def look(
 ) -> Assessment:
     """Assess a pipeline's health once, from two samples taken `interval_seconds` apart.
 
-    `history_file` stores samples between runs. A recent sample from that file can serve as the first
-    of the two, unless a server has stopped responding in the meantime. New samples are saved to the
-    file if possible. There is no second sample if the first got no answer from PostgreSQL, or took too long.
+    `history_file` stores samples between runs. A recent sample from that file can serve as the first of the
+    two, unless a server has stopped responding in the meantime. New samples are saved to the file if
+    possible. The second sample is skipped if PostgreSQL did not respond to the first, or if the first took
+    too long.
 
-    If rows are then still undecided and no fault explains that, the reconciliation gets another
-    `wait_seconds`, and a last sample is taken. A reader that may be frozen gets as long to answer, and so
-    does the check whether this is the pipeline's database, before a command is advised. A table
-    whose latest rows have no record yet gets as long too. Unless `wait_seconds` is 0, an overdue Kafka
-    transaction is observed until it completes or can be reported as hanging.
+    If some rows are still unverified and no finding explains why, the reconciliation runs for up to
+    `wait_seconds` more, and a final sample is taken. The function also waits about that long for a reader
+    that may be frozen, and for tables whose latest rows have no record yet. Before it suggests a command, it
+    waits up to `wait_seconds` for the check that this is the pipeline's database. Unless `wait_seconds` is 0,
+    an overdue Kafka transaction is observed until it completes or can be reported as hanging.
 
-    This also writes where it may. The reconciliation stores its checkpoint, heartbeats are committed during
-    its extra wait, and `note_gaps` is called for each sample to store its gaps.
+    This function also writes, where permitted. The reconciliation stores its checkpoint and commits
+    heartbeats during its extra wait. `note_gaps` is called to store the gaps of each sample.
     """
     assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()
     sample = sampler.take(silence_seconds=SILENCE_SECONDS + sampler.login_seconds)
     was_quick = clock() - began < SILENCE_SECONDS + sampler.login_seconds
 
-    # Rates need two samples. The last command's may serve as the first.
+    # Rates need two samples. The previous command's sample may serve as the first.
     newest = assessor.history.points[-1] if assessor.history.points else Point(at=0.0)
     is_recent = interval_seconds <= sample.at - newest.at <= FRESH_SECONDS
     has_new_outage = any(server.source not in newest.unreachable for server in sample.unreachable)
     assessment = assessor.step(sample)
-    # The past is discarded after a change such as a new slot.
+    # Earlier samples are discarded after a change such as a new slot.
     needs_second_sample = not is_recent or has_new_outage or not assessment.facts.past
     if needs_second_sample and isinstance(sample.postgres, PostgresSample) and was_quick:
         sleep(interval_seconds)

@@ -9,9 +9,9 @@ from typing import Final
 
 from outbox_pipeline.servers.answers import Answers
 
-AT_ONCE: Final = 8  # with more, pipelines spend their time limits waiting for this process
+AT_ONCE: Final = 8  # with more, requests time out while they wait for this process to run
 SILENT_SECONDS: Final = 1.0  # without any answer for this long, a pipeline is assumed to be blocked
-LONGEST_TURN: Final = 4  # times the silence; distant servers and long jobs must not keep the others waiting
+LONGEST_TURN: Final = 4  # multiple of the silence limit, so that slow servers and long jobs block no one
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,9 +26,9 @@ class _Turn:
 class Turns:
     """A context manager that admits at most `at_once` threads at a time.
 
-    A thread stops counting towards the limit while no server has answered it for `silent_seconds`, so one
-    that hangs cannot block the rest. One that is merely slow counts for up to LONGEST_TURN times as long:
-    on a busy machine, admitting more threads would make each of them slower still.
+    A thread does not count towards the limit while it has had no server response for `silent_seconds`, so a
+    hung thread cannot block the rest. A thread that is merely slow counts for up to LONGEST_TURN times as
+    long, because admitting more threads on a busy machine would slow all of them down further.
     """
 
     def __init__(self, at_once: int = AT_ONCE, silent_seconds: float = SILENT_SECONDS) -> None:
@@ -49,13 +49,13 @@ class Turns:
             self._freed.notify()
 
     def _seconds_left(self) -> list[float]:
-        """Return for each thread that counts how long it does so without another answer."""
+        """Return the seconds until each active turn expires if its thread receives no further response."""
         now = time.monotonic()
         ends = (turn.ends_at(self._silent_seconds) for turn in self._turns.values())
         return [end - now for end in ends if end > now]
 
     def sleep(self, seconds: float) -> None:
-        """Let another thread take this thread's turn for `seconds`, then wait for a new turn."""
+        """Give up this thread's turn, sleep for `seconds`, and then wait for a new turn."""
         self.__exit__()
         try:
             time.sleep(seconds)

@@ -1,7 +1,7 @@
-"""Notice records that Kafka has deleted before a consumer group had committed them. No I/O.
+"""Detect records that Kafka deleted before a consumer group had consumed them. Performs no I/O.
 
-Kafka shows this only while the committed offset is below the start of the partition. Once the consumer has
-skipped ahead nothing is left to see, so the loss becomes a gap.
+The loss is visible only while the group's committed offset is below the start of the partition. The evidence
+disappears once the consumer skips ahead, so the loss is recorded as a gap.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample, Postg
 
 
 class UnreadExpiry:
-    """Follows the groups of one pipeline through the samples of one process."""
+    """Tracks a pipeline's consumer groups across samples, to detect records that expired unread."""
 
     def __init__(self, definition: Definition) -> None:
         self._definition = definition
-        # For a group and a partition: a committed offset, and that of the first record after it.
+        # Maps (group, partition) to (committed offset, offset of the first unread record).
         self._first_unread: dict[tuple[str, Partition], tuple[int, int]] = {}
 
     def new_gaps(self, sample: Sample, still_open: Iterable[Gap], closed: Iterable[Gap]) -> list[Gap]:
-        """Return a gap for each loss that is not known yet. It replaces the open one of its `subject`."""
+        """Return a gap for each new loss. Each replaces any open gap with the same `subject`."""
         if not (isinstance(sample.kafka, KafkaSample) and isinstance(sample.postgres, PostgresSample)):
             return []
 
@@ -48,10 +48,10 @@ class UnreadExpiry:
     def _detect_losses(
         self, kafka: KafkaSample, group: GroupSample, now: float, *, transactional: bool
     ) -> Iterator[ExpiredRecords]:
-        """Yield a loss for each topic of which Kafka has deleted records that `group` had not committed.
+        """Yield a loss for each topic in which Kafka deleted records that `group` had not consumed.
 
-        For a partition without a loss it remembers the offset of the first unread record, so that the
-        deletion of mere transaction markers before that offset is not taken for a loss later.
+        For partitions without a loss, the offset of the first unread record is stored. Only transaction
+        markers precede that offset, so their later deletion is not mistaken for a loss.
         """
         # By topic, for each partition: the number of lost offsets, and the time of the oldest record left.
         lost: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)
@@ -73,7 +73,7 @@ class UnreadExpiry:
 
         for topic, partitions in lost.items():
             records, times = zip(*partitions, strict=True)
-            # Of all partitions, so that it stays the same loss while the group skips one after the other.
+            # Sum over all partitions, so that the loss keeps its identity as the group skips ahead in each.
             starts = sum(start for (name, _), start in kafka.starts.items() if name == topic)
             aggregate_type = aggregate_type_of(self._definition.kafka.topic, topic)
             yield ExpiredRecords(

@@ -1,7 +1,8 @@
-"""Work out which tables a connector asks for, where their rows are kept, and where their records go.
+"""Determine which tables a connector is configured to capture, and the partitions and topics of each.
 
-Unlike `CapturedTables.captured`, this includes the tables whose changes cannot reach the connector: it is
-what the user expects, and `past.arrivals` compares that with what happens. Performs no I/O.
+Unlike `CapturedTables.captured`, the result includes tables whose changes cannot reach the connector. It
+describes what the user expects, and `past.arrivals` compares it with what is actually delivered. This module
+performs no I/O.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from outbox_pipeline.watch.sources.sample import AskedTable, TableListing
 
 
 def listing_of(live: CapturedTables) -> TableListing:
-    """Group the tables that hold rows by the table for which the connector asks."""
+    """List the tables that the connector should capture, grouping partitions under the requested table."""
     view, topics = View(live.config), table_topics(live.config)
     by_oid = {table.oid: table for table in (*live.tables, *live.unlogged)}
     ignored = view.names("signal.data.collection")
@@ -51,9 +52,10 @@ def _has_include_list(view: View) -> bool:
 
 
 def _omitted_tables(live: CapturedTables, view: View) -> str:
-    """Say which tables a hand-made publication omits although the connector's include lists cover them.
+    """Describe the tables that match the connector's include lists but are not in a manual publication.
 
-    Only tables that are covered by a pattern or a schema count here. One listed by name is a finding.
+    This covers only tables that are matched by a pattern or a schema. A table that is listed by name is
+    reported as a finding instead.
     """
     if not _has_include_list(view):
         return ""
@@ -72,7 +74,7 @@ def _omitted_tables(live: CapturedTables, view: View) -> str:
 
 
 def _lineage(table: SourceTable | None, by_oid: Mapping[int, SourceTable]) -> Iterator[SourceTable]:
-    """Yield a table, and then those of which it is a partition or from which it inherits."""
+    """Yield a table, followed by its partitioning or inheritance ancestors."""
     while table is not None:
         yield table
         table = by_oid.get(table.parent or 0)
@@ -90,12 +92,13 @@ def _asked_as(
     live: CapturedTables, view: View, lineage: list[SourceTable], sent_as: SourceTable
 ) -> str | None:
     """Return the name by which a user expects the changes of `lineage[0]`; None if they are not expected."""
-    # A hand-made publication omits the table, and the connector does not name it: that is no fault.
+    # It is not a problem if a manual publication omits a table that the connector does not list by name.
     if all(live.is_left_out(table) for table in lineage):
         return None
 
     if not _has_include_list(view):
-        # The publication is the filter then, unless Debezium makes it from the lists.
+        # Without an include list, the publication selects the tables, unless Debezium builds it from its
+        # filters.
         is_made = view.get("publication.autocreate.mode") == "filtered"
         is_published = is_made or any(live.is_sent(table) for table in lineage)
         is_asked = is_published and lineage[0].logged and passes_filters(live.config, sent_as.name)
@@ -110,14 +113,14 @@ def _asked_as(
     named = next((table for table in lineage if passes_filters(live.config, table.name)), None)
     if named is None:
         return None
-    # Its own name keeps these rows apart from those of the named table that do arrive.
+    # A distinct name separates these rows from the listed table's rows that are delivered.
     return named.name if named is lineage[0] else f"{named.name} (rows in its partitions or child tables)"
 
 
 def _part(
     live: CapturedTables, topics: TableTopics, name: str, lineage: list[SourceTable], sent_as: SourceTable
 ) -> AskedTable:
-    """Describe which records the changes of `lineage[0]` must become, as a part of the asked table `name`."""
+    """Describe the records expected from `lineage[0]`, which holds rows of the requested table `name`."""
     table, topic = lineage[0], topics.topic_of(sent_as.name)
     operations = set(topics.operations)
     if not table.has_identity:
@@ -150,9 +153,9 @@ def _part(
 
 
 def _joined(parts: list[AskedTable]) -> AskedTable:
-    """Merge the parts of one asked table, such as its partitions.
+    """Merge the parts of one requested table, such as its partitions.
 
-    The result expects the operations of the part that has the fewest, and is unknown or filtered if any
+    The result uses the smallest set of operations among the parts. It is marked as unknown or filtered if any
     part is.
     """
     if len(parts) == 1:

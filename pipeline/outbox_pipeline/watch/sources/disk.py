@@ -19,11 +19,11 @@ from outbox_pipeline import sql
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.watch.sources.sample import DiskSample, PostgresSample
 
-# The server looks at every file to add up its data, which takes seconds if there are very many.
-MEASURING_SHARE: Final = 0.02  # of the time
+# To compute the data size, the server checks every file, which takes seconds if there are very many.
+MEASURING_SHARE: Final = 0.02  # the fraction of time that may be spent measuring
 LONGEST_PAUSE_SECONDS: Final = 120.0
-UNPACED: Final = 2  # measurements at the start, so that one run of `status` sees the data grow
-REFRESH_SECONDS: Final = 1.0  # a sample waits no longer for a newer figure than the one it has
+UNPACED: Final = 2  # initial measurements without a pause, so that one `status` run sees growth
+REFRESH_SECONDS: Final = 1.0  # how long a sample waits for a new measurement if it has an older one
 
 
 def measure_path(path: str, seen: PostgresSample | None) -> DiskSample:
@@ -37,9 +37,10 @@ def measure_path(path: str, seen: PostgresSample | None) -> DiskSample:
 
 
 def of_size(size_bytes: int, data_bytes: int, seen: PostgresSample) -> DiskSample:
-    """Subtract the data and the WAL from the size of the disk. Pure.
+    """Compute the free space by subtracting the data and the WAL from the disk size. Performs no I/O.
 
-    A role that may not list pg_wal gets by with the WAL that is needed: the rest is written over first.
+    If the role cannot list pg_wal, only the WAL that is still needed is subtracted. That is sufficient,
+    because PostgreSQL reuses the remaining segments first.
     """
     server = seen.server
     wal_bytes = server.wal_dir_bytes
@@ -56,9 +57,9 @@ def of_size(size_bytes: int, data_bytes: int, seen: PostgresSample) -> DiskSampl
 
 
 class SizedDisk:
-    """A disk of which only the size is known. The data is measured in a session and a thread of their own.
+    """Estimates the free space on a disk of known size, by querying the size of the data on it.
 
-    Not thread-safe.
+    The query runs in a separate session and thread. This class is not thread-safe.
     """
 
     def __init__(self, size_bytes: int, connect: Callable[[], Connection]) -> None:
@@ -90,7 +91,7 @@ class SizedDisk:
         if self._data_bytes is None:
             return DiskSample(problem=f"the free disk space is not known: {self._problem}")
         disk = of_size(self._size_bytes, self._data_bytes, seen)
-        return disk if self._is_fresh else replace(disk, data_bytes=None)  # or it would seem not to grow
+        return disk if self._is_fresh else replace(disk, data_bytes=None)  # a stale size would hide growth
 
     def close(self) -> None:
         """Close the session, as soon as no measurement uses it."""
@@ -98,9 +99,10 @@ class SizedDisk:
             self._measuring.add_done_callback(lambda _: self._disconnect())
 
     def _measure(self) -> None:
-        """Ask the server for the size of its data, and set when that is next due.
+        """Query the size of the server's data, and schedule the next measurement.
 
-        A failure is not raised: it makes the size unknown, and is kept in `_problem`.
+        If the query fails, the size becomes unknown, and the error is stored in `_problem` instead of being
+        raised.
         """
         try:
             self._conn = self._conn or self._connect()

@@ -1,4 +1,4 @@
-"""Find out, beside the samples, whether a connector that does not read our slot reads another database."""
+"""Check in the background whether a connector that is not reading our slot uses a different database."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.watch.sources.sample import PostgresSample
 
 APPLICATION_NAME: Final = "outboxctl watch identity"
-PAUSE_SECONDS: Final = 30.0  # between two checks, each of which costs Kafka Connect a login
-WAIT_SECONDS: Final = 5.0  # a check that takes longer goes on, and a later sample gets its result
+PAUSE_SECONDS: Final = 30.0  # between two checks, because each one makes Kafka Connect log in
+WAIT_SECONDS: Final = 5.0  # a slower check keeps running, and a later sample gets its result
 
 
 @dataclass(frozen=True, slots=True)
 class IdentityCheck:
-    """The result of asking whether the connector reads another database."""
+    """The result of checking whether the connector reads another database."""
 
-    evidence: str | None = None  # that it does
+    evidence: str | None = None  # why the connector appears to read another database
     problem: str = ""  # why the session for the check has failed
 
 
 class IdentitySource:
-    """Checks a shard's connector while it does not read its slot. Not thread-safe."""
+    """Checks which database a shard's connector uses while it is not reading its slot. Not thread-safe."""
 
     def __init__(self, shard: Definition) -> None:
         self._shard = shard
@@ -44,8 +44,8 @@ class IdentitySource:
     def look(self, seen: PostgresSample, seconds: float) -> IdentityCheck:
         """Return what is known about the database that the connector reads.
 
-        Starts a check in the background if one is due. It waits for that, up to `seconds`, only if the slot
-        does not exist. Otherwise the result may be that of an earlier check.
+        Starts a check in the background if one is due. If the slot does not exist, waits up to `seconds` for
+        the check. Otherwise the result may come from an earlier check.
         """
         slot, database = self._shard.postgres.slot, self._shard.postgres.database
         if seen.server.in_recovery or seen.by_relay(slot) or identity.is_streamed(seen.slot(slot), database):
@@ -54,24 +54,24 @@ class IdentitySource:
 
         if self._running is None or (self._running.done() and time.monotonic() - self._began > PAUSE_SECONDS):
             self._running, self._began = background_thread.start(self._check), time.monotonic()
-            if seen.slot(slot) is None:  # as on most copies, whose first verdict must not advise a recovery
+            if seen.slot(slot) is None:  # typical of a copy, where no verdict may suggest a recovery
                 self.settle(min(seconds, WAIT_SECONDS))
 
         self.settle(0.0)
         return self._result
 
     def settle(self, seconds: float) -> bool:
-        """Wait for the check that is under way. Return whether the connector is known to read elsewhere."""
+        """Wait for the running check, and return whether the connector is known to read another database."""
         if self._running is not None:
             with suppress(TimeoutError):
                 self._result = self._running.result(timeout=max(0.0, seconds))
         return self._result.evidence is not None
 
     def _check(self) -> IdentityCheck:
-        """Have Kafka Connect log in with the connector's configuration, and see where it arrives.
+        """Make Kafka Connect log in with the connector's settings, and check which database it reaches.
 
-        If that tells nothing, the check may read the heartbeat topic in Kafka for about one heartbeat
-        interval. A check that fails keeps the evidence of the one before.
+        If that is inconclusive, the check may read the heartbeat topic in Kafka for about one heartbeat
+        interval. If the check fails, the previous check's evidence is kept.
         """
         shard = self._shard
         timeout, patience = time_limits.SAMPLE_ANSWER, time_limits.SAMPLE_REBALANCE
@@ -79,7 +79,7 @@ class IdentitySource:
         try:
             with (
                 postgres.connect_as_admin(shard, APPLICATION_NAME, only_look=True) as conn,
-                suppress(OutboxError),  # the sample reports a Kafka Connect that does not answer
+                suppress(OutboxError),  # the sample already reports an unreachable Kafka Connect
                 ConnectClient(shard.connect, timeout=timeout, patience=patience) as client,
             ):
                 return IdentityCheck(identity.why_connector_is_elsewhere(conn, shard, client))

@@ -75,7 +75,7 @@ class KafkaSource:
         self._has_looked = False
 
     def include(self, topics: Iterable[str]) -> bool:
-        """Read these topics too from now on, and return whether the last sample has left out one of them."""
+        """Add `topics` to future samples, and return whether any of them was not being sampled yet."""
         pattern = topic_pattern(self._kafka.topic)
         new = {name for name in topics if not pattern.fullmatch(name)} - self._further_topics
         if new:
@@ -170,10 +170,11 @@ class KafkaSource:
         self._partitions = tuple((name, number) for name in sorted(wanted) for number in topics[name])
 
     def _fetch_ends_and_starts(self, clients: _Clients) -> tuple[Offsets, Offsets]:
-        """Ask the brokers for the end offset and the start offset of each partition.
+        """Fetch the end offset and the start offset of each partition from the brokers.
 
-        If that fails because a partition is gone, the topics are listed again for one more try. If a
-        partition is merely absent from the answer, they are listed again for the next sample.
+        If the request fails because a partition no longer exists, the topic list is refreshed and the request
+        is retried once. If a partition is merely missing from the response, the list is refreshed for the
+        next sample.
         """
         reader = clients.topics
         try:

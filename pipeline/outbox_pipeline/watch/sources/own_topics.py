@@ -1,7 +1,7 @@
-"""Tell a publisher's topics from the others that fit the same template. Performs no I/O.
+"""Distinguish a publisher's topics from other topics that match the same template. Performs no I/O.
 
-With the route `${routedByValue}` every topic of the cluster fits, and `outbox.event.` is the default prefix
-of every service. The growth of other people's topics must not be taken for a delivery.
+With the route `${routedByValue}`, every topic in the cluster matches. The default prefix `outbox.event.` is
+also shared by all services. Growth in unrelated topics must not be mistaken for delivery.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from outbox_pipeline.watch.verdict import UnreachableSource
 
 
 def mark_foreign_topics(sample: Sample, definition: Definition | None) -> Sample:
-    """Return the sample with other people's topics named in `KafkaSample.foreign_topics`.
+    """Return the sample with unrelated topics listed in `KafkaSample.foreign_topics`.
 
-    They are removed from the sample instead if only the definition's aggregates are published, or if every
-    topic of the cluster fits the template. If they cannot be told from ours, none is removed, and
-    `foreign_topics` is None. `definition` is None without an outbox.
+    Unrelated topics are removed from the sample instead if only the definition's aggregates are published, or
+    if every topic in the cluster matches the template. If they cannot be distinguished from ours, nothing is
+    removed, and `foreign_topics` is None. `definition` is None if there is no outbox.
     """
     kafka = sample.kafka
     if not isinstance(kafka, KafkaSample):
@@ -47,7 +47,7 @@ def mark_foreign_topics(sample: Sample, definition: Definition | None) -> Sample
 
 
 def _own_topics(sample: Sample, topics: set[str], *, any_topic_fits: bool) -> set[str] | None:
-    """Return the topics to which the publisher writes, or None if that cannot be told."""
+    """Return the topics to which the publisher writes, or None if they cannot be determined."""
     connect, postgres = sample.connect, sample.postgres
     if not (isinstance(postgres, PostgresSample) and postgres.by_relay(sample.names.slot)):
         if isinstance(connect, UnreachableSource):
@@ -55,7 +55,7 @@ def _own_topics(sample: Sample, topics: set[str], *, any_topic_fits: bool) -> se
         if connect is not None and connect.used_topics is not None:
             return set(connect.used_topics)
 
-    # Nobody keeps a list of the topics that were used, so the definition has to do.
+    # No list of used topics is available, so fall back on the definition.
     if any_topic_fits:
         return set(sample.names.topics) or None
     return topics

@@ -1,4 +1,4 @@
-"""Wait for servers as long as they keep answering, without blaming them for this process's own delays."""
+"""Wait for servers while they keep responding. Delays in this process do not count towards the timeout."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.servers.answers import Answers
 
 SLICE_SECONDS: Final = 0.1
-SLOWEST_SECONDS: Final = 30.0  # for all requests of a source, however steadily its server answers
+SLOWEST_SECONDS: Final = 30.0  # total limit for a source's requests, even if the server keeps responding
 
 
 class PendingLook:
-    """A source's `look`, which begins at once in a background thread. `future` gets its result."""
+    """Runs a source's `look` method in a background thread, starting at once. `future` holds the result."""
 
     def __init__(self, look: Callable[[], object]) -> None:
         self.answers = Answers()
@@ -33,11 +33,11 @@ class PendingLook:
 
 
 def await_looks(looks: Collection[PendingLook], silence_seconds: float) -> float:
-    """Wait until each look has ended, or its server has been silent for `silence_seconds`.
+    """Wait until each request has finished, or its server has been silent for `silence_seconds`.
 
-    A server that keeps answering gets SLOWEST_SECONDS, or `silence_seconds` if that is longer. The time is
-    counted in short slices, each at its intended length, so the time that this process spends waiting for a
-    processor does not count. Returns the seconds that were counted.
+    A server that keeps responding is allowed SLOWEST_SECONDS, or `silence_seconds` if that is longer. The
+    wait is split into short slices, and only their nominal length is counted. This excludes time that the
+    process spends waiting for a CPU. Returns the number of seconds counted.
     """
     counted = 0.0
     slice_seconds = min(SLICE_SECONDS, silence_seconds)

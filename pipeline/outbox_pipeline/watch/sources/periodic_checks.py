@@ -1,4 +1,4 @@
-"""Repeat the checks of a connector against its database, which `doctor` and `register` run once."""
+"""Periodically repeat the database checks that `doctor` and `register` run once for a connector."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _FAILED_READS: Final = (errors.ProgrammingError, errors.QueryCanceled, Refused)
 class PeriodicChecks:
     """Runs the checks of one connector when they are due, and keeps their results in between.
 
-    They are due once a minute, and as soon as the configuration or the state of the slot has changed.
+    The checks are due once a minute, and whenever the configuration or the state of the slot has changed.
     """
 
     def __init__(self, slot: str, clock: Callable[[], float] = time.monotonic) -> None:
@@ -43,8 +43,8 @@ class PeriodicChecks:
         self._due_at = -inf
 
     def follow(self, config: Mapping[str, str] | None, *, has_offset: bool | None) -> None:
-        """Use what Kafka Connect has reported from now on. `config` is None if there is no such connector."""
-        if config != self.config:  # it may name another publication
+        """Store the connector's latest configuration and state. `config` is None if it does not exist."""
+        if config != self.config:  # the publication may have changed
             self._slot_predates = False
         self.config, self._state = config, ConnectorState(has_offset=has_offset)
 
@@ -85,7 +85,8 @@ class PeriodicChecks:
     def _run(
         self, conn: Connection, config: Mapping[str, str], state: ConnectorState, sample: PostgresSample
     ) -> None:
-        # Decoding occupies the slot, which a repair needs. A change stays in the slot until the slot moves.
+        # Avoid decoding again, because that occupies the slot and would block a repair. The result stays
+        # valid until the slot advances.
         slot = sample.slot(self._slot)
         position = slot.confirmed_lsn if slot else None
         was_reported = any(one.code == LATE_PUBLICATION for one in self._results.present_problems)

@@ -1,4 +1,4 @@
-"""Sample PostgreSQL: few round trips, no lock stronger than AccessShare, and a statement time-out."""
+"""Sample PostgreSQL in a few round trips, with a statement timeout and at most AccessShare locks."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ HARMLESS = (
 _UNITS = {"B": 1, "kB": 1024, "8kB": 8192, "MB": 1024**2, "ms": 0.001, "s": 1, "min": 60}
 LISTING_SHARE: Final = 0.01  # the share of the time that may go into listing the tables
 LISTING_SECONDS: Final = (5.0, 60.0)  # the shortest and the longest pause between two listings
-RESTART_SECONDS: Final = 30.0  # for Debezium or a person to fit the publication to new filters
+RESTART_SECONDS: Final = 30.0  # for Debezium or a person to update the publication after a filter change
 _SLOT: Final = ("database.dbname", "slot.name")
 _SOURCE: Final = ("database.hostname", "database.port", *_SLOT)
 _FILTERS: Final = ("table.", "schema.", "publication.", "skipped.")
@@ -84,7 +84,10 @@ _ROUTING: Final = ("topic.", "transforms", "skip.", "tombstones.", "signal.data.
 
 
 class _ConnectedSource:
-    """A source's connection, which is None until its first look and after a failure, and its checks."""
+    """Base class that holds a source's connection and periodic checks.
+
+    The connection is None before the first sample and after a failure.
+    """
 
     def __init__(self, slot: str) -> None:
         self._conn: psycopg.Connection[Any] | None = None
@@ -93,7 +96,7 @@ class _ConnectedSource:
 
     @contextmanager
     def _unless_locked(self) -> Iterator[None]:
-        """Skip the rest of the block if a table is locked, and note that."""
+        """Skip the rest of the block and set `_is_blocked` if a table is locked."""
         try:
             yield
         except errors.LockNotAvailable:
@@ -102,10 +105,10 @@ class _ConnectedSource:
     def _sample(
         self, conn: psycopg.Connection[Any], attempt: Callable[[psycopg.Connection[Any]], PostgresSample]
     ) -> PostgresSample:
-        """Take a sample with the results of the checks, and name the lock if one leaves it incomplete.
+        """Take a sample and add the results of the checks. If a lock leaves it incomplete, report the lock.
 
-        A new lock gets time_limits.LOCK_WAIT to be released, so that a quick migration raises no alarm. The
-        wait consists of short attempts, because a server that is silent for so long is unreachable.
+        A new lock is reported only after time_limits.LOCK_WAIT, so that a quick migration raises no alert.
+        The wait is split into short attempts, because one long wait would make the server look unreachable.
         """
         deadline = time.monotonic() + (0.0 if self._is_blocked else time_limits.LOCK_WAIT)
         while True:
@@ -127,7 +130,7 @@ class _ConnectedSource:
 
 def _describe_failure(error: psycopg.Error) -> str:
     problem = " ".join(str(error).split()) or type(error).__name__
-    # The session has limits of its own, so the server's settings of the same names are not the cause.
+    # This session sets its own timeouts, so make clear that the server's settings are not the cause.
     if isinstance(error, errors.QueryCanceled):
         problem += f" (outboxctl sets statement_timeout to {TIMEOUTS['statement_timeout']} for this query)"
     elif isinstance(error, errors.LockNotAvailable):
@@ -235,8 +238,9 @@ class PostgresSource(_ConnectedSource):
     def _look(self, conn: psycopg.Connection[Any]) -> PostgresSample:
         """Run the sampling queries in pipeline mode, skipping any for which the role lacks privileges.
 
-        Each call finds out which optional queries the next one may send. If one of them fails harmlessly,
-        this sample lacks its value and those of the queries after it. Each `sync` waits for the answers.
+        Each call determines which optional queries the next call may send. If an optional query fails with a
+        harmless error, the sample omits its result and the results of later queries. Each `sync` waits for
+        the results.
 
         Each statement is prepared on first use, to avoid a problem in psycopg 3.3. By default, psycopg
         prepares a statement only after five uses. If the batch of queries is aborted at that moment, psycopg
@@ -352,7 +356,7 @@ def _lock_holder(cursor: psycopg.Cursor[Any]) -> LockHolder | None:
 
 @cache
 def sample_statement() -> bytes:
-    """Return the statement `watch_sample`, with those of the catalog in it."""
+    """Return the statement `watch_sample`, with the catalog queries embedded in it."""
     names = ("read_slots", "read_transactions", "read_publication_comments", "identity_read")
     parts = {name: composed.SQL(sql.get(name)) for name in names}
     counts = _counts_statement("ARRAY(SELECT oid FROM tree WHERE relkind = 'r')")
@@ -398,7 +402,7 @@ def read(
 
 
 def _settings(raw: Mapping[str, tuple[str, str | None]]) -> ServerSettings:
-    """Convert each setting's value and unit to bytes or seconds. One that the server lacks counts as 0."""
+    """Convert the settings to bytes or seconds. A setting that the server does not have is treated as 0."""
 
     def number(name: str) -> float:
         setting, unit = raw.get(name, ("0", None))
@@ -447,11 +451,11 @@ class TablesSource(_ConnectedSource):
     def follow(
         self, sample: PostgresSample, config: Mapping[str, str] | None
     ) -> PostgresSample | UnreachableSource:
-        """Return the sample as far as it holds for the connector's live `config`, and use that from now on.
+        """Switch to the connector's live `config`, and remove the parts of `sample` that it invalidates.
 
-        After a change of the filters or the routing, the sample loses its listing, and the next look lists
-        the tables again. For RESTART_SECONDS after a change of the filters, no table counts as skipped. If
-        the connector has moved to another server or slot, the result is an `UnreachableSource`.
+        If the filters or the routing have changed, the table listing is removed and is read again for the
+        next sample. For RESTART_SECONDS after a filter change, no table is reported as skipped. If the
+        connector has moved to another server or slot, the result is an `UnreachableSource`.
 
         `config` is None if it could not be read. The only I/O is to look up a changed host name.
         """
@@ -497,7 +501,7 @@ class TablesSource(_ConnectedSource):
                 self._list_tables(conn)
                 is_listed_anew = True
 
-        # Before the WAL position is read, so that every row that is counted was committed before it.
+        # Read the counts before the WAL position, so that every counted row was committed before it.
         asked = (oid for table in self._listing.asked for oid in table.oids)
         counts = self._other_counts | self._read_row_counts(conn, {*self._tables, *asked})
 
@@ -527,9 +531,9 @@ class TablesSource(_ConnectedSource):
         return _row_counts(first(conn.execute(_counts_statement(), {"tables": list(oids)}, prepare=True)))
 
     def _list_tables(self, conn: psycopg.Connection[Any]) -> None:
-        """Read from the catalog which tables the connector captures, skips and asks for, and store that.
+        """Query the catalog for the tables that the connector requests, captures or skips, and store them.
 
-        Also sets when the next listing is due: the longer this one took, the later.
+        Also schedules the next listing. The longer the query took, the longer the pause.
         """
         began = time.monotonic()
         live = captured_tables.read(conn, self._config)
@@ -539,7 +543,7 @@ class TablesSource(_ConnectedSource):
         self._other_counts = self._read_row_counts(conn, self._listing.others)
         self._no_heartbeat = missing_heartbeat.check(live) if self._config else None
 
-        # No change is expected of an empty table that nobody asks for, such as the signal table.
+        # Expect no changes from an empty table that the connector does not request, such as the signal table.
         asked_oids = {oid for table in self._listing.asked for oid in table.oids}
         self._sent = tuple(
             SentTable(table.root if live.via_root else table.name, table.may_have_rows)
@@ -550,7 +554,7 @@ class TablesSource(_ConnectedSource):
         took = time.monotonic() - began
         shortest, longest = LISTING_SECONDS
         pause = min(longest, max(shortest, took / LISTING_SHARE))
-        if self._skipped:  # a repair must be seen before its loss is written off, or the loss comes back
+        if self._skipped:  # notice a repair before the write-off, or the loss would be reported again
             pause = min(pause, took / LISTING_SHARE / 10)
         self._next_listing_at = began + pause
 

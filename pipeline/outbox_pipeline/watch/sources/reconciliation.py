@@ -1,4 +1,4 @@
-"""Run the steps of a pipeline's reconciliation beside the samples, and keep its latest result."""
+"""Run a pipeline's reconciliation in the background, step by step, and keep its latest result."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ APPLICATION_NAME = "outboxctl status heartbeat"
 
 
 class ReconciliationSource:
-    """The one reconciliation that the samplers of a pipeline's shards share. Thread-safe.
+    """Runs a single reconciliation that is shared by the samplers of all shards. Thread-safe.
 
-    A step runs in a background thread, so a server that hangs delays a sample no longer than the caller
-    allows. After a failed step the stored result stands, and `ReconciliationStatus.waiting_for` names the
-    problem.
+    Each step runs in a background thread, so a hung server cannot delay a sample for longer than the caller
+    allows. If a step fails, the stored result remains in effect, and `ReconciliationStatus.waiting_for`
+    describes the problem.
     """
 
     def __init__(self, definition: Definition, *, store: bool = True, seconds: float = STEP_SECONDS) -> None:
-        """`seconds` limits one step. With `store=False` nothing is written."""
+        """`seconds` is the time limit for one step. With `store=False`, nothing is written."""
         self._definition, self._seconds = definition, seconds
         self._reconciler = Reconciler(definition, store=store)
         self._lock = threading.Lock()
@@ -46,7 +46,7 @@ class ReconciliationSource:
 
     def begin(self) -> None:
         """Start a step, unless one is running. It reads PostgreSQL and Kafka, and stores the checkpoint."""
-        # In the caller's context, so that the step's answers count as progress of the sample.
+        # Run in the caller's context, so that server responses to the step count as progress of the sample.
         self._start(partial(copy_context().run, self._reconciler.step, self._seconds))
 
     def await_result(self, seconds: float) -> ReconciliationStatus:
@@ -57,9 +57,10 @@ class ReconciliationSource:
         return self._latest or self._initial
 
     def settle(self, seconds: float, *, send_heartbeats: bool) -> None:
-        """Compare until every row committed by now is decided, or `seconds` are over.
+        """Reconcile until the outcome of every row committed so far is known, or for at most `seconds`.
 
-        With `send_heartbeats`, a role that may write sends them meanwhile, or an idle slot confirms nothing.
+        If `send_heartbeats` is True and the role has write access, heartbeats are sent in the meantime.
+        Without them, an idle slot would not advance.
         """
         deadline = time.monotonic() + seconds
         stored = self.await_result(seconds).stored  # whether this process may write the checkpoint
@@ -77,7 +78,7 @@ class ReconciliationSource:
         """Run `step` in a background thread, unless a step is running already."""
         with self._lock:
             if self._running is None or self._running.done():
-                self.await_result(0.0)  # raises what a step that nobody waited for did not expect
+                self.await_result(0.0)  # re-raises any unexpected error from the previous step
                 self._running = background_thread.start(partial(self._run, step))
 
     def _run(self, step: Callable[[], ReconciliationStatus]) -> None:
@@ -102,7 +103,7 @@ class ReconciliationSource:
             self._latest = replace(self._latest or self._initial, waiting_for=f"a server ({error})")
 
     def _send_heartbeat(self) -> None:
-        """Commit a heartbeat for each shard, in a session of its own. A failure is ignored."""
+        """Commit a heartbeat for each shard, in a separate session. Errors are ignored."""
         with (
             suppress(OutboxError, psycopg.Error),
             postgres.connect_as_admin(self._definition, APPLICATION_NAME) as conn,

@@ -48,7 +48,7 @@ class RelaySource:
         self._contents: dict[str, psycopg.Cursor[Any]] = {}
 
     def forget(self) -> None:
-        """Forget which tables are readable, after one may have been dropped or a right revoked."""
+        """Forget which tables are readable, because a table or a privilege may have been removed."""
         self._known = ()
 
     def send_objects(self, conn: psycopg.Connection[Any]) -> None:
@@ -123,7 +123,7 @@ class RelaySource:
             **answers.get("watch_relay_state", {}),
         )
 
-        # Remember what the next round can ask.
+        # Remember which queries the next round can run.
         self._stripes = sample.stripes or 0
         self._known = self._possible_statements(rights, indexed=objects["indexed"])
         if objects["history_indexed"]:
@@ -131,7 +131,7 @@ class RelaySource:
         return sample, self._statements_to_send(trusted, readable) != list(self._contents)
 
     def _possible_statements(self, rights: Mapping[str, bool], *, indexed: bool) -> tuple[str, ...]:
-        """Name the statements whose tables exist and may be read.
+        """Return the names of the statements whose tables exist and are readable.
 
         `rights` says for each existing table whether this role may read it. The oldest unpublished row is
         looked for only if the outbox has the relay's index (`indexed`) and the number of stripes is known.
@@ -148,7 +148,7 @@ class RelaySource:
 
 
 def age(seconds: float | None) -> float | None:
-    """Return an age that a statement has measured; a time in the future has the age 0.
+    """Clamp an age returned by a query, so that a timestamp in the future has an age of 0.
 
     The age is finite even for a row that occurred at `-infinity`.
     """

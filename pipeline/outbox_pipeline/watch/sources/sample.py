@@ -31,7 +31,7 @@ DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have gro
 
 @dataclass(frozen=True, slots=True)
 class StoredPublisher:
-    """A database entry that says who published the outbox last: the Debezium connector or the relay."""
+    """A database entry that records which publisher was active last: the Debezium connector or the relay."""
 
     publisher: str  # cdc or relay
     why: Why
@@ -70,7 +70,7 @@ class RelaySample:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the database says that the relay, not the connector, publishes the outbox."""
+        """Whether the database records the relay, rather than the connector, as the publisher."""
         return self.stored is not None and self.stored.publisher == Publisher.RELAY
 
     @property
@@ -80,7 +80,7 @@ class RelaySample:
         return stored is not None and stored.publisher == Publisher.CDC and stored.why is Why.SWITCH_TO_RELAY
 
     def slot_appeared(self, slot: str) -> bool:
-        """Return whether `slot`, which exists, was created while the relay published, and not by a switch."""
+        """Return whether the existing `slot` was created outside a switch, while the relay was publishing."""
         stored = self.stored
         return self.is_stored or (
             stored is not None and stored.why is Why.SLOT_SEEN and stored.detail == slot
@@ -107,7 +107,7 @@ class WatchedNames:
     sets_password: bool = True  # the definition holds the password of the connector's role
     shard: CaptureShard | None = None  # None: the pipeline has one slot
     key_column: str = "aggregate_id"
-    retention_seconds: float | None = None  # of the rows; None: their owner may remove them in another way
+    retention_seconds: float | None = None  # of the rows; None if outboxctl is not responsible for pruning
     daily: bool = False  # the maintenance creates a partition for each day
     target: CommandTarget = field(default_factory=CommandTarget)
 
@@ -117,7 +117,7 @@ class WatchedNames:
 
     @property
     def external(self) -> bool:
-        """Whether somebody else runs the connector, so that Kafka Connect is not asked."""
+        """Whether the connector is managed externally, in which case Kafka Connect is not queried."""
         return self.target.external
 
     @property
@@ -188,14 +188,14 @@ class OutboxSample:
 
 
 class TableStatistics(NamedTuple):
-    """The statistics of one table that holds rows. The first three include rows that were rolled back."""
+    """The row counters of one table or partition. The first three include rolled-back rows."""
 
     inserted: int = 0
     updated: int = 0
     deleted: int = 0
     live: int = 0
     since_analyze: int = 0
-    analyzed: int = 0  # how often
+    analyzed: int = 0  # how many times the table was analyzed
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +207,7 @@ class AskedTable:
     topics: tuple[str, ...]
     operations: str  # those that must become records, as the letters of skipped.operations
     tombstones: bool = False  # a delete becomes two records
-    unknown: str = ""  # why a change may rightly have no record in those topics
+    unknown: str = ""  # why a change may legitimately have no record in those topics
     former_name: str = ""  # if the connector's lists have only this name
     is_filtered: bool = False  # the publication, the lists or a transformation may leave out any change
 
@@ -222,7 +222,7 @@ class SentTable:
 
 @dataclass(frozen=True, slots=True)
 class TableListing:
-    """The tables of a database, divided by whether a connector asks for them."""
+    """A database's tables, split into those that a connector is configured to capture and the rest."""
 
     asked: tuple[AskedTable, ...] = ()
     others: Mapping[int, str] = field(default_factory=dict)  # by oid, the name under which each is sent
@@ -234,7 +234,7 @@ class TableListing:
 
 @dataclass(frozen=True, slots=True)
 class GapTable:
-    """The table of gaps (see `servers.state.gap_table`), and those of the slot that are open."""
+    """The state of the gap table (see `servers.state.gap_table`), with the gaps recorded for this slot."""
 
     writable: bool = False
     open: tuple[Gap, ...] = ()
@@ -245,8 +245,8 @@ class GapTable:
 class PostgresSample:
     """The state of PostgreSQL.
 
-    The WAL position, the slots, the transactions and the outbox's statistics are read in one statement, and
-    so at one moment. Most other fields come from further statements.
+    The WAL position, the slots, the transactions and the outbox's statistics are read in a single statement,
+    so they reflect the same moment. Most other fields come from separate statements.
     """
 
     server: ServerSample
@@ -277,14 +277,14 @@ class PostgresSample:
 
     @property
     def needed_wal_bytes(self) -> int:
-        """The WAL that the server must keep: for its slots, for crash recovery, and by wal_keep_size."""
+        """The bytes of WAL that the server must keep for its slots, crash recovery and wal_keep_size."""
         starts = [slot.restart_lsn for slot in self.slots if slot.restart_lsn is not None and not slot.lost]
         oldest = min([self.server.redo_position, *starts])
         return max(self.server.wal_position - oldest, self.server.settings.wal_keep_bytes)
 
     @property
     def oldest_feedback_slot(self) -> Slot | None:
-        """The slot of the standby that holds vacuum back the furthest by hot_standby_feedback, if any."""
+        """The physical slot that holds back vacuum the most through hot_standby_feedback, if any."""
         holding = [slot for slot in self.slots if slot.kind == "physical" and slot.xmin_age and not slot.lost]
         return max(holding, key=lambda slot: slot.xmin_age or 0, default=None)
 
@@ -296,10 +296,10 @@ class PostgresSample:
         return self.server.in_recovery and (slot.synced or slot.failover)
 
     def by_relay(self, slot: str) -> bool:
-        """Return whether the relay publishes the outbox: never while `slot` exists, even if it is lost.
+        """Return whether the relay publishes the outbox. Always False if `slot` exists, even if it is lost.
 
-        If the stored publisher cannot be read, running workers decide. That guess is good enough only for
-        monitoring, so commands that make changes use `servers.state.publisher` instead.
+        If the stored publisher cannot be read, the result is inferred from the running workers. That guess is
+        good enough only for monitoring, so commands that make changes use `servers.state.publisher` instead.
         """
         relay = self.relay
         if relay is None or self.slot(slot) is not None:
@@ -337,7 +337,7 @@ class ConnectSample:
     config: Mapping[str, str] | None = None  # as it is stored, secrets masked; None: not read
     incremental_snapshot: bool = False  # under way when the offset was stored
     offset_known: bool = True  # False: no endpoint for offsets, or it fails while the connector is FAILED
-    too_old: str | None = None  # says that the worker or its Debezium is below the floor for watching
+    too_old: str | None = None  # a warning that the worker or Debezium is too old to be watched reliably
     used_topics: tuple[str, ...] | None = None  # None: not asked, or the worker does not track them
 
 
@@ -382,7 +382,7 @@ class KafkaSample:
         return totals
 
     def own_totals(self) -> dict[str, int] | None:
-        """Return `totals` without other people's topics; None if it is not known which those are."""
+        """Return `totals` for this publisher's topics only, or None if they cannot be identified."""
         if self.foreign_topics is None:
             return None
         return {topic: end for topic, end in self.totals().items() if topic not in self.foreign_topics}
@@ -401,7 +401,7 @@ class KafkaSample:
         }
 
     def unread(self, group: GroupSample) -> dict[tuple[str, int], Unread]:
-        """Return the group's unread records; where they were not counted, each offset is taken for one."""
+        """Return the group's unread records per partition. Without a count, assume one record per offset."""
         return {
             partition: group.unread.get(partition) or Unread(offsets.start, len(offsets))
             for partition, offsets in self.ranges(group).items()
@@ -410,16 +410,16 @@ class KafkaSample:
 
 @dataclass(frozen=True, slots=True)
 class DiskSample:
-    """The disk that holds the WAL. A figure that is not known is None."""
+    """Space usage of the disk that holds the WAL. Unknown values are None."""
 
     free_bytes: int | None = None
     data_bytes: int | None = None  # what is in use, apart from the WAL
-    problem: str | None = None  # with a path or a size that was given
+    problem: str | None = None  # a problem with the configured path or size
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The state of all servers at time `at`: when the sampling began, in epoch seconds on this machine.
+    """The state of all servers at one moment. `at` is the start of sampling, in local epoch seconds.
 
     A server's field is None if it was not queried, and `UnreachableSource` if the query failed.
     """

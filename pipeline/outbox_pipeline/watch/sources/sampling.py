@@ -47,9 +47,9 @@ from outbox_pipeline.watch.sources.sample import (
 )
 from outbox_pipeline.watch.verdict import UnreachableSource
 
-RECONCILIATION_SECONDS = 3.0  # a step that takes longer goes on, and the sample gets the previous result
-SILENCE_SECONDS = 10.0  # a server that gives no answer for this long counts as unreachable
-HELD_UP_SECONDS = 1.0  # a delay of this process that can make a client's own time limit run out
+RECONCILIATION_SECONDS = 3.0  # a slower step keeps running, and the sample gets the previous result
+SILENCE_SECONDS = 10.0  # a server that does not respond for this long is considered unreachable
+HELD_UP_SECONDS = 1.0  # if this process is delayed this long, a client may time out spuriously
 RIVALS_SECONDS = 60.0  # a second connector on the slot may be noticed this late
 APPLICATION_NAME = "outboxctl watch sample"
 ANY_MAJOR = 18  # any PostgreSQL version will do: the safety-related properties are the same for all
@@ -64,9 +64,9 @@ class ConnectSource:
     """Samples a connector through the Kafka Connect REST API. Not thread-safe."""
 
     def __init__(self, connect: Connect, *, of_tables: bool = False) -> None:
-        """Send no request yet. Raises DefinitionError for a bad URL or a missing file for TLS.
+        """Create the client without connecting. Raises DefinitionError for a bad URL or missing TLS file.
 
-        With `of_tables`, samples also name the other connectors that read the same slot.
+        With `of_tables`, samples also list the other connectors that read the same slot.
         """
         self._client = ConnectClient(
             connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
@@ -78,9 +78,9 @@ class ConnectSource:
         self._rivals_due_at = 0.0
 
     def _refresh_rivals(self) -> tuple[str, ...] | None:
-        """Return the other connectors on this slot. Finding them reads all configurations, so it is rare.
+        """Return the other connectors that are configured to read this slot.
 
-        While some are known, it is done at every call.
+        The lookup reads every connector's configuration, so an empty result is cached for RIVALS_SECONDS.
         """
         if self._rivals or time.monotonic() >= self._rivals_due_at:
             self._rivals = self._look_for_rivals()
@@ -88,9 +88,9 @@ class ConnectSource:
         return self._rivals
 
     def _look_for_rivals(self) -> tuple[str, ...] | None:
-        """Ask Kafka Connect for the other connectors on this slot that are not stopped.
+        """Query Kafka Connect for the other connectors on this slot that are not stopped.
 
-        Returns None if it refuses to list the connectors, or if this one is not in the list.
+        Returns None if the request is denied, or if this connector is not in the list.
         """
         try:
             configs = self._client.stored_configs()
@@ -105,7 +105,8 @@ class ConnectSource:
     def _check_version(self) -> str | None:
         """Return a warning if the worker is too old for watching, or else None.
 
-        The worker is asked at each call, until it has once been new enough or has refused to say.
+        The version is queried on every call, until the worker reports a supported version or rejects the
+        request.
         """
         if not self._is_supported:
             try:
@@ -131,7 +132,7 @@ class ConnectSource:
         except NotOffered:
             pass
         except OutboxError:
-            # What made it fail, such as a missing login, can keep the worker from reading its offset too.
+            # The cause of the connector's failure, such as missing credentials, can also break this request.
             if not status.failed:
                 raise
 
@@ -262,8 +263,8 @@ class Sampler:
     ) -> Self:
         """Create a sampler for the servers of a definition. It connects when the first sample is taken.
 
-        `reconciliation` belongs to the whole pipeline, and the caller closes it. Raises DefinitionError for a
-        bad URL of Kafka Connect, or a missing file for TLS.
+        `reconciliation` belongs to the whole pipeline, and the caller closes it. Raises DefinitionError for
+        an invalid Kafka Connect URL or a missing TLS file.
         """
         names = names_of(definition)
         policy = TrustPolicy.of(definition)
@@ -311,11 +312,11 @@ class Sampler:
     def take(
         self, canary_seconds: float | None = None, *, silence_seconds: float = SILENCE_SECONDS
     ) -> Sample:
-        """Sample all servers in parallel, waiting for each as long as it keeps answering.
+        """Sample all servers in parallel, waiting for each as long as it keeps responding.
 
         A server that is silent for `silence_seconds` is recorded as `UnreachableSource`; see `await_looks`.
         Its request continues in a daemon thread, which does not block process exit. If there is a
-        reconciliation, this also starts a step of it, which stores the checkpoint where it may.
+        reconciliation, this also starts its next step, which stores the checkpoint if permitted.
 
         Raises Refused if the first connection to PostgreSQL goes through a pooler. A pooler detected on a
         later connection is recorded as `UnreachableSource` instead.
@@ -333,9 +334,9 @@ class Sampler:
         self._ask_all(silence_seconds)
         connect, database = answer_of("connect", ConnectSample), answer_of("postgres", PostgresSample)
         if isinstance(database, PostgresSample) and self._running["postgres"].answers.last_at > deadline:
-            deadline = self._running["postgres"].answers.last_at + silence_seconds  # the rest is as slow
+            deadline = self._running["postgres"].answers.last_at + silence_seconds  # the rest is slow too
 
-        # The servers were read in parallel. Where one answer casts doubt on another, ask again.
+        # The servers were read in parallel. If their results look inconsistent, query again.
         has_new_config = self._pass_on_config(connect)
         if isinstance(database, PostgresSample) and (
             has_new_config or _offset_seems_ahead(connect, database)
@@ -393,12 +394,13 @@ class Sampler:
         return is_new
 
     def _ask_all(self, silence_seconds: float) -> None:
-        """Ask every server, and wait for the answers."""
+        """Query every server, and wait for the responses."""
         earlier = None if self._is_idle("postgres") else self._running["postgres"]
         self._ask(self._sources.keys(), silence_seconds)
 
         if earlier and earlier.future.done() and not earlier.has_failed:
-            # It may be older than the last sample's offset, and the WAL would seem to have gone backwards.
+            # This late result may predate the last sample's offset, so the WAL would seem to have gone
+            # backwards.
             self._ask(["postgres"], silence_seconds)
 
     def _look_at_disk(
@@ -439,7 +441,7 @@ class Sampler:
         )
 
     def _pass_on_topics(self, database: PostgresSample | UnreachableSource | None) -> bool:
-        """Pass the tables' topics to the source of Kafka, and return whether it must be asked again."""
+        """Pass the tables' topics to the Kafka source, and return whether Kafka must be sampled again."""
         source = self._sources["kafka"]
         if (
             not isinstance(database, PostgresSample)
@@ -453,10 +455,10 @@ class Sampler:
         return name not in self._running or self._running[name].future.done()
 
     def _ask(self, names: Collection[str], silence_seconds: float) -> None:
-        """Sample these sources in background threads, and wait until each has answered or is silent.
+        """Sample these sources in background threads, and wait until each responds or times out.
 
-        A source whose last request still runs is only waited for. One that fails while this process is held
-        up is asked once more, because the delay may have used up its client's time limit.
+        If a source's previous request is still running, no new request is sent. If a request fails while this
+        process is itself delayed, it is retried once, because the delay may have caused a timeout.
         """
         began = time.monotonic()
         counted = self._start_and_wait(names, silence_seconds)
@@ -473,9 +475,9 @@ class Sampler:
     ) -> Kind | UnreachableSource | None:
         """Return the sample of the source `name` without waiting; None if there is no such source.
 
-        A missing answer or an error of the server is returned as `UnreachableSource`. The exception is a
-        Refused error from PostgreSQL's source before its first successful sample, which is raised.
-        `silence_seconds` is used only in the message about a missing answer.
+        A timeout or a server error is returned as `UnreachableSource`. However, a Refused error from
+        PostgreSQL is raised if there has been no successful sample yet. `silence_seconds` is used only in the
+        timeout message.
         """
         if name not in self._sources:
             return None
@@ -504,7 +506,7 @@ class Sampler:
         return sample
 
     def close(self) -> None:
-        """Close all connections, except those that another thread still uses: they must not be freed."""
+        """Close all connections, except those that another thread is still using."""
         for name, source in self._sources.items():
             if self._is_idle(name):
                 source.close()
@@ -535,9 +537,9 @@ def _kafka_of_tables(definition: Definition) -> KafkaSource:
 
 
 def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
-    """Open the session for the samples. Raises UnknownServer rather than show another server's slot.
+    """Open the sampling session. Raises UnknownServer if the server is not known to be the connector's.
 
-    That check may ask Kafka Connect, and remember the server in a file on this machine.
+    The check may query Kafka Connect, and may record the server in a local file.
     """
     conn = postgres.open_admin_session(
         definition.postgres.admin,
@@ -564,9 +566,10 @@ def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> Sized
 
 
 def _with_config_facts(sample: Sample, config: Mapping[str, str] | None, definition: Definition) -> Sample:
-    """Return the sample with what follows from the connector's `config` and the definition.
+    """Add the results of comparing the connector's `config` with the definition to the sample.
 
-    That is whether heartbeats are allowed, whether `apply` created the connector, and its drift.
+    The results show whether heartbeats are allowed, whether `apply` created the connector, and which
+    properties have drifted.
     """
     if definition.watch.heartbeat_interval is not None and isinstance(sample.kafka, KafkaSample):
         reason = ownership.why_no_heartbeat(definition, config, sample.kafka.heartbeat_topic)
