@@ -14,7 +14,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: db:9187, slot_name: shop_outbox, slot_type: logical, wal_status: lost}
             exp_annotations:
-              summary: "slot shop_outbox is lost: events after its position must be sent again from the table"
+              summary: "slot shop_outbox is lost: events after its position must be republished from the outbox table"
               runbook: outboxctl runbook OutboxSlotLost
   - name: OutboxSlotLost keeps quiet
     interval: 1m
@@ -38,7 +38,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: db:9187, slot_name: shop_outbox, slot_type: logical, wal_status: lost}
             exp_annotations:
-              summary: "slot shop_outbox is lost: events after its position must be sent again from the table"
+              summary: "slot shop_outbox is lost: events after its position must be republished from the outbox table"
               runbook: outboxctl runbook OutboxSlotLost
   - name: OutboxSlotMissing fires when the slot's metric vanishes
     interval: 1m

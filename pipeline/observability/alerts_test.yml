@@ -58,7 +58,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop, key: time_running_out}
             exp_annotations:
-              summary: "time_running_out: pipeline shop is about to lose its slot or to fill the disk; outboxctl status names what keeps the WAL"
+              summary: "time_running_out: pipeline shop is about to lose its slot or fill the disk; run outboxctl status to see what is retaining WAL"
               runbook: outboxctl runbook OutboxEndIsNear
   - name: OutboxEndIsNear keeps quiet
     interval: 1m
@@ -244,7 +244,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
               runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxDeliveryStopped keeps quiet
     interval: 1m
@@ -306,7 +306,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop, key: database_problem}
             exp_annotations:
-              summary: "the database of pipeline shop has a problem that affects the application's writes or the connector; outboxctl status shows it"
+              summary: "the database of pipeline shop has a problem that affects the application's writes or the connector; run outboxctl status for details"
               runbook: outboxctl runbook OutboxDatabaseProblem
   - name: OutboxDatabaseProblem keeps quiet
     interval: 1m
@@ -370,7 +370,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop, shard: "2"}
             exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
               runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxPinned fires
     interval: 1m
@@ -383,7 +383,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "an open transaction makes the slot of pipeline shop keep WAL; outboxctl status names it"
+              summary: "an open transaction is forcing the slot of pipeline shop to retain WAL; run outboxctl status to identify it"
               runbook: outboxctl runbook OutboxPinned
   - name: OutboxPinned keeps quiet
     interval: 1m
@@ -445,7 +445,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, pipeline: shop, key: group_lagging}
             exp_annotations:
-              summary: "group_lagging: a consumer group of pipeline shop does not keep up"
+              summary: "group_lagging: a consumer group of pipeline shop is not keeping up"
               runbook: outboxctl runbook OutboxGroupBehind
   - name: OutboxGroupBehind keeps quiet
     interval: 1m
@@ -480,15 +480,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, endpoint: slow}
             exp_annotations:
-              summary: "webhook endpoint slow does not get its events"
+              summary: "webhook endpoint slow is not receiving its events"
               runbook: outboxctl runbook OutboxWebhookBehind
           - exp_labels: {severity: warning, endpoint: rejects}
             exp_annotations:
-              summary: "webhook endpoint rejects does not get its events"
+              summary: "webhook endpoint rejects is not receiving its events"
               runbook: outboxctl runbook OutboxWebhookBehind
           - exp_labels: {severity: warning, endpoint: gone}
             exp_annotations:
-              summary: "webhook endpoint gone does not get its events"
+              summary: "webhook endpoint gone is not receiving its events"
               runbook: outboxctl runbook OutboxWebhookBehind
   - name: OutboxWebhookBehind keeps quiet
     interval: 1m
@@ -519,7 +519,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop, key: relay_not_running}
             exp_annotations:
-              summary: "relay_not_running: events of pipeline shop wait for the relay; outboxctl status says why"
+              summary: "relay_not_running: events of pipeline shop are waiting for the relay; run outboxctl status to see why"
               runbook: outboxctl runbook OutboxRelayStopped
   - name: OutboxRelayStopped keeps quiet
     interval: 1m
@@ -707,7 +707,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, consumer: billing}
             exp_annotations:
-              summary: "consumer billing is stuck on an event: 7 records wait behind it"
+              summary: "consumer billing is stuck on an event: 7 records are waiting behind it"
               runbook: outboxctl runbook OutboxConsumerBlocked
   - name: OutboxConsumerBlocked keeps quiet
     interval: 1m
@@ -863,7 +863,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, consumer: billing}
             exp_annotations:
-              summary: "handlers of consumer billing have failed again and again for 15 minutes"
+              summary: "handlers of consumer billing have been failing repeatedly for 15 minutes"
               runbook: outboxctl runbook OutboxConsumerFailing
   - name: OutboxConsumerFailing keeps quiet
     interval: 1m
@@ -951,7 +951,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
               runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxDeliveryStopped keeps quiet if only the watch cannot reach Kafka
     interval: 1m
@@ -985,7 +985,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
               runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxDeliveryStopped keeps quiet if PostgreSQL rejects the watch's password
     interval: 1m
@@ -1011,7 +1011,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
               runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxDeliveryStopped keeps quiet for a slot that was created without failover
     interval: 1m
@@ -1039,7 +1039,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; outboxctl status says why"
+              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
               runbook: outboxctl runbook OutboxDeliveryStopped
   - name: OutboxEventsAtRisk leaves other pipelines alone
     interval: 1m
@@ -1063,7 +1063,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, or the relay has never been scraped"
+              summary: "no current monitoring data for pipeline shop: outboxctl watch is down or stuck, or the relay has never been scraped"
               runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone fires when the watch is stuck
     interval: 1m
@@ -1078,7 +1078,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, pipeline: shop}
             exp_annotations:
-              summary: "nobody watches pipeline shop: outboxctl watch is down or stuck, or the relay has never been scraped"
+              summary: "no current monitoring data for pipeline shop: outboxctl watch is down or stuck, or the relay has never been scraped"
               runbook: outboxctl runbook OutboxWatchGone
   - name: OutboxWatchGone keeps quiet
     interval: 1m

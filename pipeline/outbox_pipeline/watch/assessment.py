@@ -234,7 +234,8 @@ def _warnings(facts: Facts) -> Iterator[str]:
         )
     if connector.may_be_frozen(facts):
         yield (
-            "the reader's last status update is old, or its clock is behind: the next samples will show which"
+            "either the slot's reader has stopped sending status updates, or its clock is behind. "
+            "The next samples will show which"
         )
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old
@@ -243,7 +244,7 @@ def _warnings(facts: Facts) -> Iterator[str]:
     if sample.disk.problem:
         yield sample.disk.problem
     if sample.reconciliation and sample.reconciliation.started_over:
-        yield f"all rows are compared again: {sample.reconciliation.started_over}"
+        yield f"the comparison with Kafka has started over: {sample.reconciliation.started_over}"
 
 
 def _blind_spots(facts: Facts) -> Iterator[str]:
@@ -255,7 +256,7 @@ def _blind_spots(facts: Facts) -> Iterator[str]:
         yield f"the connector was not checked against its database: {facts.postgres.why_not_checked}"
     yield from facts.destination.notes
     if facts.names.capture is Capture.TABLES and facts.sample.kafka is None:
-        yield f"the topics are not read, because {UNKNOWN_ADDRESS}: {GIVE_ADDRESS}"
+        yield f"the topics were not checked, because {UNKNOWN_ADDRESS}: {GIVE_ADDRESS}"
 
 
 def _notes(facts: Facts) -> Iterator[str]:
@@ -266,8 +267,8 @@ def _notes(facts: Facts) -> Iterator[str]:
         yield "the stored offset cannot be read" if has_failed else OFFSET_NOT_OFFERED
     if facts.connect is not None and facts.connect.rivals is None:
         yield (
-            f"it was not checked whether another connector reads slot {facts.names.slot}: "
-            "Kafka Connect does not show its other connectors to this user"
+            f"could not check whether another connector reads slot {facts.names.slot}, because "
+            "Kafka Connect does not let this user list the connectors"
         )
 
     if not relay.relayed(facts):
@@ -279,8 +280,8 @@ def _notes(facts: Facts) -> Iterator[str]:
 
     if facts.postgres is not None and not facts.postgres.server.monitor:
         yield (
-            "without pg_monitor this role cannot see the size of pg_wal, the age of transactions or the "
-            "connector's status updates: GRANT pg_monitor TO this role"
+            "without pg_monitor, this role cannot see the size of pg_wal, the age of transactions or the "
+            "connector's status updates. To fix this, GRANT pg_monitor to the role"
         )
 
 
@@ -297,7 +298,7 @@ def without_connect(of_slot: Assessment, outage: UnreachableSource, *, is_its_sl
     if facts.slot is not None:
         cause += f", and slot {facts.slot.name} {state}"
     if not is_its_slot:
-        cause += ". It is the slot most at risk, but only Connect knows whether it is this connector's"
+        cause += ". This is the slot most at risk, but it may belong to another connector"
 
     explained = {"connector_down", *delivery.NO_FAULT}
     verdict = replace(

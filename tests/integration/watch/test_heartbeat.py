@@ -104,7 +104,7 @@ def test_a_lost_session_is_made_anew(database: Database) -> None:
         until(lambda: running.counts.sent >= sent + 2)
     assert len(running.reports) == 2
     assert running.reports[0].startswith("no heartbeat: ")
-    assert running.reports[1].startswith("heartbeats are sent again at ")
+    assert running.reports[1].startswith("heartbeats have resumed at ")
 
 
 @pytest.fixture

@@ -81,5 +81,5 @@ def test_it_renews_itself_without_a_reload_and_says_when_it_cannot(tab: BrowserT
         )
     assert tab.evaluate("window.firstTitle")
     assert tab.evaluate("document.querySelector('[aria-current=true]').text") == "15 min"
-    until(lambda: "The watch does not answer" in tab.evaluate("document.body.innerText"), "the notice")
+    until(lambda: "The watch is not responding" in tab.evaluate("document.body.innerText"), "the notice")
     assert "connector_stopped" in tab.evaluate("document.body.innerText")

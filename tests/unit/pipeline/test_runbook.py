@@ -45,7 +45,11 @@ def test_both_lists_have_every_verdict(capsys: pytest.CaptureFixture[str]) -> No
 
 @pytest.mark.parametrize(
     ("name", "remedy"),
-    [("slot-lost", "did you mean slot_lost?"), ("../../../../README", "lists them"), ("", "lists them")],
+    [
+        ("slot-lost", "did you mean slot_lost?"),
+        ("../../../../README", "to list the names"),
+        ("", "to list the names"),
+    ],
 )
 def test_an_unknown_name(name: str, remedy: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert runbook(name) == ExitCode.USAGE

@@ -23,7 +23,7 @@ def ten_minutes(*, orders: int = 0, payments: int = 0, **changes: Any) -> list[S
 def test_unread_records_stay_one_warning_that_names_both_explanations() -> None:
     answer = verdict(*ten_minutes(payments=50_000))
     assert (answer.key, answer.severity, outranked(answer)) == ("group_stopped", Severity.WARNING, set())
-    assert "has stopped, or the group has dropped" in answer.cause
+    assert "has stopped, or the group has unsubscribed" in answer.cause
     assert answer.next_step.command_line.endswith(f"--delete-offsets --group billing --topic {PAYMENTS[0]}")
 
 

@@ -144,9 +144,7 @@ def test_two_connectors_on_one_slot() -> None:
 
 
 def test_a_failed_look_for_a_second_connector_is_mentioned() -> None:
-    assert any(
-        "not checked whether another" in one for one in verdict(with_connect(TABLES, rivals=None)).notes
-    )
+    assert any("not check whether another" in one for one in verdict(with_connect(TABLES, rivals=None)).notes)
     assert not any("not checked" in one for one in verdict(TABLES).notes)
 
 

@@ -122,7 +122,7 @@ def test_a_command_that_hangs_is_killed_with_its_children(
     os.mkfifo(tmp_path / "held")
     held = os.open(tmp_path / "held", os.O_RDONLY | os.O_NONBLOCK)
     with os.fdopen(held, "rb", buffering=0) as pipe:
-        with pytest.raises(Failed, match="did not end within 1 s"):
+        with pytest.raises(Failed, match="did not finish within 1 s"):
             notify.run_command(f"sleep 600 > {tmp_path / 'held'}; true", {})
         until(lambda: pipe.read() == b"", "the child has let go of the pipe")
 

@@ -130,12 +130,12 @@ def run(
                 failures += 1
                 counts.failed += 1
                 if failures == 1:
-                    report(f"no heartbeat: {problem_of(error)}; trying again until it works")
+                    report(f"no heartbeat: {problem_of(error)}; retrying")
                 sleep(pause_after(failures, interval_seconds))
                 continue
             counts.last_lsn = lsn.text(heartbeat.position)
             if failures:
-                report(f"heartbeats are sent again at {counts.last_lsn}, after {failures} failed attempts")
+                report(f"heartbeats have resumed at {counts.last_lsn}, after {failures} failed attempts")
                 failures = 0
             counts.sent += 1
             on_sent(heartbeat)
@@ -149,7 +149,7 @@ def _report_withheld(before: str | None, now: str | None, report: Callable[[str]
     if now and now != before:
         report(f"no heartbeat is sent: {now}")
     elif now is None:
-        report("heartbeats have resumed: the connector captures them")
+        report("heartbeats have resumed, because the connector now captures them")
 
 
 def _close(conn: psycopg.Connection[Any] | None) -> None:

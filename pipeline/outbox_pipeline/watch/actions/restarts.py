@@ -75,7 +75,7 @@ def failed_task(facts: Facts) -> str | None:
         traces.append(connect.trace_line)
     if not traces or any(is_too_large(trace) for trace in traces):
         return None
-    return traces[0] or "Connect gives no reason"
+    return traces[0] or "Kafka Connect did not report a reason"
 
 
 class FailedTaskRestarts:

@@ -54,7 +54,7 @@ groups:
         expr: max by (pipeline, key) (outbox_finding{pipeline="$pipeline", $OutboxEndIsNear}) == 2
         labels: {severity: critical}
         annotations:
-          summary: "{{ $$labels.key }}: pipeline {{ $$labels.pipeline }} is about to lose its slot or to fill the disk; outboxctl status names what keeps the WAL"
+          summary: "{{ $$labels.key }}: pipeline {{ $$labels.pipeline }} is about to lose its slot or fill the disk; run outboxctl status to see what is retaining WAL"
           runbook: outboxctl runbook OutboxEndIsNear
 
       - alert: OutboxTimeRunsOut
@@ -79,7 +79,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "pipeline {{ $$labels.pipeline }} has delivered nothing for 5 minutes; outboxctl status says why"
+          summary: "pipeline {{ $$labels.pipeline }} has delivered nothing for 5 minutes; run outboxctl status to see why"
           runbook: outboxctl runbook OutboxDeliveryStopped
 
       - alert: OutboxConnectorLeftStopped
@@ -95,7 +95,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the database of pipeline {{ $$labels.pipeline }} has a problem that affects the application's writes or the connector; outboxctl status shows it"
+          summary: "the database of pipeline {{ $$labels.pipeline }} has a problem that affects the application's writes or the connector; run outboxctl status for details"
           runbook: outboxctl runbook OutboxDatabaseProblem
 
       - alert: OutboxShardsDiffer
@@ -111,7 +111,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "an open transaction makes the slot of pipeline {{ $$labels.pipeline }} keep WAL; outboxctl status names it"
+          summary: "an open transaction is forcing the slot of pipeline {{ $$labels.pipeline }} to retain WAL; run outboxctl status to identify it"
           runbook: outboxctl runbook OutboxPinned
 
       - alert: OutboxHeartbeatMissing
@@ -127,7 +127,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $$labels.key }}: a consumer group of pipeline {{ $$labels.pipeline }} does not keep up"
+          summary: "{{ $$labels.key }}: a consumer group of pipeline {{ $$labels.pipeline }} is not keeping up"
           runbook: outboxctl runbook OutboxGroupBehind
 
       # A restarted relay measures the wait from zero. The range of two minutes bridges that gap.
@@ -136,7 +136,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} wait for the relay; outboxctl status says why"
+          summary: "{{ $$labels.key }}: events of pipeline {{ $$labels.pipeline }} are waiting for the relay; run outboxctl status to see why"
           runbook: outboxctl runbook OutboxRelayStopped
 
       - alert: OutboxRelayDeadLetters
@@ -185,7 +185,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "consumer {{ $$labels.consumer }} is stuck on an event: {{ $$value }} records wait behind it"
+          summary: "consumer {{ $$labels.consumer }} is stuck on an event: {{ $$value }} records are waiting behind it"
           runbook: outboxctl runbook OutboxConsumerBlocked
 
       - alert: OutboxConsumerUnhealthy
@@ -237,7 +237,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "handlers of consumer {{ $$labels.consumer }} have failed again and again for 15 minutes"
+          summary: "handlers of consumer {{ $$labels.consumer }} have been failing repeatedly for 15 minutes"
           runbook: outboxctl runbook OutboxConsumerFailing
 
       - alert: OutboxJobsDead
@@ -252,7 +252,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "webhook endpoint {{ $$labels.endpoint }} does not get its events"
+          summary: "webhook endpoint {{ $$labels.endpoint }} is not receiving its events"
           runbook: outboxctl runbook OutboxWebhookBehind
 
       - alert: OutboxWatchBlind
@@ -270,5 +270,5 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "nobody watches pipeline $pipeline: outboxctl watch is down or stuck, or the relay has never been scraped"
+          summary: "no current monitoring data for pipeline $pipeline: outboxctl watch is down or stuck, or the relay has never been scraped"
           runbook: outboxctl runbook OutboxWatchGone

@@ -8,7 +8,7 @@ groups:
         expr: pg_replication_slots_wal_status{slot_name="$slot", wal_status="lost"} == 1
         labels: {severity: critical}
         annotations:
-          summary: "slot {{ $$labels.slot_name }} is lost: events after its position must be sent again from the table"
+          summary: "slot {{ $$labels.slot_name }} is lost: events after its position must be republished from the outbox table"
           runbook: outboxctl runbook OutboxSlotLost
 
       - alert: OutboxSlotMissing

@@ -115,7 +115,7 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
         ),
         (
             "outbox_watch_last_maintenance_timestamp_seconds",
-            "When the last maintenance run succeeded; 0: none yet.",
+            "When the last maintenance run succeeded; 0 if none has yet.",
             counts.last_maintenance_at or 0.0,
         ),
         ("outbox_watch_sample_duration_seconds", "How long the last sample took.", counts.sample_seconds),
@@ -130,10 +130,10 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
     ranks = dict.fromkeys(declared(), 0) | {one.code: rank(one.severity) for one in verdict.findings}
     ranks[verdict.key] = rank(verdict.severity)
     yield _by(
-        "key", "outbox_finding", "Severity of each finding: 0 absent or fine, 1 warning, 2 critical.", ranks
+        "key", "outbox_finding", "Severity of each finding: 0 absent or ok, 1 warning, 2 critical.", ranks
     )
     yield from _gauges(
-        ("outbox_severity", "0 fine, 1 warning, 2 critical.", rank(verdict.severity)),
+        ("outbox_severity", "Severity of the verdict: 0 ok, 1 warning, 2 critical.", rank(verdict.severity)),
         ("outbox_last_sample_timestamp_seconds", "When the last sample was taken.", sample.at),
     )
     unreachable = {one.source for one in verdict.unreachable}
@@ -191,7 +191,7 @@ def _slot(facts: Facts) -> Iterator[Metric]:
             "Age of catalog_xmin in transactions.",
             held.catalog_xmin_age if held else None,
         ),
-        ("outbox_slot_cap_bytes", "max_slot_wal_keep_size; -1: none.", -1.0 if cap is None else cap),
+        ("outbox_slot_cap_bytes", "max_slot_wal_keep_size; -1 if unlimited.", -1.0 if cap is None else cap),
         ("outbox_wal_directory_bytes", "Size of pg_wal.", postgres.server.wal_dir_bytes),
     )
     written = postgres.server.wal_position
@@ -223,17 +223,21 @@ def _events(facts: Facts) -> Iterator[Metric]:
     if status is None:
         return
     yield from _gauges(
-        ("outbox_events_delivered", "Events that were found on Kafka.", status.delivered),
+        ("outbox_events_delivered", "Events that were found in Kafka.", status.delivered),
         ("outbox_events_in_flight", "Events that the publisher has yet to deliver.", status.in_flight),
-        ("outbox_events_missing", "Events that the publisher has passed and Kafka lacks.", status.missing),
+        (
+            "outbox_events_missing",
+            "Events that the publisher has moved past but that are not in Kafka.",
+            status.missing,
+        ),
         (
             "outbox_events_unknown",
-            "Events of which it is not known whether they reached Kafka.",
+            "Events that may or may not have reached Kafka.",
             status.unknown,
         ),
         (
             "outbox_events_compared_until_timestamp_seconds",
-            "Every event committed before this time was compared with Kafka; 0: none is.",
+            "Every event committed before this time was compared with Kafka; 0 if none was.",
             0.0 if status.unavailable else status.compared_until or 0.0,
         ),
     )

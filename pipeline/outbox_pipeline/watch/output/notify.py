@@ -140,7 +140,7 @@ def run_command(command: str, content: Mapping[str, Any]) -> None:
         except subprocess.TimeoutExpired as error:
             with suppress(ProcessLookupError):  # it has just exited
                 os.killpg(process.pid, signal.SIGKILL)
-            problem = f"the command did not end within {COMMAND_SECONDS:g} s"
+            problem = f"the command did not finish within {COMMAND_SECONDS:g} s"
             raise Failed(problem, where="--on-change") from error
     if process.returncode != 0:
         said = " ".join(stderr.decode(errors="replace").split())[-200:]
@@ -159,7 +159,7 @@ def check_webhook(url: str) -> str:
         usable = False
     # urllib would reject these URLs too, but its error message would leak the token or password.
     if not usable or not re.fullmatch("[!-~]+", url) or "@" in split.netloc:
-        remedy = "write it in ASCII, without spaces and without user:password@"
+        remedy = "use an ASCII URL without spaces and without user:password@"
         raise UsageError("this is not an http:// or https:// address", where="--notify", remedy=remedy)
     return url
 
@@ -174,7 +174,7 @@ def post(url: str, message: str) -> None:
             answer.read(1024)
     except urllib.error.HTTPError as error:
         error.close()
-        raise Failed(f"{host} answers {error.code}", where="--notify") from None
+        raise Failed(f"{host} responded with HTTP status {error.code}", where="--notify") from None
     except (OSError, ValueError, HTTPException) as error:
         reason = getattr(error, "reason", error)
         raise Failed(f"{host} cannot be reached: {reason}", where="--notify") from error

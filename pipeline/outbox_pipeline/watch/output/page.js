@@ -24,7 +24,7 @@ async function update() {
     if (!copying) show(fragment);
     say("outdated", copying ? "Updates are paused while text is selected." : "");
   } catch {
-    say("outdated", "The watch does not answer; this is the last status it sent.");
+    say("outdated", "The watch is not responding. This is the last status it sent.");
   }
   setTimeout(update, pause);
 }

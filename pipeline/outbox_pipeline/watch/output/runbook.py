@@ -20,7 +20,7 @@ def read(name: str) -> str:
     """Return the runbook of a verdict or an alert. Raises UsageError if there is none."""
     if name not in names():
         similar = get_close_matches(name, names(), n=1)
-        remedy = f"did you mean {similar[0]}?" if similar else "outboxctl runbook lists them"
+        remedy = f"did you mean {similar[0]}?" if similar else "run outboxctl runbook to list the names"
         raise UsageError(f"no verdict or alert is named {name!r}", remedy=remedy)
     text = _read_template(name)
     if "$verdicts" not in text:

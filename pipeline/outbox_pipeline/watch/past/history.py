@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from outbox_connectors.definition import CaptureShard
+from outbox_connectors.shared.text.formatting import duration
 from outbox_pipeline.servers.state import format_number, local_state
 from outbox_pipeline.watch.past import arrivals
 from outbox_pipeline.watch.past.arrivals import Arrivals, TableArrivals
@@ -173,13 +174,12 @@ def comparable(past: Sequence[Point], present: Point) -> tuple[tuple[Point, ...]
             kept.append(point)
             continue
         if last.wal is not None and (reason := _discontinuity(point, last)):
-            notes.append(
-                f"{reason} at most {present.at - point.at:.0f} s ago; rates are computed from then on"
-            )
+            ago = duration(present.at - point.at)
+            notes.append(f"{reason} within the last {ago}, so earlier samples are not used for rates")
             break
 
         if last.wal is not None and _restarted(point, last):
-            notes.append(f"PostgreSQL restarted at most {present.at - point.at:.0f} s ago")
+            notes.append(f"PostgreSQL restarted within the last {duration(present.at - point.at)}")
         kept.append(point)
         last = point
     return tuple(reversed(kept)), tuple(notes)

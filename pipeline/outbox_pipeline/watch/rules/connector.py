@@ -171,8 +171,8 @@ def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
         "is not connected for another reason",
         look_at_connector(
             "check the worker's log. If it reports that the publication does not exist, run status as a "
-            "role with REPLICATION, which can confirm the cause and print the repair. If the role has it, "
-            "the slot was too large to check, and the runbook of publication_missing has the repair"
+            "role with REPLICATION, which can confirm the cause and print the repair. If your role already "
+            "has REPLICATION, the slot was too large to check; see the runbook of publication_missing"
         ),
     )
 
@@ -360,7 +360,7 @@ def may_be_frozen(facts: Facts) -> bool:
 @VerdictKind(
     "decode_loop",
     "slot",
-    "The same WAL is decoded again and again",
+    "The same WAL is being decoded repeatedly",
     Severity.WARNING,
     precedence=540,
     setups=Setup.ANY_SLOT,

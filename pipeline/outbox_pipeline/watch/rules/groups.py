@@ -128,9 +128,9 @@ def _topic_without_member(facts: Facts) -> Diagnosis | None:
     worst = max(affected, key=lambda group: sum(group.unassigned.values()))
     group, topics = worst.group, sorted(worst.unassigned)
     cause = (
-        f"no member of consumer group {group.name} reads {some_of(topics)}, where it has "
+        f"no member of consumer group {group.name} reads {some_of(topics)}, where the group has "
         f"{count(sum(worst.unassigned.values()), 'unread record')}. Either the worker for that topic has "
-        "stopped, or the group has dropped the topic on purpose"
+        "stopped, or the group has unsubscribed from the topic on purpose"
     )
     restart = "if the group should read the topic, restart its worker"
     evidence = {"lag": worst.lag, "members": group.members, "topics": topics}
@@ -145,8 +145,8 @@ def _topic_without_member(facts: Facts) -> Diagnosis | None:
         [word for topic in topics for word in ("--topic", topic)],
     )
     advice = (
-        f"{restart}. Only if the topic was dropped on purpose, run this command to delete the group's "
-        "offsets for it"
+        f"{restart}. If the group has unsubscribed on purpose, and only then, run this command to delete "
+        "its offsets for the topic"
     )
     return Diagnosis(cause, NextStep(advice, (delete_offsets,)), evidence)
 

@@ -289,7 +289,7 @@ def _adjusted_meaning(
 
     if context.foreign and APPLY in step.commands:
         step = NextStep(
-            "review the changes first. This connector was not created by apply, which would "
+            "review the changes first. This connector was not created by apply, and running apply would "
             "replace its configuration",
             ("outboxctl plan",),
         )
@@ -474,7 +474,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
     ),
     FailureCause.PUBLICATION_MISSING: ("the publication was missing", _REAPPLY),
     FailureCause.NOT_PROMOTED: (
-        "it connected to a standby that had not been promoted yet",
+        "the connector connected to a standby that had not been promoted yet",
         NextStep("restart the task once database.hostname points to the primary", (RESTART,)),
     ),
     FailureCause.OFFSET_GONE: ("the slot no longer has the WAL at the stored offset", RECOVERY),

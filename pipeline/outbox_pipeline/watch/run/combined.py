@@ -93,7 +93,7 @@ class CombinedWatch:
                 )
                 self._errors[definition.source] = failure
                 self._report(
-                    f"{definition.pipeline}: not watched for the next {RESTART_SECONDS:g} s: {failure}"
+                    f"{definition.pipeline}: watch failed, restarting in {RESTART_SECONDS:g} s: {failure}"
                 )
 
     def _turns_of(self, watch: RunningWatch) -> Turns:

@@ -242,7 +242,7 @@ class _WatchedShard:
             except OSError as error:
                 self._report(f"the history file cannot be written: {error.strerror}")
             except UnknownFormat as error:
-                self._report(f"the history is not saved: {error}")
+                self._report(f"the history could not be saved: {error}")
 
 
 class RunningWatch:

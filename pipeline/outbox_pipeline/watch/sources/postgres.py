@@ -135,7 +135,7 @@ def _describe_failure(error: psycopg.Error) -> str:
         problem += f" (outboxctl sets statement_timeout to {TIMEOUTS['statement_timeout']} for this query)"
     elif isinstance(error, errors.LockNotAvailable):
         problem += f" (outboxctl sets lock_timeout to {TIMEOUTS['lock_timeout']} for this query)"
-    return f"PostgreSQL did not answer the status query: {problem}"
+    return f"the status query to PostgreSQL failed: {problem}"
 
 
 class PostgresSource(_ConnectedSource):
