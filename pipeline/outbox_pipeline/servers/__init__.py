@@ -1,9 +1,9 @@
-"""Access to the servers: `postgres`, `kafka`, and the `state` that a pipeline stores about itself.
+"""Access to PostgreSQL (`postgres`), Kafka (`kafka`), and a pipeline's own stored state (`state`).
 
-`time_limits` has the time limits of all commands. In `postgres`, `catalog` models slots, publications and
-open transactions, `positions` decides whether a slot and a stored offset are consistent, `trust` decides
-whose tables a command may use, and `auxiliary_tables` lists our tables. `state.origin` detects a copy
-of the database, and `state.scope` limits what a printed `write-off` command can give up.
+`time_limits` defines the timeouts of all commands. In `postgres`, `catalog` models slots, publications and
+open transactions, `positions` checks a slot against a stored offset, `trust` decides which tables are safe to
+use, and `auxiliary_tables` lists our tables. `state.origin` detects a copy of the database, and `state.scope`
+limits which losses a printed `write-off` command can accept.
 """
 
 from collections.abc import Callable

@@ -1,9 +1,9 @@
-"""Tell a slow server from a silent one.
+"""Track when a server last responded, to distinguish a slow server from an unresponsive one.
 
-A sample consists of dozens of requests. Its duration grows with the distance to the server and with the load
-on either machine, so it does not show whether the server has stopped. The time since the last answer does.
+A sample consists of dozens of requests. Its duration depends on network latency and load, so it does not show
+whether the server has stopped responding. The time since the last response does.
 
-The clients call `note_answer`. Whoever waits for their work runs it inside a `with Answers()` block.
+Clients call `note_answer` after each response. To observe them, run them inside a `with Answers()` block.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ _LISTENING: ContextVar[tuple[Answers, ...]] = ContextVar("listening", default=()
 
 
 class Answers:
-    """A context manager that notes when a server last answered the code inside its block.
+    """A context manager that records when the code inside its block last got a response from a server.
 
-    Blocks may be nested. They include the threads that run in a copy of the context. Any thread may read
-    `last_at`, which is a value of time.monotonic(), and is the time of creation until the first answer.
+    Blocks may be nested, and also cover threads that run in a copy of the context. `last_at` is a
+    time.monotonic() value that any thread may read. Before the first response, it is the time of creation.
     """
 
     def __init__(self) -> None:
@@ -34,6 +34,6 @@ class Answers:
 
 
 def note_answer() -> None:
-    """Tell the enclosing `Answers` blocks that a server has answered a request in full."""
+    """Record in all enclosing `Answers` blocks that a complete response has just arrived."""
     for answers in _LISTENING.get():
         answers.last_at = time.monotonic()

@@ -71,7 +71,7 @@ class ObjectPlan:
     unreachable: bool = False  # blocked because the object could not be read
     guarded: bool = False  # blocked because a change would replace a working object that apply did not create
     sql: tuple[sql.Composed, ...] = field(default=(), repr=False)
-    # If it is blocked only because the current role lacks a right: its state for a role that has the right.
+    # If only a missing privilege blocks the plan: the state that a role with that privilege would see.
     state_if_permitted: State | None = None
 
     def document(self) -> dict[str, Any]:
@@ -184,7 +184,7 @@ def blocked(
 
 
 def not_permitted(planned: ObjectPlan, why: str, remedy: str) -> ObjectPlan:
-    """Block a plan that another role could carry out."""
+    """Mark a plan as blocked because the current role lacks a privilege."""
     refusal = blocked(planned.kind, planned.name, why, remedy, changes=planned.changes)
     return replace(refusal, warnings=planned.warnings, state_if_permitted=planned.state)
 

@@ -15,9 +15,9 @@ from outbox_connectors.shared.service import backoff
 # PostgreSQL
 POSTGRES_CONNECT: Final = 5  # to connect to one address, unless conninfo or PGCONNECT_TIMEOUT set it
 POSTGRES_FIRST_ANSWER: Final = 10.0  # for each answer while a session is set up, or a connector is looked up
-POSTGRES_SAMPLE: Final = 30.0  # for an answer to the watch, whose statements the server ends much sooner
+POSTGRES_SAMPLE: Final = 30.0  # for a response to the watch, whose statement_timeout is much shorter
 LOCK_WAIT: Final = 3.0  # for a lock, unless the session waits on purpose; longer than a quick migration
-FOREIGN_ANSWER: Final = 600.0  # for any other answer of a database that a connector names
+FOREIGN_ANSWER: Final = 600.0  # for any other response from a database specified by a connector
 FLEET_LOOKUP: Final = 30.0  # --url gives up on the remaining connectors if none is found for this long
 NAME_LOOKUP: Final = 1.0  # for the addresses of a host that a connector names
 SLOT_RELEASE: Final = 30.0  # for a slot's reader to release it before the slot is dropped
@@ -63,7 +63,7 @@ CANARY_AFTER_APPLY: Final = 60.0  # for a canary through a connector that has be
 CANARY_AFTER_START: Final = 180.0  # for a canary through a connector that has just been started
 
 # Progress
-FIRST_LINE: Final = 3.0  # a longer wait says what it waits for
+FIRST_LINE: Final = 3.0  # a longer wait prints a progress message
 NEXT_LINE: Final = 30.0
 
 
@@ -78,8 +78,8 @@ def poll(
 ) -> Iterator[None]:
     """Yield at once, and again after each `pause` (in seconds), until `seconds` have passed.
 
-    Running out of time raises nothing: the loop just ends. "waiting for `awaited`" is reported after
-    FIRST_LINE seconds, and then every NEXT_LINE seconds.
+    The loop ends without an error when the time is up. "waiting for `awaited`" is reported after FIRST_LINE
+    seconds, and then every NEXT_LINE seconds.
     """
     began = clock()
     next_line = FIRST_LINE

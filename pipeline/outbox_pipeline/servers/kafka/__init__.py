@@ -44,8 +44,8 @@ REFUSED_SETTINGS: Final = (KafkaException, ValueError, TypeError, SystemError)
 log = logging.getLogger(__name__)
 log.addHandler(logging.NullHandler())
 
-# Defaults of every client that only looks at Kafka. Client telemetry (KIP-714) was measured at 430 kB for a
-# consumer and 145 kB for an admin client.
+# Defaults for every read-only client. Client telemetry (KIP-714) was measured at 430 kB for a consumer and
+# 145 kB for an admin client.
 _QUIET: Final = {"log_level": 2, "enable.metrics.push": False}
 
 # Defaults of an admin client, overridden by the definition. A broker that has just started, or was cut off
@@ -104,9 +104,9 @@ class Administrator:
     has_answered: bool = False
 
     def forget_reasons(self) -> None:
-        """Discard the errors from before the next request. Those of a client without an answer yet stay.
+        """Discard the recorded connection errors, unless this client has never received a response.
 
-        A client logs in when it is created, and reports a refused OIDC secret only every ten seconds.
+        A client logs in when it is created, and reports a rejected OIDC secret only every ten seconds.
         """
         if self.has_answered:
             self.client.poll(0)  # runs the error callback
@@ -172,8 +172,8 @@ class Administrator:
         self.has_answered = True
         if code in AUTHORIZATION_ERRORS:
             raise missing_acl(operation, resource, self.servers) from error
-        # A copy: the future's own would form a cycle with its traceback, which keeps this client, its threads
-        # and its connections until Python collects garbage.
+        # Raise a copy. The future's own exception would form a reference cycle with its traceback, which
+        # keeps this client, its threads and its connections alive until the next garbage collection.
         raise KafkaException(*error.args)
 
 
@@ -231,7 +231,7 @@ def open_groupless_consumer(
 
 
 def place(kafka: Kafka) -> str:
-    """Name the cluster in an error message."""
+    """Return the cluster's description for use in error messages."""
     return f"Kafka at {kafka.client.get('bootstrap.servers', '')}"
 
 

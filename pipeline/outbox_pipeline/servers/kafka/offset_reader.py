@@ -89,8 +89,8 @@ class OffsetReader:
     def forget_reasons(self) -> None:
         """Discard recorded connection errors so they are not reported as the cause of a later failure.
 
-        A failed login stays while it is the latest error of a client that is not connected, because a refused
-        OIDC secret is reported only every ten seconds.
+        If the client is not connected and its latest error is an authentication failure, that error is kept,
+        because a rejected OIDC secret is reported only every ten seconds.
         """
         self._collect_reasons()
         del self._reasons[:-1]
@@ -113,8 +113,9 @@ class OffsetReader:
     def read_offsets(self, partitions: Iterable[Partition], where: int) -> dict[Partition, int]:
         """Return the start or end offset of each partition.
 
-        `where` is OFFSET_BEGINNING, OFFSET_END, or a time in epoch milliseconds for the first record since
-        then, whose offset is negative if there is none. Sends one request to each partition leader.
+        `where` is OFFSET_BEGINNING, OFFSET_END, or a time in epoch milliseconds. For a time, the result is
+        the offset of the first record since then, or a negative number if there is none. Sends one request to
+        each partition leader.
 
         A deleted partition is usually left out of the result. Sometimes the call raises a KafkaException with
         one of the error codes in GONE.

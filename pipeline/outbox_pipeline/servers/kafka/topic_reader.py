@@ -179,7 +179,7 @@ def topic_pattern(template: str) -> re.Pattern[str]:
 
 
 def aggregate_type_of(template: str, topic: str) -> str:
-    """Return the aggregate type whose events go to `topic`, or "" if its name does not tell."""
+    """Return the aggregate type whose events go to `topic`, or "" if the name does not contain one."""
     match = topic_pattern(template).fullmatch(topic)
     return match.groupdict().get("aggregate_type", "") if match else ""
 
@@ -244,7 +244,7 @@ class Reader:
     def behind(self) -> bool:
         """Return whether any assigned partition has unread records. Raises Unreachable.
 
-        Transaction markers count until a `read` has passed them. Records that retention has deleted do not.
+        Transaction markers count as unread until `read` has passed them. Deleted records do not count.
         """
         for partition, offset in self._next.items():
             first, end = self._read_watermarks(*partition)
@@ -270,7 +270,7 @@ class Reader:
         return arrivals
 
     def _list_partitions(self, pattern: re.Pattern[str]) -> set[tuple[str, int]]:
-        """Ask Kafka for the (topic, partition) pairs of the topics that fully match `pattern`.
+        """Fetch the (topic, partition) pairs of the topics that fully match `pattern`.
 
         Raises Unreachable, or AccessDenied if this user may not access a matching topic of
         `kafka.aggregates`.
@@ -293,7 +293,7 @@ class Reader:
         }
 
     def _read_watermarks(self, topic: str, partition: int) -> tuple[int, int]:
-        """Ask Kafka for a partition's first offset and end offset. Raises Unreachable or AccessDenied."""
+        """Fetch a partition's first offset and end offset. Raises Unreachable or AccessDenied."""
         try:
             return fetch_watermarks(self._consumer, topic, partition, time_limits.READER_METADATA)
         except KafkaException as error:
@@ -340,7 +340,7 @@ def read_arrivals(
 
 
 class RecordSearch:
-    """Reads committed records until `deadline`, a time.monotonic() value that the caller may bring forward.
+    """Searches committed records until `deadline`, a time.monotonic() value that the caller may lower.
 
     `complete` is False once a search was cut short. Methods raise Unreachable or AccessDenied.
     """
@@ -392,7 +392,7 @@ class RecordSearch:
     def _read_offsets_at(
         self, partitions: Collection[Partition], when: datetime | None, default: int
     ) -> dict[Partition, int]:
-        """Ask Kafka for each partition's first offset at or after `when`, or its end if there is none.
+        """Fetch each partition's first offset at or after `when`, or its end offset if there is none.
 
         If `when` is None, `default` applies, which is OFFSET_BEGINNING or OFFSET_END.
         """

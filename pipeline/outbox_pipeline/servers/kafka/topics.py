@@ -58,16 +58,16 @@ class TopicState:
 
 
 class TopicNames:
-    """The names of a cluster's topics, read once, and of the topics that a command is about to add."""
+    """The names of a cluster's existing topics, plus the names that a command is about to create."""
 
     def __init__(self, admin: Administrator) -> None:
         """Read the names. Raises Unreachable."""
         self._names = {record.collision_key(name): name for name in admin.read_metadata(SECONDS).topics}
 
     def why_impossible(self, topic: str) -> str | None:
-        """Return why no topic can have this name, or None if one can. Sends no request.
+        """Return why `topic` cannot be used as a topic name, or None if it can. Sends no request.
 
-        A possible name is remembered, so that a later name that collides with it is rejected.
+        A valid name is remembered, so that a later name that collides with it is rejected.
         """
         legal = re.fullmatch(record.AGGREGATE_TYPE_PATTERN, topic) and len(topic) <= record.MAX_TOPIC
         if not legal or topic in (".", ".."):
@@ -290,9 +290,9 @@ def _await_results(
 ) -> dict[str, Result]:
     """Wait up to `timeout_seconds` for each topic's answer, and return the results by topic.
 
-    A topic whose error code is `ignored` is left out. Raises as `Administrator.wait`, and Failed for any
-    other error. Two arguments serve only the messages: `operation` is the ACL operation that the request
-    needs, and `done` completes "topic X cannot be ...".
+    A topic with the error code `ignored` is left out. Raises the same errors as `Administrator.wait`, and
+    Failed for any other error. `operation` and `done` are used only in messages: `operation` is the ACL
+    operation that the request needs, and `done` completes "topic X cannot be ...".
     """
     results = {}
     for name, future in answers.items():

@@ -1,4 +1,4 @@
-"""Find out what a consumer group has left to read, by reading on from its committed offsets.
+"""Count a consumer group's unread records by reading forward from its committed offsets.
 
 The end offset minus the committed offset is only an upper bound. Transaction markers and aborted records have
 offsets too, and a consumer that commits after each record never gets past the last marker (librdkafka#3917).
@@ -20,8 +20,8 @@ from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import TO_THE_END, open_groupless_consumer
 from outbox_pipeline.servers.kafka.offset_reader import Partition
 
-COUNTED: Final = 100  # records that are read in a partition; each later offset is taken for a record
-READ_SECONDS: Final = 1.0  # for one group; the next call goes on where this one stopped
+COUNTED: Final = 100  # records read per partition; each further offset is assumed to be a record
+READ_SECONDS: Final = 1.0  # per group; the next call continues where this one stopped
 _POLL_SECONDS: Final = 0.05
 _EVENT_ID: Final = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]{1,18}")
 _SMALL: Final = {"max.partition.fetch.bytes": 65536, "queued.max.messages.kbytes": 1024}
@@ -31,7 +31,7 @@ _SMALL: Final = {"max.partition.fetch.bytes": 65536, "queued.max.messages.kbytes
 class Unread:
     """The records of one partition that a group has not committed."""
 
-    offset: int  # of the first one; if there is none, of the next that can come
+    offset: int  # of the first unread record, or of the next record to arrive if there is none
     records: int
     written_at: float | None = None  # the timestamp of the first one, in epoch seconds
     event_id: str | None = None  # the header `id` of the first one, if that is a UUID or a number
@@ -44,10 +44,10 @@ class _Reading:
     start: int
     position: int
     found: Unread
-    at_end: bool = False  # of the finished transactions
+    at_end: bool = False  # the end of the committed records was reached
 
     def after(self, message: Message) -> _Reading:
-        """Return this reading extended by `message`: a record, or the report that the partition has ended."""
+        """Return this reading extended by `message`, which is a record or an end-of-partition event."""
         offset, so_far = message.offset() or 0, self.found
         if message.error() is not None:
             return _Reading(self.start, offset, so_far if so_far.records else Unread(offset, 0), at_end=True)
@@ -56,7 +56,7 @@ class _Reading:
         return _Reading(self.start, offset + 1, replace(first, records=so_far.records + 1))
 
     def unread(self, end: int) -> Unread:
-        """Return what was found, with every offset up to `end` that was not read counted as a record."""
+        """Return the unread records found so far, counting each remaining offset up to `end` as a record."""
         rest = 0 if self.at_end else max(0, end - self.position)
         return replace(self.found, records=self.found.records + rest)
 
@@ -73,9 +73,10 @@ def _beginning_with(message: Message) -> Unread:
 
 
 class UnreadRecords:
-    """Reads as a `read_committed` consumer does, and reads no record twice. Joins no group. Not thread-safe.
+    """Counts unread records with `read_committed` isolation. Joins no group. Not thread-safe.
 
-    It connects when there is something to read, and disconnects when it is garbage-collected.
+    Results are cached between calls, so that records are not read twice. The client connects when there is
+    something to read, and disconnects when it is garbage-collected.
     """
 
     def __init__(self, kafka: Kafka, client_group: str) -> None:
@@ -84,16 +85,16 @@ class UnreadRecords:
         self._readings: dict[str, dict[Partition, _Reading]] = {}
 
     def count_unread(self, group: str, ranges: Mapping[Partition, range]) -> dict[Partition, Unread]:
-        """Read what `group` has left in `ranges`, the offsets from its next one to the partition's end.
+        """Count the group's unread records in `ranges`, which run from its next offset to the end offset.
 
-        Reads Kafka for up to READ_SECONDS, going on where the last call for this group stopped. Offsets that
-        were not read count as records. That is so beyond the first COUNTED records, in a partition that
-        cannot be read, and in one where the group has moved and still lags by more than COUNTED offsets.
+        Reads Kafka for up to READ_SECONDS, continuing where the last call for this group stopped. Each offset
+        that is not read is counted as a record. Reading stops after the first COUNTED records. A partition is
+        skipped if it is unreadable, or if the group has moved but still lags by more than COUNTED offsets.
         """
         previous_readings, readings, to_read = self._readings.get(group, {}), {}, []
         for partition, offsets in ranges.items():
             reading = previous_readings.get(partition)
-            # The last reading is void if the group has another offset, or the partition ends before it.
+            # Discard the last reading if the group's offset has changed or the partition has shrunk.
             moved = reading is not None and (
                 reading.start != offsets.start or reading.position > offsets.stop
             )
@@ -111,7 +112,7 @@ class UnreadRecords:
         return {partition: reading.unread(ranges[partition].stop) for partition, reading in readings.items()}
 
     def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
-        """Read on in the `wanted` partitions for up to READ_SECONDS, and update `readings` in place.
+        """Continue reading the `wanted` partitions for up to READ_SECONDS, and update `readings`.
 
         A partition is removed from `wanted` at its end, at an error, or once it has COUNTED records.
         """

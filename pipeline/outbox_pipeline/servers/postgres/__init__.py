@@ -36,7 +36,7 @@ Row = TypeVar("Row")
 
 @dataclass(frozen=True)
 class SettingNames:
-    """What a message calls the settings in which the user gave the connection string and the database."""
+    """The names that error messages use for the connection string and database settings."""
 
     conninfo: str
     database: str
@@ -55,7 +55,7 @@ def connect(
     pooler: bool = False,
     given_as: SettingNames = _DEFINITION,
 ) -> Connection:
-    """Open a PostgreSQL session in autocommit mode, with the `search_path` that the server gives it.
+    """Open a PostgreSQL session in autocommit mode, keeping the server's default `search_path`.
 
     If `conninfo` is empty, libpq uses the PG* environment variables. `replication` opens a logical
     replication session, which accepts only simple queries. The time-out is time_limits.POSTGRES_CONNECT per
@@ -87,9 +87,9 @@ def connect_as_admin(
 ) -> Connection:
     """Open a session with `open_admin_session` in the outbox's database, using the `postgres.admin` setting.
 
-    Raises Refused at once if the outbox or one of its auxiliary tables would run code of an untrusted role,
-    so that a command does not stop halfway. With `only_look=True`, and for somebody else's connector, only
-    a statement that uses such a table is refused.
+    Raises Refused immediately if the outbox or one of its auxiliary tables would run an untrusted role's
+    code, so that a command does not fail halfway. With `only_look=True`, or without a definition file, that
+    early check is skipped, and only a statement that uses such a table is rejected.
     """
     conn = open_admin_session(
         definition.postgres.admin,
@@ -114,9 +114,10 @@ def open_admin_session(
     answer_seconds: float | None = time_limits.FOREIGN_ANSWER,
     waits_for_locks: bool = False,
 ) -> Connection:
-    """Open a session as `connect` does, and `administer` it. Without `database`, libpq chooses one.
+    """Open a session like `connect`, and call `administer` on it. `database` defaults to libpq's choice.
 
-    The session is closed, with psycopg.OperationalError, if an answer takes longer than `answer_seconds`.
+    If a response takes longer than `answer_seconds`, the session is closed and psycopg.OperationalError is
+    raised.
     """
     settings = _resolve_settings(conninfo, _DEFINITION, os.environ, application_name, database or None)
     with _open_and_prepare(settings, _DEFINITION) as conn:
@@ -147,9 +148,9 @@ def _open_and_prepare(
 ) -> Iterator[GuardedConnection]:
     """Open a session and set it up as `connect` describes. It stays open after the block.
 
-    Until the block ends, each answer must come within POSTGRES_FIRST_ANSWER seconds. A psycopg.Error or
-    OutboxError, also from the block, closes the session and is raised as an OutboxError. `pooler` allows a
-    connection pooler.
+    Inside the block, each response must arrive within POSTGRES_FIRST_ANSWER seconds. A psycopg.Error or
+    OutboxError, including one from the block, closes the session and is raised as an OutboxError. `pooler`
+    allows a connection pooler.
     """
     conn = _open(settings, given_as)
     conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
@@ -204,7 +205,7 @@ def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: Sett
 
 @contextmanager
 def _close_on_failure(conn: Connection) -> Iterator[None]:
-    """Close the session if the block raises an OutboxError, or a psycopg.Error, which becomes one."""
+    """Close the session on an OutboxError or psycopg.Error, and convert the latter to an OutboxError."""
     try:
         yield
     except (psycopg.Error, OutboxError) as error:
@@ -220,7 +221,7 @@ def server_major(conn: Connection) -> int:
 
 
 def read_rows(conn: Connection, kind: type[Row], statement: str, **values: object) -> list[Row]:
-    """Run the variant of a statement that suits the server, and make a `kind` of each row by column names."""
+    """Run the named statement for this server's version, and return its rows as instances of `kind`."""
     with conn.cursor(row_factory=class_row(kind)) as cursor:
         return cursor.execute(statements.get(statement, server_major(conn)), values or None).fetchall()
 
@@ -264,12 +265,12 @@ def _resolve_settings(
     application_name: str,
     dbname: str | None,
 ) -> dict[str, str]:
-    """Return libpq's parameters for a session, with a reference in the password resolved.
+    """Return libpq's connection parameters, resolving a secret reference in the password.
 
-    That may read a file, and raises Unreachable if it fails. Raises DefinitionError for an invalid
-    `conninfo`.
+    Raises Unreachable if the reference cannot be resolved, for example because its file is unreadable. Raises
+    DefinitionError for an invalid `conninfo`.
     """
-    # libpq reads a string up to its first NUL, and takes what was cut off from the environment.
+    # libpq truncates a string at its first NUL, and takes the missing parameters from the environment.
     if "\0" in conninfo.value + application_name + (dbname or ""):
         raise DefinitionError("the login or the name of the database contains a NUL", remedy="remove it")
 
@@ -283,7 +284,7 @@ def _resolve_settings(
         ) from None
 
     settings = {name: str(value) for name, value in parsed.items() if value is not None}
-    # Whoever registers a connector writes its password, and must not choose a file of ours to be sent.
+    # Never resolve a connector's password: its author could otherwise have one of our files sent to them.
     if "password" in settings and not logins.is_connectors_own(settings):
         settings["password"] = _resolve_password(settings["password"], environ)
 
@@ -298,7 +299,7 @@ def _resolve_settings(
 def _resolve_password(written: str, environ: Mapping[str, str]) -> str:
     """Resolve a reference such as `${file:/path}`. Raises Unreachable if that fails.
 
-    It is resolved anew for each session, so that the password may rotate.
+    The reference is resolved again for each session, so that the password can be rotated.
     """
     try:
         return secret_reference.resolve(Secret(written), environ).value

@@ -1,6 +1,6 @@
-"""The tables beside the outbox, each named `<outbox>_<suffix>`.
+"""The outbox's auxiliary tables, each named `<outbox>_<suffix>`.
 
-This is the one list of them. Upgrades, migrations, Alembic's filter and the check of owners follow it.
+Upgrades, migrations, the Alembic filter and the ownership check all use this list.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ CREATED: Final[Mapping[str, tuple[str, ...]]] = {
     "gap": ("gap_create",),
     "write_off": ("write_off_create",),
 }
-# All tables that have columns of their own: suffix -> the CREATE TABLE statement. A command creates those
-# that are not in CREATED when it needs them.
+# All tables that define their own columns: suffix -> the CREATE TABLE statement. Tables that are not in
+# CREATED are created on demand.
 CREATE_STATEMENTS: Final[Mapping[str, str]] = {
     **{suffix: names[0] for suffix, names in CREATED.items()},
     "publisher": "publisher_create_table",
@@ -43,9 +43,9 @@ def name(outbox: TableName, suffix: str) -> TableName:
 
 
 def ddl(outbox: TableName, suffix: str) -> tuple[sql.Composed, ...]:
-    """Return the statements that create a table of CREATED.
+    """Return the statements that create one of the tables in CREATED.
 
-    In them `{table}` is that table, and any suffix, such as `{gap}`, is the table of that suffix.
+    In the templates, `{table}` is that table, and a suffix such as `{gap}` is the table with that suffix.
     """
     places = {other: sql.Identifier(outbox.schema, name(outbox, other).name) for other in SUFFIXES}
     places["table"] = places[suffix]

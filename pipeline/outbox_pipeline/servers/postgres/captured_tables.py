@@ -1,4 +1,4 @@
-"""Read which ordinary tables a connector captures, by its filters and by its publication."""
+"""Determine which ordinary tables a connector captures, based on its filters and its publication."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ _CHOOSE_COLUMNS: Final = ("column.include.list", "column.exclude.list", "snapsho
 
 @dataclass(frozen=True, slots=True)
 class SourceTable:
-    """A table of the database. `name` and `root`, its partition root or itself, are schema.table."""
+    """A table in the source database.
+
+    `name` and `root` have the form schema.table. `root` is the partition root, or else the table itself.
+    """
 
     oid: int
     name: str
@@ -43,16 +46,16 @@ class SourceTable:
     stored_columns: Sequence[str] = ()  # generated columns, from PostgreSQL 18 on
     virtual_columns: Sequence[str] = ()
     first_column: str | None = None  # quoted
-    # By the statistics, which count no statement that PostgreSQL has rejected, and nothing on a standby.
+    # From the statistics, which do not count rejected statements and count nothing on a standby.
     was_updated: bool = False
     was_deleted_from: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class PublicationRules:
-    """What decides which replica identities a publication accepts.
+    """The properties of a publication that determine which replica identities it accepts.
 
-    `tables` has the oids of the tables that it includes by name or by schema, or as one of all tables. The
+    `tables` holds the oids of the tables that it includes by name, by schema or through FOR ALL TABLES. The
     keys of `column_lists` and `filter_columns` are oids too, written as text.
     """
 
@@ -98,15 +101,15 @@ class CapturedTables:
         return passes_filters(self.config, table.root if self.via_root else table.name)
 
     def is_named(self, table: SourceTable) -> bool:
-        """Return whether table.include.list has the name of the table or its root, and not just a pattern."""
+        """Return whether table.include.list has a literal entry, not a pattern, for the table or its root."""
         names = _without_patterns(self.config.get("table.include.list", ""))
         by_name = {"table.include.list": names}
         return bool(names) and (passes_filters(by_name, table.name) or passes_filters(by_name, table.root))
 
     def is_left_out(self, table: SourceTable) -> bool:
-        """Return whether a hand-made publication leaves out a table that the connector does not name.
+        """Return whether a manually created publication omits a table that the connector does not list.
 
-        That is a usual way to choose the tables of a schema, and no fault.
+        This is a common way to select some tables of a schema, and is not an error.
         """
         if self.is_sent(table) or not self.publication_exists:
             return False
@@ -115,7 +118,7 @@ class CapturedTables:
 
     @property
     def captured(self) -> list[SourceTable]:
-        """The tables, partitions in place of their root, whose changes become records."""
+        """The tables whose changes become records. A partitioned table is represented by its partitions."""
         return [
             table
             for table in self.tables
@@ -131,7 +134,7 @@ def _without_patterns(include_list: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SkippedTables:
-    """A finding of `doctor` by which changes never become records, and those of its tables that have rows."""
+    """A `doctor` finding about changes that never become records, and the affected tables that have rows."""
 
     finding: Finding
     written: tuple[str, ...]
@@ -139,17 +142,20 @@ class SkippedTables:
 
 @dataclass(frozen=True, slots=True)
 class TableAccess:
-    """What a role may do to a table. `privileges` includes USAGE and CREATE, which are on its schema."""
+    """A role's privileges on a table. `privileges` also includes USAGE and CREATE on the table's schema."""
 
     quoted: str
     schema: str
     privileges: Sequence[str]
-    unusable_sequences: Mapping[str, str]  # by the serial column that takes its default from each
+    unusable_sequences: Mapping[str, str]  # serial column -> the sequence that supplies its default
 
 
 @dataclass(frozen=True, slots=True)
 class FeatureWrite:
-    """A write that the property `feature` makes the connector do. `access` is None without the table."""
+    """A write that the connector performs because of the property `feature`.
+
+    `access` is None if the table does not exist.
+    """
 
     feature: str
     write: TableWrite
@@ -158,13 +164,13 @@ class FeatureWrite:
 
 @dataclass(frozen=True, slots=True)
 class ConnectorPrivileges:
-    """What a connector's role may do. All names are quoted where SQL needs that."""
+    """The privileges of a connector's role. Names are quoted where SQL requires it."""
 
     role: str
     may_replicate: bool
     unreadable_tables: list[str]
     unusable_schemas: list[str]
-    # The tables whose row-level security restricts the role, each with whether a policy may show it rows.
+    # The tables on which row-level security restricts the role -> whether a policy may let it see some rows.
     row_security: Mapping[str, bool] = field(default_factory=dict)
     denied_message_function: str | None = None  # the signature of pg_logical_emit_message, without EXECUTE
     writes: Sequence[FeatureWrite] = ()
@@ -175,7 +181,8 @@ def read_privileges(
 ) -> ConnectorPrivileges | None:
     """Read the privileges of database.user on the tables with these oids; None if there is no such role.
 
-    A table counts as readable with SELECT on every column or, if the connector chooses columns, on any.
+    A table is readable if the role has SELECT on every column. If the connector selects columns, SELECT on
+    any column is enough.
     """
     role = view.get("database.user")
     every_column = not any(view.config.get(key) for key in _CHOOSE_COLUMNS)
@@ -200,7 +207,7 @@ def read_privileges(
 
 
 def _configured_writes(view: View) -> Iterator[tuple[str, TableWrite]]:
-    """Yield what the connector writes to its database, each with the property that asks for it."""
+    """Yield the connector's writes to its database, each with the property that enables it."""
     if view.heartbeats:
         yield from ((HEARTBEAT_QUERY, write) for write in writes_of(view.get(HEARTBEAT_QUERY)))
 
@@ -214,7 +221,7 @@ def _configured_writes(view: View) -> Iterator[tuple[str, TableWrite]]:
 
 @dataclass(frozen=True, slots=True)
 class PublishingRights:
-    """What a connector's role may do to its publication. `owned_tables` has oids."""
+    """The privileges of a connector's role on its publication. `owned_tables` holds oids."""
 
     may_publish_all: bool
     may_create: bool
@@ -231,7 +238,7 @@ def read_publishing_rights(
 
 
 def read(conn: psycopg.Connection[Any], config: Mapping[str, str]) -> CapturedTables:
-    """Read the catalogs for a connector's configuration; an empty one stands for all tables."""
+    """Read the tables and the publication for a connector's `config`. An empty config matches all tables."""
     name = publication_of(config)
     publication = catalog.read_publication(conn, name)
     all_tables = catalog.read_publication_rows(conn, SourceTable, "read_captured_tables", publication=name)

@@ -1,6 +1,6 @@
-"""Slots, open transactions, publications and rights as PostgreSQL describes them, one model of each.
+"""Data classes and queries for slots, open transactions, publications and privileges.
 
-The watch embeds the same statements in its sample. WAL positions are integers, see `lsn`.
+The watch embeds the same SQL statements in its sampling query. WAL positions are integers; see `lsn`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Sender:
     flush_lag: float | None  # seconds, the server's clock; None: idle, or the client never answers
     reply_at: float | None  # epoch, the client's clock
     wait_event: str | None = None
-    started_at: int | None = None  # epoch seconds; tells the process from a later one with its pid
+    started_at: int | None = None  # epoch seconds; distinguishes the process from a later one with its pid
 
     def __str__(self) -> str:
         parts = [f"process {self.pid}" + (f" of user {self.user}" if self.user else "")]
@@ -101,7 +101,7 @@ class Slot:
 
     @property
     def of_repack(self) -> bool:
-        """Whether REPACK (CONCURRENTLY) holds the slot, which is one of max_repack_replication_slots."""
+        """Whether this is a slot of REPACK (CONCURRENTLY), limited by max_repack_replication_slots."""
         return self.temporary and self.plugin == "pgrepack"
 
     @property
@@ -142,7 +142,7 @@ class OpenTransaction:
 
     @property
     def prepared(self) -> bool:
-        """Whether it waits for its transaction manager."""
+        """Whether the transaction is prepared for two-phase commit."""
         return self.gid is not None
 
     @property
@@ -158,10 +158,10 @@ class OpenTransaction:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """A publication, and how it treats the outbox of `publication_values`, if one was named.
+    """A publication, and how it covers the outbox that was passed to `publication_values`, if any.
 
-    `all_tables`, `schemas`, `tables` and `excluded` say how it is defined. Whether it publishes a table is
-    told only by `covers_table` and `covers_heartbeat`, and for other tables by `captured_tables.read`.
+    `all_tables`, `schemas`, `tables` and `excluded` only describe its definition. To find out whether it
+    publishes a table, use `covers_table` and `covers_heartbeat`, or `captured_tables.read` for other tables.
     """
 
     owner: str
@@ -179,9 +179,10 @@ class Publication:
     all_sequences: bool = False  # PostgreSQL 19
 
     def ending_exclusion(self, name: str, tables: Collection[str]) -> str:
-        """Return the statement by which a superuser takes tables, each schema.table, off the EXCEPT list.
+        """Return the statement that removes `tables` (each schema.table) from the EXCEPT list.
 
-        PostgreSQL can only replace the whole definition, so the statement repeats the rest of it.
+        It needs a superuser. PostgreSQL can only replace the whole definition, so the statement repeats the
+        remaining exceptions.
         """
         kept = [
             f"TABLE ONLY {quoted}" for table, quoted in sorted(self.excluded.items()) if table not in tables
@@ -192,7 +193,7 @@ class Publication:
 
 
 def count_used_slots(slots: Iterable[Slot]) -> int:
-    """Count the slots that take up one of max_replication_slots."""
+    """Count the slots that count against max_replication_slots."""
     return sum(not slot.of_repack for slot in slots)
 
 
@@ -226,7 +227,7 @@ def read_slot(conn: Connection, name: str) -> Slot | None:
 def read_transactions(conn: Connection) -> list[OpenTransaction]:
     """Read the server's transactions that have written or hold a snapshot, oldest first.
 
-    Those whose age the current role may not see are left out.
+    Transactions are left out if the current role may not see their age.
     """
     visible = [
         transaction
@@ -237,16 +238,17 @@ def read_transactions(conn: Connection) -> list[OpenTransaction]:
 
 
 def read_writers(conn: Connection) -> list[OpenTransaction]:
-    """Return those of `read_transactions` that have written."""
+    """Like `read_transactions`, but return only the transactions that have written data."""
     return [transaction for transaction in read_transactions(conn) if transaction.xid is not None]
 
 
 @cache
 def publication_statement(name: str, major: int) -> bytes:
-    """Return a statement about publications, with these subqueries filled in for a version of PostgreSQL.
+    """Return a publication query for a PostgreSQL version, with its subquery placeholders filled in.
 
-    `{entries}` are the tables and schemas that publications name, and `{exclusions}` their EXCEPT lists.
-    `{published}` says of each table whether the publication in the parameter `publication` publishes it.
+    `{entries}` selects the tables and schemas listed in publications, and `{exclusions}` their EXCEPT lists.
+    `{published}` selects, for each table, whether it is published by the publication in the `publication`
+    parameter.
     """
     parts = {
         "entries": SQL(sql.get("read_publication_entries", major)),
@@ -257,7 +259,7 @@ def publication_statement(name: str, major: int) -> bytes:
 
 
 def read_publication_rows(conn: Connection, kind: type[Row], statement: str, **values: object) -> list[Row]:
-    """Do what `read_rows` does, for a `publication_statement`."""
+    """Like `read_rows`, but for a statement that is built by `publication_statement`."""
     with conn.cursor(row_factory=class_row(kind)) as cursor:
         return cursor.execute(publication_statement(statement, server_major(conn)), values).fetchall()
 
@@ -265,7 +267,7 @@ def read_publication_rows(conn: Connection, kind: type[Row], statement: str, **v
 def publication_values(name: str | None, outbox: TableName | None, *, members: bool) -> dict[str, object]:
     """Return the parameters of the statement `read_publication`.
 
-    Listing the `members` takes an ACCESS SHARE lock on each that has a row filter.
+    With `members`, the statement takes an ACCESS SHARE lock on each member table that has a row filter.
     """
     schema, table = (outbox.schema, outbox.name) if outbox else ("", "")
     names = {"schema": schema, "table": table, "heartbeat": table and table + HEARTBEAT_SUFFIX}
@@ -300,11 +302,11 @@ class Rights:
 
     @property
     def only_monitors(self) -> bool:
-        """Whether this looks like a monitoring role, which no remedy may give the right to change things."""
+        """Whether this looks like a monitoring role. Remedies must not advise giving it write privileges."""
         return self.monitors and not (self.createrole or self.create_in_database or self.owns_schema)
 
     def remedy(self, grant: str) -> str:
-        """Return the remedy for a missing right: the statement `grant`, except for a monitoring role."""
+        """Return `grant` as the remedy for a missing privilege. A monitoring role gets other advice."""
         if self.only_monitors:
             return f"run the command as the pipeline's owner, because {self.role} is a monitoring role"
         return grant

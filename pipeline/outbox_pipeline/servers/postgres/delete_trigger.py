@@ -1,4 +1,4 @@
-"""The trigger with which PostgreSQL enforces `outbox.rows: kept`, and the way past it for our own deletes."""
+"""The trigger that enforces `outbox.rows: kept`, and how our own deletes bypass it."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ _ORIGINAL: Final = "Created with the table."  # stored as the trigger's comment
 
 @dataclass(frozen=True, slots=True)
 class DeleteTrigger:
-    """What the catalog says about the trigger."""
+    """The state of the trigger, as read from the system catalogs."""
 
     enabled: bool  # on the table and on all of its partitions
     unaltered: bool  # it has not been disabled since it was created or restored
     created_with_table: bool
     version: str  # changes whenever it is created or enabled
-    table_version: str  # changes when the table is created anew, as by pg_restore and pg_upgrade
+    table_version: str  # changes when the table is recreated, for example by pg_restore or pg_upgrade
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +48,13 @@ def read(conn: Connection, table: TableName) -> DeleteTrigger | None:
 
 
 def is_enabled(conn: Connection, table: TableName) -> bool:
-    """Read whether PostgreSQL refuses to delete the table's rows."""
+    """Return whether the trigger exists and is enabled, so that deletes from the table fail."""
     trigger = read(conn, table)
     return trigger is not None and trigger.enabled
 
 
 def read_exemptions(conn: Connection) -> list[Exemption]:
-    """Read the defaults that exempt sessions of this database. One query, which needs no privilege."""
+    """Read the defaults that let sessions of this database bypass the trigger. Needs no privilege."""
     return read_rows(conn, Exemption, "delete_trigger_read_exemptions")
 
 

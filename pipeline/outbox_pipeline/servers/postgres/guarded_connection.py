@@ -1,7 +1,7 @@
-"""The connection of every command: it checks a table before using it, and gives up on a silent server.
+"""The connection class that all commands use. It checks tables before use, and enforces a response timeout.
 
-Sessions find no table by `search_path`, so a statement names each with `sql.Identifier`, which always quotes.
-The cursors read these names from the statement itself. A reader therefore has nothing to remember.
+Sessions do not find tables through `search_path`, so statements refer to them with `sql.Identifier`, which
+always quotes. The cursors extract the quoted names from each statement, so callers need not request a check.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.postgres import trust
 
-# Only a trusted role, or one that it has granted TRIGGER, can change a table that has passed the check.
+# A table that has passed the check can be changed only by a trusted role, or by a role granted TRIGGER on it.
 RECHECK_SECONDS: Final = 10.0
 _QUOTED: Final = r'"(?:[^"]|"")+"'
 _TOKEN: Final = re.compile(
@@ -40,7 +40,7 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True, slots=True)
 class NamedTables:
-    """The quoted names in a statement that may be tables, and those of them that it cannot run without."""
+    """The quoted names in a statement that may be tables, and the subset that must exist."""
 
     possible: tuple[str, ...]
     required: tuple[str, ...]
@@ -48,11 +48,12 @@ class NamedTables:
 
 @lru_cache(maxsize=256)
 def tables_in(statement: str) -> NamedTables:
-    """Return the tables whose code a statement could run. Comments and string literals are passed over.
+    """Return the tables whose code a statement could run. Comments and string literals are ignored.
 
-    A quoted name is `possible` if it has a schema, or follows a keyword such as FROM. It is also `required`
-    if both hold, in a single statement that reads or writes rows. Any semicolon makes the text a script, in
-    which nothing is required. A single statement that runs no code, such as LOCK or GRANT, yields no names.
+    A quoted name is `possible` if it has a schema or follows a keyword such as FROM. It is also `required` if
+    both are true and the text is a single statement that reads or writes rows. Text with a semicolon is
+    treated as a script, in which no name is required. A single statement that runs no code, such as LOCK or
+    GRANT, yields no names.
     """
     possible: list[str] = []
     required: list[str] = []
@@ -84,9 +85,10 @@ class _NoAnswer(Exception):
 class GuardedConnection(psycopg.Connection[TupleRow]):
     """A connection whose cursors raise Refused instead of sending a statement that could run untrusted code.
 
-    A table is checked at its first use, and again after RECHECK_SECONDS; before every statement if a
-    connector named it. If an answer takes longer than `answer_seconds`, the connection is closed and
-    psycopg.OperationalError is raised. TCP keepalives do not help there, since the host's kernel answers.
+    A table is checked on first use and again after RECHECK_SECONDS. If its name came from a connector, it is
+    checked before every statement. If a response takes longer than `answer_seconds`, the connection is closed
+    and psycopg.OperationalError is raised. TCP keepalives cannot detect a hung server, because the kernel
+    responds to them.
 
     If a statement fails after waiting time_limits.LOCK_WAIT for a lock, the result of `describe_locks` is
     added to the error as a note. Shorter timeouts belong to callers that handle the error themselves.
@@ -101,7 +103,7 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         self.cursor_factory = _Cursor
         self.server_cursor_factory = _ServerCursor
         self._checked_at: dict[str, float] = {}
-        note_answer()  # to the login
+        note_answer()  # the successful login is a response
 
     @classmethod
     def connect(cls, *args: Any, **kwargs: Any) -> Self:
@@ -113,9 +115,9 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
     def check_statement(self, query: Any, *, has_parameters: bool) -> Any:
         """Check a statement's tables, and return it as str or bytes, ready to be sent.
 
-        The check queries the catalogs. A table that passes is not checked again for RECHECK_SECONDS, but only
-        if `policy` says that the operator named it. Raises Refused if a table could run an untrusted role's
-        code, and psycopg's UndefinedTable if a required one does not exist.
+        The check queries the catalogs. A success is cached for RECHECK_SECONDS if `policy.named_by_operator`
+        is set. Raises Refused if a table could run an untrusted role's code, and psycopg's UndefinedTable if
+        a required table does not exist.
         """
         text = query.as_string(self) if isinstance(query, sql.Composable) else query
         tables = tables_in(text.decode(self.info.encoding) if isinstance(text, bytes) else text)
@@ -141,7 +143,7 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
         return text
 
     def wait(self, gen: Generator[Any, Any, Result], *args: Any, **kwargs: Any) -> Result:
-        """Wait for an answer. psycopg sends every operation through this method."""
+        """Wait for the server's response, enforcing `answer_seconds`. psycopg calls this for all I/O."""
         began = time.monotonic()
         if self.answer_seconds is not None:
             gen = _run_until(began + self.answer_seconds, gen)
@@ -159,7 +161,7 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
 
 
 def _as_sent(name: str) -> str:
-    """Return the name that the server gets in a statement with parameters, where psycopg interprets `%`."""
+    """Return a name as the server receives it after psycopg has unescaped `%%` in a parameterized query."""
     if "%" in name.replace("%%", ""):
         raise Refused("a table with % in its name cannot be used", where=f"table {name}", remedy="rename it")
     return name.replace("%%", "%")
@@ -173,8 +175,8 @@ def _unquoted(name: str) -> str:
 def _run_until(deadline: float, operation: Generator[Any, Any, Result]) -> Generator[Any, Any, Result]:
     """Drive one of psycopg's operations, and raise _NoAnswer if it is unfinished after `deadline`.
 
-    `deadline` is a time.monotonic() value. It is noticed on a silent connection too, because psycopg resumes
-    the operation ten times a second even if nothing arrives.
+    `deadline` is a time.monotonic() value. It also works on an idle socket, because psycopg resumes the
+    operation ten times a second even if no data arrives.
     """
     try:
         awaited = next(operation)

@@ -1,4 +1,4 @@
-"""Find out which session has locked a table. PostgreSQL's error for a lock timeout names neither."""
+"""Find out which session has locked which table. PostgreSQL's lock timeout error does not include this."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""List the logins to try for the database of somebody else's connector.
+"""List the credentials to try for the database of a connector that outboxctl did not create.
 
-Whoever can register a connector writes its `database.*` properties. So the operator's credentials go only to
-servers that the operator named, and a login made of those properties carries none of them. No fallback has
-weaker TLS settings than the operator's login before it.
+Anyone who can register a connector controls its `database.*` properties. The operator's credentials are
+therefore sent only to servers that the operator specified, and are never combined with those properties. A
+fallback never has weaker TLS settings than the operator's login that was tried before it.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from outbox_pipeline.servers.postgres import tls_settings
 from outbox_pipeline.servers.postgres.tls_settings import NO_FILE
 
 ADMIN_VARIABLE: Final = "OUTBOX_PG_ADMIN"
-# libpq fills each parameter that a connection string lacks from a service file, the environment or the home
-# directory (PostgreSQL documentation, 32.15 to 32.19). These values leave it nothing to fill: it passes over
-# a certificate or password file that does not exist.
+# libpq takes missing parameters from a service file, the environment or the home directory (PostgreSQL
+# documentation, 32.15 to 32.19). These values prevent that, because libpq ignores a certificate or password
+# file that does not exist.
 _NO_CREDENTIALS: Final = {
     "passfile": NO_FILE,
     "sslcert": NO_FILE,
@@ -38,7 +38,7 @@ _NO_CREDENTIALS: Final = {
     "options": "",
 }
 _SINCE_LIBPQ_16: Final = {"require_auth": "none,password,md5,scram-sha-256", "sslcertmode": "disable"}
-# Not a list of hosts, and not a Unix socket, at which the operator's account would be the credential.
+# Excludes host lists, and Unix sockets, where the operator's system account would act as the credential.
 _HOST: Final = re.compile(r"[A-Za-z0-9_:][A-Za-z0-9_.:-]*")
 _OF_A_SERVER: Final = re.compile(rf"{ADMIN_VARIABLE}_\w+_[0-9]+")
 _PORT: Final = re.compile(r"[0-9]{1,5}")
@@ -48,10 +48,10 @@ class LoginSource(Enum):
     """Where a login comes from."""
 
     DEFINITION = auto()  # postgres.admin, for a connector on the server of postgres.connector
-    FOR_SERVER = auto()  # the operator gave it for the connectors that name this host and port
-    ENVIRONMENT = auto()  # the operator gave it for no server in particular
+    FOR_SERVER = auto()  # set by the operator for the connectors with this host and port
+    ENVIRONMENT = auto()  # set by the operator as the default for all servers
     CONNECTOR = auto()  # the connector's own, at its database's host
-    CONNECTOR_AT_CONNECT = auto()  # the same at the host of Kafka Connect, where containers publish ports
+    CONNECTOR_AT_CONNECT = auto()  # the same at Kafka Connect's host, where containers publish ports
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +78,11 @@ def candidates(
     one_server: bool,
     definition: Definition | None = None,
 ) -> list[Login]:
-    """Return the logins that may lead to a connector's server, the most likely first. Opens no connection.
+    """Return the logins to try for a connector's server, the most likely first. Opens no connection.
 
-    A login that the operator gave for this server is the only candidate. The environment's general login
-    names one server, so it comes last unless all connectors read `one_server`. The TLS settings of the
-    definition apply to all but a login of the operator that states an sslmode. Raises UsageError and
+    If the operator has set a login for this server, it is the only candidate. The default login from the
+    environment points to a single server, so it comes last unless `one_server` is set. The definition's TLS
+    settings apply to every login, except an operator's login with an explicit sslmode. Raises UsageError and
     DefinitionError.
     """
     if for_server(view, environ):
@@ -98,7 +98,7 @@ def candidates(
 
 
 def with_fallbacks(first: Login, others: Sequence[Login]) -> list[Login]:
-    """Return `first`, and then the logins that differ from it, with TLS settings that are no weaker."""
+    """Return `first`, then the other distinct logins with TLS settings at least as strict as its own."""
     fallbacks = (login.at_least(first.conninfo) for login in others)
     return [first, *(login for login in fallbacks if login.conninfo != first.conninfo)]
 
@@ -111,16 +111,17 @@ def from_environment(
 
 
 def _with_tls_of(definition: Definition | None, given: Secret) -> Secret:
-    # libpq completes both logins with the same PGPASSWORD, which the definition's settings are to protect.
+    # libpq uses the same PGPASSWORD for both logins, and the definition's TLS settings must protect it.
     if definition is None or "sslmode" in tls_settings.parse(given):
         return given
     return tls_settings.at_least(given, definition.postgres.admin)
 
 
 def for_consumer(dsn: Secret, definition: Definition) -> Secret:
-    """Return the login for a consumer's database, which may be on the server of postgres.admin.
+    """Return the connection string for a consumer's database.
 
-    There it gets the definition's TLS settings, unless it states an sslmode.
+    If the database is on the same server as postgres.admin and `dsn` has no sslmode, the definition's TLS
+    settings are added.
     """
     if _read_address(dsn) != _read_address(definition.postgres.admin):
         return dsn
@@ -128,7 +129,7 @@ def for_consumer(dsn: Secret, definition: Definition) -> Secret:
 
 
 def _read_address(login: Secret) -> list[str]:
-    """Return the parameters that choose a login's server, completed by libpq's variables and defaults."""
+    """Return the parameters that select a login's server, including libpq's variables and defaults."""
     defaults = {
         option.keyword.decode(): option.val.decode(errors="replace")
         for option in pq.Conninfo.get_defaults()
@@ -139,20 +140,20 @@ def _read_address(login: Secret) -> list[str]:
 
 
 def variable(view: View) -> str:
-    """Return the variable for a connector's server: OUTBOX_PG_ADMIN_DB_EU_5432 for db.eu:5432."""
+    """Return the environment variable for a connector's server: OUTBOX_PG_ADMIN_DB_EU_5432 for db.eu:5432."""
     address = f"{view.config.get('database.hostname', '')}_{view.config.get('database.port') or 5432}"
     return f"{ADMIN_VARIABLE}_{re.sub('[^A-Za-z0-9]', '_', address).upper()}"
 
 
 def remedy(view: View) -> str:
-    """Return how to give a login for a connector's server."""
+    """Return advice on how to configure credentials for a connector's server."""
     return f"set {variable(view)} to host=… port=… user=… password=… of a role with pg_monitor on its server"
 
 
 def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
-    """Return the login that the operator gave for a connector's server, if any.
+    """Return the login that the operator has set for a connector's server, if any.
 
-    Raises UsageError unless it names its host: neither the connector nor PGHOST may choose one for it.
+    Raises UsageError if it has no host, because the host must not come from the connector or from PGHOST.
     """
     name = variable(view)
     given = environ.get(name)
@@ -160,7 +161,7 @@ def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
 
 
 def of_operator(environ: Mapping[str, str], definition: Definition | None) -> list[Secret]:
-    """Return the logins that the operator gave: the general one, then each server's. Raises UsageError."""
+    """Return the operator's default login, followed by the per-server logins. Raises UsageError."""
     names = sorted(name for name in environ if _OF_A_SERVER.fullmatch(name) and environ[name])
     given = (_named_login(name, environ[name]).conninfo for name in names)
     return [from_environment(environ, definition), *(_with_tls_of(definition, login) for login in given)]
@@ -180,12 +181,12 @@ def _named_login(name: str, given: str) -> Login:
 
 
 def admin_variable(view: View, environ: Mapping[str, str]) -> str:
-    """Return the variable with the operator's login for a connector: its server's, if that is set."""
+    """Return the name of the connector's per-server variable if it is set, and otherwise OUTBOX_PG_ADMIN."""
     return variable(view) if for_server(view, environ) else ADMIN_VARIABLE
 
 
 def is_connectors_own(settings: Mapping[str, object]) -> bool:
-    """Return whether a parsed connection string is a connector's own login, not one of the operator."""
+    """Return whether a parsed connection string holds a connector's credentials, not the operator's."""
     return settings.get("passfile") == NO_FILE
 
 
@@ -203,7 +204,7 @@ def _own_logins(view: View, connect_host: str) -> list[Login]:
         return []
 
     settings = login | _NO_CREDENTIALS | (_SINCE_LIBPQ_16 if pq.version() >= 160000 else {})
-    # To a worker on another machine, localhost is not this machine.
+    # If the worker runs on another machine, its localhost is not ours.
     is_guess = bool(connect_host) and is_local(host) and not is_local(connect_host)
     own = [Login(_at_host(host, settings, is_guess=is_guess), LoginSource.CONNECTOR)]
     if connect_host not in ("", host):
@@ -212,7 +213,7 @@ def _own_logins(view: View, connect_host: str) -> list[Login]:
 
 
 def _at_host(host: str, settings: dict[str, str], *, is_guess: bool) -> Secret:
-    """Return a connection string. A host that is a guess gets no password in clear text or as MD5."""
+    """Return a connection string. If the host is a guess, clear-text and MD5 passwords are disabled."""
     if is_guess and "require_auth" in settings:
         settings = settings | {"require_auth": "none,scram-sha-256"}
     elif is_guess:  # the only way to insist on SCRAM before libpq 16; it needs TLS

@@ -1,6 +1,6 @@
 """Wait for the transactions that are open now, as CREATE INDEX CONCURRENTLY does.
 
-Transactions that begin later are not waited for, and none is made to wait.
+Transactions that start later are not waited for, and no transaction is blocked.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from outbox_pipeline.servers import Connection, OnProgress
 from outbox_pipeline.servers.postgres import read_rows
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction
 
-PATIENCE_SECONDS = 120.0  # also for a new slot and a concurrent index, for which PostgreSQL waits itself
+PATIENCE_SECONDS = 120.0  # also limits PostgreSQL's own wait when it creates a slot or a concurrent index
 POLL_SECONDS: Final = 0.1
 QUIET_SECONDS: Final = 1.0  # a shorter wait is not mentioned
 
 
 class TransactionStaysOpen(Failed):
-    """A transaction did not end in time."""
+    """An open transaction did not finish within the time limit."""
 
     def __init__(self, transaction: object, where: str) -> None:
         super().__init__(
@@ -56,11 +56,11 @@ def wait(
     whole_server: bool = False,
     seconds: float | None = None,
 ) -> None:
-    """Return once the transactions that have written to `table` or its partitions so far have ended.
+    """Wait until all transactions that have already written to `table` or its partitions have finished.
 
-    What they committed is visible then: PostgreSQL releases locks last. With `whole_server`, waits for every
-    transaction that has written anything, as the creation of a slot does. Takes no lock and needs no right.
-    Raises TransactionStaysOpen after `seconds`, by default PATIENCE_SECONDS.
+    Their changes are then visible, because PostgreSQL releases locks last. With `whole_server`, waits for
+    every transaction that has written anything, as creating a slot does. Takes no lock and needs no
+    privilege. Raises TransactionStaysOpen after `seconds`, by default PATIENCE_SECONDS.
     """
     name = sql.Identifier(table.schema, table.name).as_string(None)
     awaited: set[str] | None = None

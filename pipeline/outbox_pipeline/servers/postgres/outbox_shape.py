@@ -129,7 +129,7 @@ class OutboxShape:
         return places
 
     def variant(self, name: LiteralString) -> LiteralString:
-        """Return which of the statements NAME and NAME_adopted fits this table."""
+        """Return `name` for a standard outbox, or `<name>_adopted` for a table with custom columns."""
         return f"{name}_adopted" if self.live else name
 
     def statement(self, name: LiteralString, **others: sql.Composable) -> sql.Composed:
@@ -167,7 +167,7 @@ class OutboxShape:
     def require(self, command: str, *names: str) -> None:
         """Raise Refused if a column that `command` needs is missing or has an unsuitable type.
 
-        The position is required by `position_column.require`.
+        To check for the position column, use `position_column.require`.
         """
         for name in names:
             if name not in self.columns:
@@ -222,9 +222,9 @@ class OutboxShape:
 
 @contextmanager
 def preferring_indexes(conn: Connection) -> Iterator[None]:
-    """Run the block in a transaction in which the outbox's oldest or newest rows are found by an index.
+    """Run the block in a transaction with sequential scans disabled, to find the oldest or newest rows.
 
-    Once the table's space has been reused, the planner does not know that such rows lie together.
+    After the table's space has been reused, the planner no longer sees that such rows are stored together.
     """
     with conn.transaction():
         conn.execute(statements.get("prefer_indexes"))

@@ -1,6 +1,6 @@
-"""What `outbox.add_position` would cost on a table, and what would make it fail.
+"""Estimate how long `outbox.add_position` would block a table, and find what would make it fail.
 
-Every message that advises that key takes its estimate from here.
+Every message that recommends this setting takes its estimate from here.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class _Size:
 
 
 def describe_rewrite(rows: int) -> str:
-    """Return a clause that says for how long adding the column blocks a table with so many rows. Pure."""
+    """Describe how long adding the column would block a table with this number of rows. Pure."""
     rounded = int(float(f"{rows:.2g}"))
     seconds = rounded * SECONDS_PER_MILLION_ROWS / 1_000_000
     how_long = f"about {duration(seconds)}" if seconds >= 1 else "less than a second"
@@ -54,13 +54,13 @@ def describe_rewrite(rows: int) -> str:
 
 
 def estimate_rewrite(conn: Connection, table: TableName) -> str:
-    """Return `describe_rewrite` for a table and its partitions. Reads only catalogs, with any role."""
+    """Return `describe_rewrite` for a table and its partitions. Reads only catalogs; needs no privilege."""
     (size,) = read_rows(conn, _Size, "estimate_row_count", schema=table.schema, name=table.name)
     return describe_rewrite(size.rows)
 
 
 def require(conn: Connection, shape: OutboxShape, command: str) -> None:
-    """Raise Refused if the rows have no position, which `command` needs."""
+    """Raise Refused if the outbox has no position column. `command` is named in the error message."""
     if "position" not in shape.columns:
         raise Refused(
             f"{command} needs a number that increases with each row, but outbox.columns.position is not set",
@@ -71,7 +71,7 @@ def require(conn: Connection, shape: OutboxShape, command: str) -> None:
 
 
 def find_obstacle(conn: Connection, table: TableName) -> Obstacle | None:
-    """Return why this session could not add the column to an existing table that it owns, if so."""
+    """Return why this session cannot add the column to a table that it owns, or None if it can."""
     (found,) = read_rows(conn, _Conditions, "read_position_conditions", schema=table.schema, name=table.name)
     rights = catalog.read_rights(conn, table.schema)
 

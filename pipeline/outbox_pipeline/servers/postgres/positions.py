@@ -129,8 +129,8 @@ def contradicts(position: int, reached_at: float, marks: Iterable[LogMark], tole
     at other times. The result is True if a later reading is lower: for example, 900 at 10:00, but 500 at
     10:05. Only readings taken more than `tolerance` seconds after `reached_at` count.
 
-    Past readings are needed because the damage hides itself. After a restore, the connector skips new rows
-    until the WAL has grown to the stored offset again. From then on, slot and offset look normal.
+    Past readings are needed because the evidence disappears. After a restore, the connector skips new rows
+    until the WAL has grown to the stored offset again. From then on, the slot and the offset look normal.
     """
     return any(mark.at > reached_at + tolerance and mark.position < position for mark in marks)
 
@@ -324,7 +324,7 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
 
 
 def end_session(holder: Sender) -> str:
-    """Return the command that ends the session of a slot's holder, and no later one that has its pid."""
+    """Return the command that terminates a slot holder's session. It is safe even if the pid is reused."""
     return psql(_END_SESSION.format(holder.pid, holder.started_at))
 
 
@@ -385,9 +385,10 @@ def _diverged(stored: int) -> Finding:
 def _behind(stored: int, slot: Slot) -> Iterator[Finding]:
     """Yield a finding if the WAL at the stored offset is gone.
 
-    An offset below confirmed_flush_lsn alone is normal. It is the position of a row, not of its commit: a
-    transaction writes at 100, another one moves confirmed_flush_lsn to 200, the first commits at 300, and
-    the connector stores 100. A slot that was advanced by hand looks the same; only comparing rows tells.
+    It is normal for the offset to be below confirmed_flush_lsn, because it is the position of a row, not of
+    its commit. For example, a transaction writes at 100, another one moves confirmed_flush_lsn to 200, the
+    first commits at 300, and the connector stores 100. A slot that was advanced manually looks the same, so
+    only a comparison of rows can detect that case.
     """
     if stored == UNFINISHED_OFFSET:
         cause = "a recovery has not finished, and the connector cannot start until it has"

@@ -75,7 +75,7 @@ class RowFormat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _CustomFormat(RowFormat):
-    """That of an outbox with custom columns or a custom record format."""
+    """The row format of an outbox with custom columns or a custom record format."""
 
     router: RouterRecords
 

@@ -1,4 +1,4 @@
-"""Make suggested commands act on the pipeline and the server that the user asked about."""
+"""Add options to suggested commands, so that they act on the pipeline and server that the user selected."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ _WRITES: Final = re.compile(r"psql(?= -[cv] .*\b(?:CREATE |GRANT |ALTER (?!SYSTE
 
 
 def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) -> str:
-    """Return the psql command that runs each statement in a transaction of its own, quoted for a shell.
+    """Return a shell-quoted psql command that runs each statement in a separate transaction.
 
     `CommandTarget.address` adds the server and the database.
     """
@@ -86,7 +86,7 @@ def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) ->
 
 
 def for_standby(step: NextStep) -> NextStep:
-    """Adapt a step to a server that is a standby: its psql commands that write are run on the primary."""
+    """Adapt a step for a standby server, by directing the psql commands that write to the primary."""
     commands = tuple(
         _PSQL_ON_PRIMARY + command.removeprefix("psql") if _WRITES.match(command) else command
         for command in step.commands
@@ -102,9 +102,9 @@ def for_standby(step: NextStep) -> NextStep:
 def write_checks(columns: Mapping[str, str | None]) -> str:
     """Return a statement that raises PostgreSQL's own error if a publication makes writes to a table fail.
 
-    It follows a change of a replica identity or a publication in the same transaction, so that a harmful
-    change rolls back. It touches no row, and covers partitions and child tables too, which a write with
-    `WHERE false` would not. `columns` maps each table to any of its columns, or to None if it has none. All
+    Run it in the same transaction as a change to a replica identity or a publication, so that a harmful
+    change is rolled back. It modifies no rows. Unlike a write with `WHERE false`, it also covers partitions
+    and child tables. `columns` maps each table to any one of its columns, or to None if it has none. All
     names must be quoted.
     """
     explain = ""
@@ -116,7 +116,7 @@ def write_checks(columns: Mapping[str, str | None]) -> str:
 
 
 def fail_if(condition: str, message: LiteralString) -> str:
-    """Return a statement that stops a pasted command if the SQL `condition` is true by then."""
+    """Return a statement that raises `message` if the SQL `condition` is true when the user runs it."""
     return _do(f"BEGIN IF {condition} THEN RAISE '{message}'; END IF; END")
 
 
@@ -131,9 +131,9 @@ def _do(block: str) -> str:
 class CommandTarget:
     """The pipeline that suggested commands must act on.
 
-    `options` are the global options of outboxctl that select it. `conninfo` leads psql to its database.
-    `server_named` is False if only a connector names the server. psql would offer the user's password to it,
-    so the command then leaves it to the user to name the server.
+    `options` are the global outboxctl options that select the pipeline, and `conninfo` is psql's connection
+    string for its database. `server_named` is False if the server's address comes only from a connector. psql
+    would send the user's password to that address, so the user then has to supply the server.
     """
 
     options: tuple[str, ...] = ()
@@ -165,21 +165,21 @@ class CommandTarget:
         address: dict[str, str | int | None] = {
             key: admin[key] for key in _ADDRESS if key in admin and server_named
         }
-        if is_foreign:  # the database may be a stranger's, with functions named like PostgreSQL's
+        if is_foreign:  # the database may be untrusted, and have functions that shadow built-in ones
             address["options"] = "-csearch_path=pg_catalog"
         return cls(conninfo=make_conninfo("", **address, dbname=database or None), server_named=server_named)
 
     @property
     def has_file(self) -> bool:
-        """Whether the user has a definition file, and has not named a connector or a slot instead."""
+        """Whether the user selected a definition file, rather than `--connector` or `--slot`."""
         return self.options[:1] not in (("--connector",), ("--slot",))
 
     def address(self, step: NextStep) -> NextStep:
-        """Return the step with this target named in its outboxctl and psql commands.
+        """Return the step with this target's options added to its outboxctl and psql commands.
 
-        With --connector, the first command that needs a definition file, and all after it, are replaced with
-        the command that writes such a file. Without an outbox, a step that needs one becomes advice. So
-        does a step that needs the API of an external connector.
+        With --connector, the first command that needs a definition file, and all later ones, are replaced
+        with the command that writes such a file. A step is reduced to advice without commands if it needs an
+        outbox and there is none, or if it needs the REST API of an external connector.
         """
         if not self.has_file and step.commands == (ADOPT,):
             return replace(step, commands=(self.adoption()[1],))

@@ -22,8 +22,8 @@ from outbox_pipeline.servers.postgres.slots import SlotInUse
 def read_held_ids(conn: Connection, definition: Definition) -> set[EventId]:
     """Return the ids of the committed rows that the pipeline's slots have yet to send.
 
-    A slot of another plug-in than pgoutput counts as empty. Needs REPLICATION. Raises SlotInUse if another
-    client is reading a slot, and psycopg.Error for any other failure.
+    A slot with a plug-in other than pgoutput is treated as empty. Needs REPLICATION. Raises SlotInUse if
+    another client is reading a slot, and psycopg.Error for any other failure.
     """
     shape, table = outbox_shape.read(conn, definition.outbox), definition.outbox.table
     conn.execute(statements.get("cutover_flush_log"))  # a commit can be visible before a slot can read it
@@ -52,7 +52,7 @@ def read_held_ids(conn: Connection, definition: Definition) -> set[EventId]:
 
 
 def inserted_values(messages: Iterable[bytes], column: str) -> Iterator[str]:
-    """Yield the text of a column in each Insert message. Its table's Relation message comes first. Pure."""
+    """Yield a column's text from each Insert message. The table's Relation message must come first. Pure."""
     column_indexes: dict[bytes, int] = {}
     for message in messages:
         kind, relation = message[:1], message[1:5]

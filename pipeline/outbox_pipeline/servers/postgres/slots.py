@@ -68,10 +68,10 @@ def predates_publication(
 ) -> bool | None:
     """Return whether an idle slot holds a change that was made while its publication did not exist.
 
-    PostgreSQL 17 and older fail on such a change, and later versions skip it with a warning. The catalogs
-    cannot tell this from a publication that was altered, or replaced in one transaction. So if the
-    publication is newer than the slot's position, the slot is decoded for up to `seconds`. That
-    occupies the slot, but consumes nothing.
+    PostgreSQL 17 and older fail on such a change, and later versions skip it with a warning. In the catalogs,
+    this case looks the same as a publication that was altered, or replaced in one transaction. So if the
+    publication is newer than the slot's position, the slot is decoded for up to `seconds`. Decoding occupies
+    the slot, but consumes nothing.
 
     Returns None if the slot could not be decoded, because the role lacks REPLICATION or time ran out. Returns
     False for a slot that is in use, and if the slot or the publication does not exist.
@@ -112,7 +112,7 @@ def is_undecodable(conn: Connection, live: Slot | None, publication: str, second
 def plan(live: Slot | None, definition: Definition, rights: Rights, *, too_old: bool = False) -> ObjectPlan:
     """Compare a slot with the definition and return the plan for it. Pure.
 
-    `too_old` says that the slot cannot be decoded; see `is_undecodable`.
+    `too_old` means that the slot cannot be decoded; see `is_undecodable`.
     """
     name = definition.postgres.slot
     if live is None:
@@ -135,8 +135,8 @@ def plan(live: Slot | None, definition: Definition, rights: Rights, *, too_old: 
 
 
 def _plan_failover(live: Slot) -> ObjectPlan:
-    """Plan a slot that should be a failover slot, such as one that an older Debezium has created anew."""
-    if live.active:  # it delivers, and nothing can be done now: a recovery must not stop at that
+    """Plan to enable failover on a slot that lacks it, such as one that an older Debezium has recreated."""
+    if live.active:  # the slot is delivering and cannot be changed now; this must not block a recovery
         warning = f"slot {live.name} is no failover slot, and cannot become one while in use: {_STOP_FIRST}"
         return ObjectPlan(KIND, live.name, State.PRESENT, warnings=(warning,))
     return ObjectPlan(
@@ -167,9 +167,9 @@ def drop(conn: Connection, name: str) -> None:
     A connector task holds its slot for a short time after being stopped. Raises Failed if the slot is still
     in use after time_limits.SLOT_RELEASE.
 
-    A task that has found its slot lost asks for it every two seconds, even after Connect reports it as
-    stopped. Once that slot is gone, Debezium 2.7 creates or takes the next one of that name, and only then
-    ends. So such a task is given the time to end, and the slot that it leaves behind is dropped too.
+    A task whose slot is lost queries it every two seconds, even after Connect reports the task as stopped.
+    Once that slot is dropped, Debezium 2.7 creates or acquires a new slot with the same name before it exits.
+    This function therefore waits for such a task to exit, and then drops the new slot too.
     """
     waiting_pids = []
     if is_lost(conn, name):
@@ -207,7 +207,7 @@ def _drop_when_released(conn: Connection, name: str) -> None:
 
 
 class SlotInUse(Refused):
-    """A command needs a slot for itself, but another client is reading it."""
+    """A command needs exclusive use of a slot, but another client is reading it."""
 
     def __init__(self, name: str) -> None:
         remedy = "stop the connector, or whatever reads the slot; then run this command again"
@@ -216,9 +216,9 @@ class SlotInUse(Refused):
 
 @contextmanager
 def hold(conn: Connection, definition: Definition) -> Iterator[None]:
-    """Keep every other client from reading the slot while the block runs. Raises Refused if one does already.
+    """Prevent other clients from reading the slot during the block. Raises Refused if it is already in use.
 
-    A replication session starts to stream and confirms nothing, so the slot does not move.
+    The slot is held by a replication session that never confirms anything, so the slot does not advance.
     """
     name = definition.postgres.slot
     start = sql.SQL("START_REPLICATION SLOT {} LOGICAL 0/0 (proto_version '1', publication_names {})").format(
@@ -348,7 +348,7 @@ def steps_past_publication(definition: Definition, slot: Slot) -> str:
     """Return the commands with which a user can repair a slot that was created before its publication.
 
     The commands advance the slot to the end of the WAL. This skips all rows that have not been delivered yet.
-    A slot that has moved since it was read as `slot` is left alone.
+    The slot is not advanced if its position has changed since `slot` was read.
     """
     name = [definition.connect.connector] if definition.shard else []
     steps = (

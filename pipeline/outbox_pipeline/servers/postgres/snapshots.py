@@ -1,8 +1,8 @@
-"""Read tables from one snapshot, although they may be rewritten at any time.
+"""Read tables from a consistent snapshot, even though they may be rewritten concurrently.
 
 After REPACK (CONCURRENTLY), TRUNCATE or a rewriting ALTER TABLE, a table looks empty to an older snapshot
-(PostgreSQL docs, "Concurrency Control", Caveats). VACUUM FULL and CLUSTER move its rows. Any lock on the
-table keeps these commands waiting, but then the application's writers wait behind them.
+(PostgreSQL docs, "Concurrency Control", Caveats). VACUUM FULL and CLUSTER move its rows. Holding a lock on
+the table would block these commands, but the application's writers would then queue up behind them.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ Result = TypeVar("Result")
 
 
 class TableRewritten(Failed):
-    """A snapshot no longer shows the rows of a table as they were."""
+    """A table was rewritten, so an earlier snapshot no longer shows its rows correctly."""
 
 
 @contextmanager
 def locked_snapshot(conn: Connection, tables: Collection[str]) -> Iterator[None]:
     """Run the block in a read-only transaction that locks the quoted `tables` before it takes its snapshot.
 
-    The block must wait for nothing but its own queries; otherwise use an `ExportedSnapshot`.
+    The block should only run queries. If it has to wait for anything else, use an `ExportedSnapshot`.
     """
     with conn.transaction():
         conn.execute(statements.get("snapshot_begin"))
@@ -42,7 +42,7 @@ def locked_snapshot(conn: Connection, tables: Collection[str]) -> Iterator[None]
 
 @dataclass(frozen=True, slots=True)
 class ExportedSnapshot:
-    """A snapshot that one session keeps without any lock, and from which another reads now and then."""
+    """A snapshot that one session keeps open without locks, so that another session can read from it."""
 
     name: str
     tables: Collection[str]  # quoted
@@ -60,9 +60,9 @@ class ExportedSnapshot:
 
     @contextmanager
     def reading(self, conn: Connection) -> Iterator[None]:
-        """Run the block in a transaction that has this snapshot and locks the tables.
+        """Run the block in a transaction that imports this snapshot and locks the tables.
 
-        Raises TableRewritten if one of them has been rewritten, or has lost a partition, since `take`.
+        Raises TableRewritten if a table has been rewritten, or has lost a partition, since `take`.
         """
         with locked_snapshot(conn, self.tables):
             conn.execute(statements.compose("snapshot_import", snapshot=self.name), prepare=False)
@@ -76,7 +76,7 @@ class ExportedSnapshot:
 
 
 def repeated_after_rewrite(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
-    """Decorate a repeatable function so that it starts again after TableRewritten, up to ATTEMPTS calls."""
+    """Decorate a function so that it is retried after TableRewritten, up to ATTEMPTS calls in total."""
 
     @wraps(function)
     def repeat(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:

@@ -1,7 +1,7 @@
-"""Carry the settings that protect one libpq login over to another, so that a fallback is never weaker.
+"""Copy TLS and authentication requirements between connection strings, so that a fallback is never weaker.
 
-The parameters are those of the PostgreSQL documentation, 32.1.2. A client certificate is a credential, and is
-not carried over.
+The parameters are described in the PostgreSQL documentation, 32.1.2. A client certificate is a credential,
+and is not copied.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _METHODS: Final = frozenset({"none", "password", "md5", "gss", "sspi", "scram-sh
 
 
 def at_least(login: Secret, minimum: Secret) -> Secret:
-    """Return `login`, with each setting raised to that of `minimum` where it is weaker.
+    """Return `login` with each security setting at least as strict as in `minimum`.
 
-    What libpq adds from a service file or the environment counts for both. Raises DefinitionError if one of
-    them is no connection string.
+    Settings that libpq takes from a service file or the environment are considered for both. Raises
+    DefinitionError if either argument is not a valid connection string.
     """
     have, required = _read_effective(login), _read_effective(minimum)
     raised = {}
@@ -49,7 +49,7 @@ def at_least(login: Secret, minimum: Secret) -> Secret:
 
 
 def parse(login: Secret) -> dict[str, str]:
-    """Return the parameters that a connection string states. Raises DefinitionError, without quoting it."""
+    """Parse a connection string. If it is invalid, raise a DefinitionError that does not include its text."""
     try:
         return {name: str(value) for name, value in conninfo_to_dict(login.value).items()}
     except (ProgrammingError, UnicodeError):
@@ -63,7 +63,7 @@ def parse(login: Secret) -> dict[str, str]:
 def _read_effective(login: Secret) -> dict[str, str]:
     """Return the parameters that libpq would use for a login, without contacting a server.
 
-    libpq reads its service file only when it connects, so it is sent to a Unix socket that cannot exist.
+    libpq reads its service file only when connecting, so this connects to a Unix socket that cannot exist.
     """
     stated = parse(login)
     nowhere = make_conninfo(login.value, host=NO_FILE, hostaddr="", port=1, passfile=NO_FILE)
@@ -81,7 +81,7 @@ def _level(name: str, settings: dict[str, str]) -> int:
 
 
 def _methods(settings: dict[str, str]) -> frozenset[str]:
-    """Return the authentication methods that `require_auth` allows. It lists them, or excludes with `!`."""
+    """Return the authentication methods that `require_auth` allows. A `!` prefix excludes a method."""
     written = settings.get("require_auth", "")
     listed = frozenset(written.replace("!", "").split(","))
     return listed & _METHODS if written and "!" not in written else _METHODS - listed

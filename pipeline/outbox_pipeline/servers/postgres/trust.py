@@ -5,8 +5,8 @@ trigger then runs with the privileges of whoever writes to the table. Existing t
 therefore used only if they, and everything they call, are owned by a trusted role.
 
 The trusted roles are superusers, the database owner, the owner of the table's schema, the session's own role,
-and any role whose privileges the session inherits. `GuardedConnection` applies the check to every statement;
-call it yourself only to refuse early, or to do without a table.
+and any role whose privileges the session inherits. `GuardedConnection` applies the check to every statement.
+Call it directly only to fail early, or to skip an untrusted table.
 """
 
 from __future__ import annotations
@@ -28,10 +28,11 @@ from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 
 @dataclass(frozen=True, slots=True)
 class TrustPolicy:
-    """Whom a session trusts. `owner` is one more trusted role, from `outbox.owner`.
+    """Which roles a session trusts. `owner` is an additional trusted role, from `outbox.owner`.
 
-    `named_by_operator` is False if a connector's configuration chose database and table. Its author may own
-    both, so their owners are then trusted with plain tables only, and with no code that reading would run.
+    `named_by_operator` is False if the database and table come from a connector's configuration, whose author
+    may own both. The database and schema owners are then trusted only to own plain tables, not code that
+    would run when a table is read.
     """
 
     owner: str = ""
@@ -72,7 +73,7 @@ class Untrusted:
 
 @dataclass(frozen=True, slots=True)
 class CheckedTables:
-    """Which of some tables exist, and what is untrusted about them."""
+    """The result of `check`: the tables that exist, and the untrusted objects that were found."""
 
     existing: list[str]
     untrusted: list[Untrusted]
@@ -100,9 +101,9 @@ def check(
     *,
     repeated: bool = False,
 ) -> CheckedTables:
-    """Do what `find_untrusted` does, and tell from the same snapshot which of the tables exist.
+    """Like `find_untrusted`, but also report which of the tables exist, using the same snapshot.
 
-    With `repeated`, the session keeps the plan for these tables, since planning takes most of the time.
+    With `repeated`, the query is prepared for these tables, because planning takes most of its time.
     """
     wanted = {
         "tables": list(tables),
@@ -124,8 +125,8 @@ def check(
 def _disable_jit(conn: psycopg.Connection[Any]) -> Iterator[None]:
     """Run the block in a transaction without JIT, if the session may be behind a pooler.
 
-    `connect` marks such a session with `prepare_threshold = None`. For any other it has turned JIT off
-    already, and the block runs as it is.
+    `connect` marks such a session with `prepare_threshold = None`. All other sessions already have JIT turned
+    off, so they need no transaction.
     """
     if conn.prepare_threshold is not None:
         yield
@@ -163,7 +164,7 @@ def refuse_untrusted(conn: psycopg.Connection[Any], outbox: Outbox) -> None:
 def refuse_overloads(conn: psycopg.Connection[Any]) -> None:
     """Raise Refused if an untrusted role has a function or operator in `search_path` with a built-in name.
 
-    PostgreSQL prefers it to its own if the types of the arguments match better (CVE-2018-1058).
+    PostgreSQL prefers such an overload if its argument types match better (CVE-2018-1058).
     """
     with conn.cursor(row_factory=class_row(Untrusted)) as cursor:
         refuse_first(cursor.execute(statements.get("read_untrusted_overloads")).fetchall())

@@ -1,8 +1,9 @@
-"""Keep a new table beside the outbox from stopping a subscription.
+"""Check that creating an auxiliary table will not break a logical replication subscription.
 
-A publication FOR ALL TABLES, or FOR TABLES IN SCHEMA, gets every new table. Its subscriber stops at the first
-row of a table that it does not have. Debezium ignores tables outside its include list, so it does not count.
-Only connected readers are seen. One whose statement this role may not read counts as a subscriber.
+A publication FOR ALL TABLES or FOR TABLES IN SCHEMA includes every new table. Its subscriber stops at the
+first row of a table that it does not have. Debezium is not affected, because it ignores tables outside its
+include list. Only connected readers can be detected. A reader is assumed to be a subscriber if the current
+role may not see its replication command.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ REMEDY: Final = (
 
 @dataclass(frozen=True, slots=True)
 class WidePublications:
-    """The publications that get every new table of the outbox's schema."""
+    """The publications that automatically include every new table in the outbox's schema."""
 
     publications: Sequence[str]
     readers: Sequence[str]  # the replication commands of connected readers other than Debezium
-    new_tables: Sequence[str]  # those of the tables asked for that do not exist
+    new_tables: Sequence[str]  # the requested tables that do not exist yet
 
     def is_subscribed(self, publication: str) -> bool:
         """Return whether a reader other than Debezium is known to read a publication."""
@@ -51,7 +52,7 @@ class WidePublications:
 
 
 def read(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> WidePublications:
-    """Read who would receive the tables `<outbox>_<suffix>`. One query on catalogs."""
+    """Read the publications and readers that would receive the tables `<outbox>_<suffix>`, in one query."""
     tables = [f"{outbox.name}_{suffix}" for suffix in suffixes]
     values = {"schema": outbox.schema, "tables": tables, "debezium": DEBEZIUM}
     (wide,) = read_publication_rows(conn, WidePublications, "read_wide_publications", **values)
@@ -59,7 +60,7 @@ def read(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> Wi
 
 
 def refuse_new_tables(conn: psycopg.Connection[Any], outbox: TableName, *suffixes: str) -> None:
-    """Raise Refused if one of the tables `<outbox>_<suffix>` is missing, and would stop a subscriber."""
+    """Raise Refused if creating a missing table `<outbox>_<suffix>` would break a subscription."""
     wide = read(conn, outbox, *suffixes)
     if wide.harm:
         raise Refused(wide.harm, where=f"new table {outbox.schema}.{wide.new_tables[0]}", remedy=REMEDY)

@@ -1,1 +1,1 @@
-"""What a pipeline stores about itself: its database, its publisher, its gaps, and files on this machine."""
+"""A pipeline's own stored state: its database identity, its publisher, its gaps, and local files."""

@@ -1,4 +1,4 @@
-"""Refuse stored JSON that another release has written, so that it is neither misread nor overwritten."""
+"""Reject stored JSON with an unsupported format number, so that it is neither misread nor overwritten."""
 
 from __future__ import annotations
 
@@ -27,6 +27,6 @@ def check(document: object, expected: int, where: str) -> None:
 
 
 def check_file(path: Path, expected: int) -> None:
-    """Raise UnknownFormat if the file has another format number. A missing or damaged file passes."""
+    """Raise UnknownFormat if the file has another format number. A missing or damaged file is ignored."""
     with suppress(OSError, ValueError):
         check(json.loads(path.read_text("utf-8")), expected, str(path))

@@ -1,12 +1,12 @@
-"""Gaps: losses that were seen where the checkpoint cannot name the events, in the table `<outbox>_gap`.
+"""Store gaps in the table `<outbox>_gap`. A gap is a loss whose events the checkpoint cannot identify.
 
-A lost slot, for example, may have held events that were written with `keep=False` and have no row. Once the
-cause is repaired, the servers show no trace of it. So it is stored until an audit has compared every event,
-which takes rows that were kept at the time, or an operator writes it off. A gap that an audit has found has
-the ids of its events, and also ends when these are found.
+For example, a lost slot may have held events that were written with `keep=False` and so have no row. After
+the repair, the servers show no trace of that loss. The gap therefore stays open until an operator writes it
+off, or until an audit has compared every event, which is possible only if rows were kept at the time. A gap
+found by an audit stores the ids of its events, and is also closed once those events are found in Kafka.
 
-Records that a consumer group never read are a gap too, which only a write-off closes. Reading needs SELECT on
-the table, recording INSERT, closing UPDATE.
+Records that expired before a consumer group read them are a gap too, which only a write-off can close.
+Reading gaps needs SELECT on the table, recording them needs INSERT, and closing them needs UPDATE.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from outbox_pipeline.servers.postgres import trust
 from outbox_pipeline.servers.state.scope import LossKind, ScopePart
 
 POLL_SECONDS = 0.1
-# Codes are stored. Most are the key of the verdict that saw the loss.
+# These codes are stored in the table. Most are the key of the verdict that detected the loss.
 EVENTS_MISSING: Final = "events_missing"
 OFFSET_MOVED: Final = "offset_moved"
 RECOVERY_UNFINISHED: Final = "recovery_unfinished"
@@ -40,7 +40,7 @@ _LATEST_TIME: Final = 2**37  # epoch seconds, in the year 6325
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A cause for which events may be missing from Kafka."""
+    """An incident during which events may not have reached Kafka."""
 
     code: str
     cause: str  # the beginning of a sentence
@@ -51,12 +51,12 @@ class Gap:
 
     @property
     def scope(self) -> ScopePart:
-        """What names this gap in a write-off."""
+        """The value that identifies this gap in `write-off --scope`."""
         return ScopePart.of(LossKind.GAP, self.id or 0, self.code)
 
     @property
     def needs_repair(self) -> bool:
-        """Whether the gap also says that the connector must not resume, which only a recovery changes."""
+        """Whether the connector must not resume until a recovery has run."""
         return self.position is not None or self.code == RECOVERY_UNFINISHED
 
     def __str__(self) -> str:
@@ -70,18 +70,18 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class ExpiredRecords:
-    """Records that Kafka deleted before a consumer group had committed them. A gap has this in its code."""
+    """Records that Kafka deleted before a consumer group committed them. Stored in a gap's `code`."""
 
     group: str
     topic: str
-    aggregate_type: str  # empty: the topic's name does not tell it
-    records: int  # at most so many, since deleted transaction markers look like records
-    starts: int  # the sum of the partitions' first offsets, which tells this loss from a later one
+    aggregate_type: str  # empty if the topic's name does not contain it
+    records: int  # an upper bound, because deleted transaction markers look like records
+    starts: int  # the sum of the partitions' first offsets; distinguishes this loss from a later one
     until: int  # the events occurred before this epoch time; 0: the rows have no time
 
     @classmethod
     def of(cls, gap: Gap) -> ExpiredRecords | None:
-        """Return what a gap says of expired records, or None if it is of another kind."""
+        """Parse the expired records from a gap's code, or return None for any other kind of gap."""
         kind, *parts = map(unquote, gap.code.split(","))
         try:
             group, topic, aggregate_type, records, starts, until = parts
@@ -92,7 +92,7 @@ class ExpiredRecords:
 
     @property
     def subject(self) -> str:
-        """The beginning of the code, which names the group and the topic."""
+        """The prefix of the gap's code, which identifies the group and the topic."""
         return _code((self.group, self.topic, ""))
 
     def gap(self) -> Gap:
@@ -106,7 +106,7 @@ def _code(parts: Iterable[object]) -> str:
 
 
 def parse_gaps(rows: Iterable[Mapping[str, Any]], *, closed: bool = False) -> tuple[Gap, ...]:
-    """Convert the rows of `gap_read_open` to the open gaps, or with `closed` to the closed ones. Pure.
+    """Convert the rows of `gap_read_open` to gaps: the open ones, or the closed ones if `closed`. Pure.
 
     A stored time that is not a number or is out of range becomes None.
     """
@@ -122,7 +122,7 @@ def parse_gaps(rows: Iterable[Mapping[str, Any]], *, closed: bool = False) -> tu
 
 
 def described(gaps: Sequence[Gap]) -> str:
-    """Describe the first gap, and say how many others there are."""
+    """Describe the first gap, followed by the number of other gaps."""
     others = len(gaps) - 1
     return f"{gaps[0]}; and {others} more such {'gap' if others == 1 else 'gaps'}" if others else str(gaps[0])
 
@@ -155,7 +155,7 @@ def usable(conn: Connection, definition: Definition) -> bool:
 def read_open_gaps(conn: Connection, definition: Definition, *, of_groups: bool = False) -> tuple[Gap, ...]:
     """Return the open gaps, oldest first within each shard; none if the table cannot be used or read.
 
-    Those of consumer groups say nothing about the topics, and are left out without `of_groups`.
+    Gaps of consumer groups do not affect delivery to Kafka, and are included only with `of_groups`.
     """
     try:
         shards = definition.shards if usable(conn, definition) else ()
@@ -174,11 +174,11 @@ def read_diverged_offsets(conn: Connection, definition: Definition) -> frozenset
 def record(conn: Connection, shard: Definition, gap: Gap, event_ids: list[str] | None = None) -> int | None:
     """Store a gap and return its id; None if the table cannot be used.
 
-    `event_ids` names all events of the gap, if they are known. If an equal gap is open, that one gets these
-    events and a new id, so that whoever has read it earlier cannot close it.
+    `event_ids` lists all events of the gap, if they are known. If the same gap is already open, the events
+    are added to it and it gets a new id, so that a process that read it earlier cannot close it.
 
-    A gap of expired records closes the earlier ones of its group and topic, which it includes. Raises
-    psycopg errors, and Failed if the table stays locked.
+    A gap of expired records includes the earlier gaps for the same group and topic, and so closes them.
+    Raises psycopg errors, and Failed if the table stays locked.
     """
     if not usable(conn, shard):
         return None
@@ -197,7 +197,7 @@ def read_event_ids(conn: Connection, definition: Definition, gap: Gap) -> list[s
 
 
 def await_checkable(conn: Connection, definition: Definition, seconds: float) -> tuple[Gap, ...] | None:
-    """Read the open gaps, and return them once every transaction that is open now has ended.
+    """Read the open gaps, wait for all currently open transactions to finish, and return the gaps.
 
     A comparison that begins afterwards sees every row that was written during these gaps. Returns None if a
     transaction is still open after `seconds`.
@@ -221,7 +221,7 @@ def close(conn: Connection, definition: Definition, gaps: Iterable[Gap], by: str
 
 
 def mark_repaired(conn: Connection, definition: Definition) -> None:
-    """Record that no connector resumes from an old offset any more. Gaps that stand for a loss stay open."""
+    """Close the gaps of unfinished recoveries and clear the gaps' offsets. Gaps for losses stay open."""
     for shard in definition.shards:
         unfinished = (gap for gap in read_open_gaps(conn, shard) if gap.code == RECOVERY_UNFINISHED)
         close(conn, shard, unfinished, "repaired")
@@ -239,8 +239,8 @@ def _execute(
 ) -> psycopg.Cursor[TupleRow]:
     """Run the statement `name` on the gap table, with the definition's slot as the parameter `slot`.
 
-    Outside a transaction it commits by itself, and raises Failed after waiting 10 s for a lock. Inside one,
-    the caller's lock timeout applies.
+    Outside a transaction, the statement is committed immediately, and Failed is raised after waiting 10 s for
+    a lock. Inside a transaction, the caller's lock timeout applies.
     """
     query = statements.compose(name, gap=name_of(definition.outbox.table))
     parameters = {"slot": definition.postgres.slot, **values}

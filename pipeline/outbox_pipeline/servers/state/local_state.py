@@ -1,4 +1,4 @@
-"""Files on this machine: what commands remember under `$XDG_STATE_HOME/outboxctl`, and temporary ones."""
+"""Manage local files: the state under `$XDG_STATE_HOME/outboxctl`, and temporary files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from outbox_connectors.errors import Failed
 
 
 def path_of(environ: Mapping[str, str], prefix: str, key: str) -> Path:
-    """Return the path for `key`, which may be any text. Its name begins with `prefix`."""
+    """Return the path of the state file for `key`, which may be any text. Its name starts with `prefix`."""
     home = Path(environ.get("HOME", "") or "/")
     state = Path(environ.get("XDG_STATE_HOME", "") or home / ".local" / "state")
     digest = hashlib.sha256(key.encode(errors="replace")).hexdigest()[:12]
@@ -20,7 +20,7 @@ def path_of(environ: Mapping[str, str], prefix: str, key: str) -> Path:
 
 
 def write(path: Path, text: str) -> None:
-    """Replace a file atomically, and create its folder for this user alone. Raises OSError."""
+    """Replace a file atomically, creating its folder with mode 0700 if needed. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=path.name)
     try:

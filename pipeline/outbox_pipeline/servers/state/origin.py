@@ -1,8 +1,8 @@
-"""Record which database a pipeline was set up on, so that a copy can be told from it.
+"""Record which database a pipeline was set up on, so that a copy of that database can be detected.
 
-The record is a comment on the table `<outbox>_checkpoint`. A dump or TEMPLATE copies it unchanged into a
-database with another identity. Any role can read it without running anybody's code, and only the table's
-owner can change it.
+The identity is stored as a comment on the table `<outbox>_checkpoint`. A dump or TEMPLATE copies the comment
+unchanged into a database with a different identity. Any role can read the comment without running untrusted
+code, and only the table's owner can change it.
 
 A standby, a promoted standby and a physical backup have the identity of their source, so a failover changes
 nothing. `initdb`, and with it `pg_upgrade`, gives a server a new one (PostgreSQL docs: pg_control_system).
@@ -30,7 +30,7 @@ _COMMENT: Final = re.compile(r"outboxctl: set up on database ([0-9]{1,10}) of se
 
 @dataclass(frozen=True, slots=True)
 class DatabaseIdentity:
-    """A server's system identifier, and the oid of a database in it. Renaming either changes nothing."""
+    """A server's system identifier and a database's oid. Neither changes when something is renamed."""
 
     system_identifier: str
     oid: int
@@ -41,14 +41,14 @@ class DatabaseIdentity:
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The database that a session is in, and the one that is recorded there; None if none is."""
+    """The identity of the current database, and the identity recorded in it (None if there is none)."""
 
     current: DatabaseIdentity
     recorded: DatabaseIdentity | None
 
     @property
     def difference(self) -> str | None:
-        """Say how the two differ; None if they do not, or if none is recorded."""
+        """A description of how the two identities differ, or None if they match or none is recorded."""
         if self.recorded is None or self.recorded == self.current:
             return None
         same_server = self.recorded.system_identifier == self.current.system_identifier
@@ -57,14 +57,14 @@ class Origin:
 
 
 def parse(document: Mapping[str, Any]) -> Origin:
-    """Convert the result of the statement `identity_read`. A comment of somebody else is no record."""
+    """Convert the result of the statement `identity_read`. A comment in any other format is ignored."""
     current = DatabaseIdentity(document["system_identifier"], document["oid"])
     match = _COMMENT.fullmatch(document["comment"] or "")
     return Origin(current, DatabaseIdentity(match[2], int(match[1])) if match else None)
 
 
 def read(conn: Connection, definition: Definition) -> Origin:
-    """Read both identities, with one query and no lock."""
+    """Read the current and the recorded identity, with one query and no lock."""
     table = definition.outbox.table
     [(document,)] = conn.execute(
         statements.get("identity_read"), {"schema": table.schema, "table": table.name}
@@ -73,7 +73,7 @@ def read(conn: Connection, definition: Definition) -> Origin:
 
 
 def record(conn: Connection, definition: Definition) -> None:
-    """Record this database as the pipeline's, in place of any other.
+    """Record this database as the pipeline's database, replacing any previously recorded one.
 
     Does nothing if the checkpoint table does not exist. Raises psycopg.errors.InsufficientPrivilege unless
     this role owns the table, and TableBusy if it stays locked.
@@ -84,7 +84,7 @@ def record(conn: Connection, definition: Definition) -> None:
 
 
 def record_if_missing(conn: Connection, definition: Definition, on_progress: OnProgress) -> None:
-    """Record this database unless one is recorded. Warns if this role may not."""
+    """Record this database's identity unless one is already recorded. Warns if the role lacks permission."""
     if read(conn, definition).recorded is not None:
         return
     try:
@@ -97,7 +97,7 @@ def record_if_missing(conn: Connection, definition: Definition, on_progress: OnP
 
 
 def forget(conn: Connection, definition: Definition) -> None:
-    """Remove the record, if there is one and this role may."""
+    """Remove the recorded identity, if there is one and the current role has permission."""
     if read(conn, definition).recorded is not None:
         with suppress(psycopg.errors.InsufficientPrivilege):
             _write(conn, definition, None)

@@ -33,7 +33,7 @@ class Publisher(StrEnum):
 
 
 class Why(StrEnum):
-    """Why a publisher was stored. The column `why` has this code, and any detail after a colon."""
+    """Why a publisher was stored. The column `why` holds this code, optionally followed by `:detail`."""
 
     SWITCH_TO_RELAY = "switch_to_relay"  # during the switch, and after it
     SWITCH_TO_CDC = "switch_to_cdc"
@@ -103,7 +103,7 @@ def read_relay_settings(conn: Connection, names: RelayNames) -> tuple[str, int] 
 
 
 def find_other_relay(conn: Connection, definition: Definition) -> str:
-    """Say that the relay of another pipeline publishes the outbox; empty if none does."""
+    """Return a message if the relay of another pipeline publishes the outbox, and otherwise ""."""
     settings = read_relay_settings(conn, relay_names(definition))
     relay_pipeline = settings[0] if settings else ""
     if not relay_pipeline or relay_pipeline == definition.pipeline:
@@ -158,7 +158,7 @@ def store_connector(conn: Connection, definition: Definition, why: Why, detail: 
 
 
 def with_kafka(definition: Definition, remedy: str) -> str:
-    """Return a remedy that needs Kafka, with what must come first if the definition has no Kafka."""
+    """Return `remedy`, preceded by the necessary setup steps if the definition does not use Kafka."""
     if definition.has_kafka:
         return remedy
     # A switch needs the relay's objects for Kafka.

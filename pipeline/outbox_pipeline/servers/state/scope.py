@@ -1,7 +1,7 @@
-"""The value of `write-off --scope`, which names the losses that a status has shown. No I/O.
+"""Parse and build the value of `write-off --scope`, which identifies the losses that `status` showed.
 
 A scope is a list of parts, such as `unknown-5120-9f3c01ab,gap-7-04d2e6b1`. Each part ends with a digest of
-what was shown, so it stops matching when that changes.
+the loss as it was shown, so the part stops matching if the loss changes. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from outbox_connectors.shared.text import shell
 
 
 class LossKind(StrEnum):
-    """What a part of a scope names, and with it the meaning of the part's number."""
+    """The kind of loss that a scope part refers to. It determines the meaning of the part's number."""
 
     MISSING = "missing"  # missing events without a row, up to this position
     UNKNOWN = "unknown"  # unknown events up to this position
@@ -32,7 +32,7 @@ _PART: Final = re.compile(rf"({'|'.join(LossKind)})-([0-9]{{1,19}})-([0-9a-f]{{8
 
 @dataclass(frozen=True, slots=True)
 class ScopePart:
-    """One loss that was shown."""
+    """The part of a scope that identifies one loss."""
 
     kind: LossKind
     number: int
@@ -40,7 +40,7 @@ class ScopePart:
 
     @classmethod
     def of(cls, kind: LossKind, number: int, *facts: object) -> ScopePart:
-        """Return the part for a loss. `facts` are values for JSON that tell it from any other."""
+        """Return the part for a loss. `facts` are JSON-serializable values that identify the loss."""
         return cls(kind, number, hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:8])
 
     def __str__(self) -> str:
@@ -60,8 +60,8 @@ def parse(text: str) -> tuple[ScopePart, ...]:
 
 
 def write_off_command(parts: Iterable[ScopePart | str], reason: str) -> str:
-    """Return the command that gives up these losses and no others.
+    """Return the command that writes off exactly these losses.
 
-    `reason` is stored as the operator's own words, so it must claim nothing that they would have to check.
+    `reason` is stored as the operator's own statement, so it must not claim anything that needs checking.
     """
     return shell.command("outboxctl write-off --scope {} --reason {}", ",".join(map(str, parts)), reason)
