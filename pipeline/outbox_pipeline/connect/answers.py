@@ -114,7 +114,7 @@ class SourceOffset:
 
     @property
     def written_at(self) -> float | None:
-        """The time in the offset, in epoch seconds: that of a transaction, or of a snapshot."""
+        """The offset's timestamp in epoch seconds, which is the time of a transaction or a snapshot."""
         at = _position(self.raw.get("ts_usec"))
         return at / 1e6 if at is not None and 0 < at < 2**63 else None
 
@@ -147,8 +147,8 @@ def with_masked_traces(status: ConnectorStatus, config: Mapping[str, str] | None
 def trace_line(trace: str) -> str:
     """Return the root cause of a Java stack trace as one line, or "" if the trace is empty.
 
-    The root cause is the innermost exception that is not a socket error. A socket error says less than the
-    exception around it, which names the host. Passwords in connection URLs are masked.
+    The root cause is the innermost exception that is not a socket error. A socket error is less informative
+    than the exception that wraps it, which includes the host. Passwords in connection URLs are masked.
     """
     causes = list(_causes(trace.splitlines()))
     while len(causes) > 1 and causes[-1].startswith(_SOCKET_PACKAGES):
@@ -206,7 +206,7 @@ def explained(message: str, config: Mapping[str, str]) -> str:
 
 
 def field_at_fault(error: FieldError, config: Mapping[str, str]) -> str:
-    """Return the property that an error is about. Debezium reports every failed login under the host name.
+    """Return the property that caused an error. Debezium blames every failed login on `database.hostname`.
 
     PostgreSQL's messages are recognized only in English.
     """

@@ -62,8 +62,8 @@ def send_and_wait(
 ) -> CanaryArrival:
     """Send a canary and wait up to `timeout_seconds` for it to arrive in `definition.heartbeat_topic`.
 
-    Only this call's canary counts: it is recognized by its id. `conn` must be in autocommit mode.
-    `diverged` lists the offsets that a restore or failover has made invalid; it only serves the diagnosis.
+    The canary is recognized by its id, so other canaries are ignored. `conn` must be in autocommit mode.
+    `diverged` lists the offsets that a restore or failover has invalidated, and is used only for diagnosis.
 
     Raises:
 
@@ -110,7 +110,7 @@ def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
 
 
 def _refuse_harmful(conn: Connection, definition: Definition, diverged: Collection[int]) -> None:
-    """Ask Kafka Connect and Kafka whether it is safe to send a canary, and raise an error if it is not.
+    """Raise an error unless the state of Kafka Connect and Kafka shows that a canary is safe to send.
 
     The exception is `Failed` if the slot or the connector is known to be broken. If sending is unsafe
     for any other reason, the exception is `Refused`.

@@ -33,8 +33,8 @@ OWNED_BY_ANOTHER = (
     "if this cluster's connectors are managed by a Kubernetes operator or from a repository, add the "
     "output of outboxctl render there, then set connect.managed_by: operator"
 )
-# Passes Connect's validation, but no producer can be made with it: it is below request.timeout.ms. The task
-# fails before it connects to the database (measured on Kafka 3.6.2).
+# This value passes Connect's validation, but creating a producer fails because it is below
+# request.timeout.ms. The task then fails before it connects to the database (measured on Kafka 3.6.2).
 _TASK_CANNOT_START = {"producer.override.delivery.timeout.ms": "1"}
 
 
@@ -42,8 +42,8 @@ class ConnectClient:
     """A REST client for one Kafka Connect cluster. Use it as a context manager or call `close`.
 
     The constructor contacts no server, but raises DefinitionError for an invalid URL or a missing TLS file.
-    `timeout` limits one request that reads, and `patience` the retries of a request, both in seconds. The
-    methods see only the statuses 2xx, 400 and 404: for any other, `Transport.send` retries or raises.
+    `timeout` limits a single read request, and `patience` limits the total time for retries, both in seconds.
+    The methods handle only the statuses 2xx, 400 and 404. For any other, `Transport.send` retries or raises.
     """
 
     def __init__(
@@ -91,12 +91,12 @@ class ConnectClient:
             return max((Version.parse(text) for text in texts), default=None)
 
     def connect_version(self) -> Version | None:
-        """Return the worker's version of Kafka; None if it does not tell, or a proxy keeps it back."""
+        """Return the worker's Kafka version, or None if the worker omits it or a proxy blocks the request."""
         version = self._describe_worker().get("version")
         return None if version is None else versions.kafka_version(str(version))
 
     def kafka_cluster_id(self) -> str | None:
-        """Return the id of the worker's Kafka cluster; None if it does not tell, or a proxy keeps it back."""
+        """Return the Kafka cluster id, or None if the worker omits it or a proxy blocks the request."""
         cluster_id = self._describe_worker().get("kafka_cluster_id")
         return cluster_id if isinstance(cluster_id, str) else None
 
@@ -132,7 +132,8 @@ class ConnectClient:
     def stored_configs(self) -> dict[str, dict[str, str]]:
         """Return the stored configuration of every connector, by name.
 
-        Unlike `stored_config`, this is answered from the worker's memory, also while Kafka is down.
+        Unlike `stored_config`, this request is served from the worker's memory, so it works while Kafka is
+        down.
         """
         body = self._http.send("GET", "/connectors", params={"expand": "info"}).body
         with self._reject_malformed("the list of connectors"):
@@ -173,7 +174,7 @@ class ConnectClient:
         return self.tracked_topics(name) or ()
 
     def tracked_topics(self, name: str) -> tuple[str, ...] | None:
-        """List the topics that a connector has written to; None if the worker does not tell."""
+        """List the topics that a connector has written to, or None if the worker does not report them."""
         try:
             answer = self._http.send("GET", f"{_path(name)}/topics")
         except (NotOffered, AccessDenied):  # denied with topic.tracking.enable=false (KIP-558)
@@ -196,8 +197,8 @@ class ConnectClient:
     def create(self, name: str, config: Mapping[str, str], initial_state: str = "RUNNING") -> None:
         """Create a connector. Raises Failed if it already exists or if Connect refuses the configuration.
 
-        `initial_state` is RUNNING or STOPPED. A connector that is created STOPPED reads nothing, also on a
-        worker that starts every new connector.
+        `initial_state` is RUNNING or STOPPED. A connector that is created STOPPED reads nothing, even on an
+        older worker that starts every new connector.
         """
         if initial_state == "RUNNING":
             self._post(name, config)
@@ -284,7 +285,7 @@ class ConnectClient:
         return ConnectorStatus(name=name, state="UNASSIGNED", worker_id="", tasks=())
 
     def _mask_traces(self, statuses: Sequence[ConnectorStatus]) -> tuple[ConnectorStatus, ...]:
-        """Fetch the configurations if a connector has failed, and mask the values that its traces repeat."""
+        """Mask configuration values in the stack traces. Fetches the configurations only after a failure."""
         configs = {}
         if any(status.failed for status in statuses):
             with suppress(OutboxError):  # the failure must be shown all the same
@@ -327,7 +328,7 @@ class ConnectClient:
         )
 
     def absent(self, name: str) -> Failed:
-        """Ask Connect for its connectors, and return a "no such connector" error that lists them."""
+        """Return a "no such connector" error that lists the existing connectors. Sends one request."""
         existing = ", ".join(self.names()) or "none"
         return Failed(
             f"there is no connector {name}", where=self.where, remedy=f"connectors there: {existing}"
@@ -373,7 +374,7 @@ class ConnectClient:
 
     @contextmanager
     def _reject_malformed(self, what: str) -> Iterator[None]:
-        """Raise NotKafkaConnect if the block fails to parse an answer. `what` names it in the message."""
+        """Raise NotKafkaConnect if the block fails to parse a response. `what` is the expected content."""
         try:
             yield
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError, RecursionError) as error:
@@ -391,7 +392,7 @@ class ConnectClient:
             raise Unsupported(problem, where=self.where, remedy=instead)
 
     def _change_offsets(self, name: str, method: str, body: object) -> None:
-        """Send a change of offsets, and repeat it while Connect refuses it for a stopped connector.
+        """Send a request that changes offsets, and retry while Connect rejects it for a stopped connector.
 
         Raises Failed after CONNECT_VISIBLE seconds, or at once if the connector is not stopped. Raises
         Unsupported if the worker is too old.

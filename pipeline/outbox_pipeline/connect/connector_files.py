@@ -21,7 +21,7 @@ from outbox_pipeline.servers import OnProgress
 STANDARD_INPUT: Final = Path("-")
 _SUFFIXES: Final = (".json", ".properties", ".yaml", ".yml")
 _MAX_CHARACTERS: Final = 1_000_000
-# ${NAME}, ${NAME:-default}, and a value that is only $SOME_NAME. ${provider:key} is the worker's business.
+# Matches ${NAME}, ${NAME:-default}, and a value that is only $SOME_NAME. The worker resolves ${provider:key}.
 _VARIABLE: Final = re.compile(r"\$\{([A-Za-z_]\w*+)(?:\}|:[-?])|^\$([A-Z][A-Z0-9]*+_[A-Z0-9_]++)$")
 # Other properties may have placeholders of their own, such as ${routedByValue} and ${topic}.
 _WITHOUT_PLACEHOLDERS: Final = (
@@ -36,7 +36,7 @@ _WITHOUT_PLACEHOLDERS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ConnectorFile:
-    """A connector as a file describes it. All values are text, as in Connect, and `config` has no name."""
+    """A connector as defined in a file. All values are strings, as in Connect, and `config` omits `name`."""
 
     source: str
     name: str
@@ -44,13 +44,13 @@ class ConnectorFile:
 
 
 class _NoConnector(UsageError):
-    """The file is well-formed, but describes something else."""
+    """The file is well-formed, but does not describe a connector."""
 
 
 def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[ConnectorFile | UsageError]:
-    """Read files, folders and standard input. A file that cannot be used is represented by its error.
+    """Read connectors from files, folders and standard input. Errors in files are returned, not raised.
 
-    Raises UsageError if a folder has no connector, or if `name` is given for several.
+    Raises UsageError if a folder contains no connector, or if `name` is given and there are several.
     """
     entries: list[ConnectorFile | UsageError] = []
     for path in dict.fromkeys(paths):
@@ -77,7 +77,7 @@ def is_resource(path: Path) -> bool:
 
 
 def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[ConnectorFile | UsageError]:
-    """Return the connectors in a folder's files. The error of a faulty file is returned in its place."""
+    """Return the connectors in a folder's files. Errors in files are returned, not raised."""
     try:
         paths = sorted(path for path in folder.iterdir() if not path.name.startswith("."))
     except OSError as error:
@@ -102,7 +102,7 @@ def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[Conne
 
 
 def _read_or_return_error(path: Path, name: str | None) -> Sequence[ConnectorFile | UsageError]:
-    """Return a file's connectors, or else its one error. An unexpanded shell variable is an error too."""
+    """Return a file's connectors, or a list with one error. An unexpanded shell variable is an error."""
     try:
         connectors = _read(path, name)
         properties = []
@@ -115,9 +115,9 @@ def _read_or_return_error(path: Path, name: str | None) -> Sequence[ConnectorFil
 
 
 def _refuse_variables(path: Path, properties: Iterable[tuple[str, str]]) -> None:
-    """Refuse a file of `register` or `validate` in which a shell variable was left unexpanded.
+    """Raise UsageError if a file for `register` or `validate` contains an unexpanded shell variable.
 
-    Connect's own placeholders, such as `${routedByValue}`, look the same and pass.
+    Connect's own placeholders, such as `${routedByValue}`, have the same syntax but are accepted.
     """
     variables, certain = set(), set()
     placeholders = {"routedByValue", "topic", "timestamp"}
@@ -180,7 +180,7 @@ def _read_text(path: Path) -> str:
 
 
 def _parse(text: str, path: Path) -> list[dict[str, Any]]:
-    """Tell the format by the content first, because standard input and templates have no telling suffix."""
+    """Parse a file, detecting its format mainly by content, because stdin has no file name suffix."""
     if text.lstrip().startswith("{"):
         return [_parse_json(text, path)]
     if is_resource(path) or re.search(r"^kind:", text, re.MULTILINE):

@@ -31,7 +31,7 @@ class Target:
 
     @property
     def pipeline(self) -> Definition | None:
-        """The definition, if this is its connector."""
+        """The definition if this connector belongs to it, and otherwise None."""
         shards = self.definition.shards if self.definition else ()
         return self.definition if any(shard.connect.connector == self.name for shard in shards) else None
 
@@ -64,11 +64,12 @@ class Target:
         return config
 
     def refuse_copy(self, warn: OnProgress | None) -> None:
-        """Raise Refused if this is the definition's connector, and its database is not the pipeline's.
+        """Raise Refused if the connector belongs to the definition, but the database is not the pipeline's.
 
-        The check may take seconds: it can have Connect log in to the database, and wait for a heartbeat. If
-        PostgreSQL does not answer or rejects the login, `warn` is told and the command can go on, because a
-        connector must be stoppable while its database is down. Without `warn`, that raises Refused too.
+        The check can take seconds, because it may make Connect log in to the database and wait for a
+        heartbeat. If PostgreSQL is unreachable or rejects the login, `warn` is called and the command
+        continues, because it must be possible to stop a connector while its database is down. Without `warn`,
+        Refused is raised.
         """
         definition = self.pipeline
         if definition is None or not definition.ownership.has_outbox:
@@ -88,13 +89,13 @@ class Target:
         """Raise Refused if stopping or starting the connector's task now could lose rows.
 
         A task that stops can drop its slot, and one that starts can skip rows because of its stored offset.
-        Asks Kafka Connect, and PostgreSQL if open transactions matter. Raises Unreachable if that fails.
+        Queries Kafka Connect, and PostgreSQL if open transactions matter. Raises Unreachable if that fails.
         """
         restart_guard.protect(self.client, self.name, action, self.open_database)
 
 
 def resume(target: Target, before: ConnectorStatus, *, dry_run: bool, force: bool) -> None:
-    """Resume a connector. A paused one keeps its position in memory, so only a stopped one is checked."""
+    """Resume a connector. A paused one keeps its position in memory, so it needs no safety checks."""
     # A stopped connector is UNASSIGNED for a moment after its configuration has changed.
     if before.state in ("STOPPED", "UNASSIGNED") and not force:
         _check_start(target, "resume")
@@ -111,7 +112,7 @@ def check_end(target: Target, before: ConnectorStatus, action: str, *, force: bo
 def restart(
     target: Target, before: ConnectorStatus, *, only_failed: bool, dry_run: bool, force: bool
 ) -> bool:
-    """Restart a connector, and wait a few seconds at most for its previous failure to go.
+    """Restart a connector, and wait up to a few seconds for its previous FAILED status to clear.
 
     Returns False if `only_failed` is set and nothing has failed, and otherwise True, also in a dry run.
     Unless `force` is set, raises Refused if the restart is not known to be safe.
@@ -130,10 +131,10 @@ def restart(
 
 
 def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
-    """Restart the failed tasks with the checks of `restart`, but do not wait. False if none has failed.
+    """Restart the failed tasks after the same checks as `restart`, without waiting for them to start.
 
-    It is also False for a stopped or missing connector. Raises Refused if the restart would fail or lose
-    rows, if the database is a copy, or if PostgreSQL is unreachable.
+    Returns False if nothing has failed, or if the connector is stopped or missing. Raises Refused if the
+    restart would fail or lose rows, if the database is a copy, or if PostgreSQL is unreachable.
     """
     status = target.client.status(target.name)
     if status is None or not status.failed or status.state == "STOPPED":
@@ -148,8 +149,8 @@ def restart_failed(target: Target, *, dry_run: bool = False) -> bool:
 def _check_start(target: Target, action: str) -> None:
     """Raise Refused if starting the task would fail or could lose rows, or if that cannot be checked.
 
-    Asks Kafka Connect and PostgreSQL, and changes nothing. Raises Failed or Unreachable if not even the
-    connector's configuration can be read.
+    Queries Kafka Connect and PostgreSQL, and changes nothing. Raises Failed or Unreachable if the connector's
+    configuration cannot be read.
     """
     config = target.config()
     try:
@@ -180,7 +181,7 @@ def reset_offset(target: Target, positions: Positions | None, warn: OnProgress) 
 
 
 def _record_gap(target: Target, positions: Positions, change: str, warn: OnProgress) -> None:
-    """Record a gap, but only if the slot is the definition's. A failure to do so is only a warning."""
+    """Record a gap if the slot belongs to the definition. If recording fails, only a warning is issued."""
     definition = target.definition
     if definition is None or positions.slot_name != definition.postgres.slot:
         return

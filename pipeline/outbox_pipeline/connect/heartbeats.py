@@ -1,7 +1,7 @@
 """Write heartbeats: rows of the table `<outbox>_heartbeat`, which is in the pipeline's own publication.
 
-Logical messages would serve as heartbeats and canaries without a table, but every Debezium connector of the
-database receives those, and an ordinary one stops at the first (measured on Debezium 3.7.0.Final).
+Logical messages would need no table. However, every Debezium connector of the database receives them, and an
+ordinary connector fails on the first one (measured on Debezium 3.7.0.Final).
 
 The connector forwards heartbeats to a Kafka topic. If the topic does not exist, the connector waits for it
 indefinitely. The connector then delivers no more events, although its state is still RUNNING.
@@ -39,16 +39,16 @@ class Heartbeat:
     position: int
 
     def is_in(self, value: bytes | None) -> bool:
-        """Return whether the value of a Kafka record is this row. Every converter keeps the id's text."""
+        """Return whether a Kafka record's value contains this row's id. This works with every converter."""
         return value is not None and str(self.id).encode() in value
 
 
 def write(conn: psycopg.Connection[Any], shard: Definition) -> Heartbeat:
     """Write a heartbeat for one connector. Once it is delivered, the slot confirms all earlier commits.
 
-    `conn` must be in autocommit mode. Two rows are committed, and the second is returned: with a row,
-    Debezium confirms only the commit before it. Each replaces the shard's earlier row, so the table does
-    not grow. Never retries; raises psycopg.Error.
+    `conn` must be in autocommit mode. Two rows are committed and the second is returned, because when
+    Debezium delivers a row, it confirms only the previous commit. Each row replaces the shard's previous row,
+    so the table does not grow. Raises psycopg.Error, without retrying.
     """
     table = sql.Identifier(shard.heartbeat_table.schema, shard.heartbeat_table.name)
     query = statements.compose("heartbeat_write", table=table)
@@ -71,7 +71,7 @@ class HeartbeatCheck:
         definition: Definition,
         client: ConnectClient | None = None,
     ) -> None:
-        """Send no request yet. Raises DefinitionError for a bad URL of Connect, or a missing file for TLS."""
+        """Create the check without sending a request. Raises DefinitionError for a bad URL or TLS file."""
         self._definition = definition
         self._owns_client = client is None
         self._client = client or ConnectClient(
@@ -115,9 +115,9 @@ class HeartbeatCheck:
         return None if self._live is None else ownership.why_foreign(self._definition, self._live)
 
     def _ask_servers(self) -> None:
-        """Read the connector's configuration, and whether the heartbeat topic exists unless recently seen.
+        """Read the connector's configuration, and check (with a cache) that the heartbeat topic exists.
 
-        An external connector cannot be asked, and is taken to have the configuration of the definition.
+        An external connector cannot be queried, so it is assumed to match the definition.
         """
         try:
             self._live = registration.read_expected_config(self._definition, self._client)
@@ -141,9 +141,9 @@ class HeartbeatCheck:
 def why_not(
     definition: Definition, *, client: ConnectClient | None = None, only_ours: bool = False
 ) -> str | None:
-    """Ask Kafka Connect and Kafka, and return why a heartbeat must not be written now, or None if it may be.
+    """Return why a heartbeat must not be written now, or None if it is safe.
 
-    A server that does not answer is such a reason, not an error.
+    Queries Kafka Connect and Kafka. An unreachable server is returned as a reason instead of being raised.
     """
     with closing(HeartbeatCheck(definition, client)) as check:
         return check.why_not(only_ours=only_ours)

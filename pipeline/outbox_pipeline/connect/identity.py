@@ -1,14 +1,14 @@
-"""Find out whether a pipeline's live connector reads this database, or the one that this is a copy of.
+"""Find out whether a pipeline's connector reads this database, or the original from which it was copied.
 
-A copy has the names of the original, and often its Kafka and Connect too. Its slot is missing, which looks
-like a fault, and the repair would stop the original's connector and publish into its topics.
+A copy uses the same names as the original, and often the same Kafka and Connect clusters. The copy has no
+slot, which looks like a failure. Repairing it would stop the original's connector and publish to its topics.
 
-Neither an address nor a state proves anything: one server has many addresses, and a task stays RUNNING while
-its server is gone. So these are asked, in this order:
+Addresses and task states are not reliable evidence: a server can have many addresses, and a task stays
+RUNNING after its server is gone. The following checks are therefore made, in order:
 
-1. Whether the connector holds our slot, at the address of the definition. That is the normal case.
-2. Kafka Connect, which logs in with the connector's configuration to validate it.
-3. The heartbeat topic, if that gives no answer: it grows only while the connector streams.
+1. The connector holds our slot, and uses the address in the definition. This is the normal case.
+2. Kafka Connect validates the connector's configuration, and we watch for its login to this database.
+3. If that is inconclusive, we watch the heartbeat topic, which grows only while the connector is streaming.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _CLOCK_SKEW: Final = timedelta(seconds=30)  # between Kafka Connect and this mac
 
 
 class LoginPlace(Enum):
-    """Where a connector's configuration logs in."""
+    """Which database a connector's configuration connects to: this one, another one, or unknown."""
 
     HERE = auto()
     ELSEWHERE = auto()
@@ -57,7 +57,7 @@ class LoginPlace(Enum):
 
 
 def advice(*, relayed: bool) -> str:
-    """Say what to do about a database that is not the pipeline's. It is no command to paste."""
+    """Return advice for a user whose database is not the pipeline's. The text is not a runnable command."""
     command = "relay --init" if relayed else "recover"
     return (
         f"give a copy a pipeline of its own ({GUIDE}). Only if this database replaces the original, after a "
@@ -66,9 +66,9 @@ def advice(*, relayed: bool) -> str:
 
 
 def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
-    """Build the error of a command that was run on another database than the pipeline's.
+    """Build the error for a command that was run on a database other than the pipeline's.
 
-    Queries PostgreSQL for the publisher, on which the remedy depends.
+    Queries PostgreSQL for the publisher, because the remedy depends on it.
     """
     return Refused(
         f"is not the database of pipeline {definition.pipeline}, so nothing was changed: {reason}",
@@ -81,7 +81,7 @@ def is_meant_for_relay(conn: Connection, definition: Definition) -> bool:
     """Return whether a relay publishes this outbox, or is set up for it and has not started yet."""
     stored = publisher.read_stored(conn, definition)
     if stored is None:  # a relay's first start stores it, and so does a switch
-        # A missing publication alone says nothing: logical replication does not copy it.
+        # A missing publication is not enough evidence, because logical replication does not copy it.
         is_set_up = publisher.read_relay_settings(conn, relay_names(definition)) is not None
         return is_set_up and catalog.read_publication(conn, definition.shards[0].postgres.publication) is None
     return stored is Publisher.RELAY
@@ -90,11 +90,11 @@ def is_meant_for_relay(conn: Connection, definition: Definition) -> bool:
 def refuse_other_database(
     conn: Connection, definition: Definition, client: ConnectClient | None, warn: OnProgress | None = None
 ) -> None:
-    """Raise Refused on evidence that the pipeline was set up on another database, or reads another.
+    """Raise Refused if there is evidence that the pipeline was set up on, or reads, a different database.
 
-    A database in which no origin is recorded is not refused for that. Changes nothing. Without `client`,
-    Kafka Connect is not contacted, but Kafka may be. `warn` is told if a running connector could not be
-    checked. Raises Unreachable.
+    A missing origin record is not such evidence. Changes nothing. Without `client`, Kafka Connect is not
+    contacted, but Kafka may be. `warn` is called if a running connector could not be checked. Raises
+    Unreachable.
     """
     if difference := origin.read(conn, definition).difference:
         raise refusal(conn, definition, difference)
@@ -107,7 +107,7 @@ def refuse_other_database(
 
 
 def refuse_other_address(conn: Connection, definition: Definition, client: ConnectClient | None) -> None:
-    """Raise Refused if the definition would point a live connector at another database than this one."""
+    """Raise Refused if applying the definition would point an existing connector at a different database."""
     for shard in definition.shards:
         live = _read_live_config(client, shard)
         if client is None or live is None or not is_readdressed(shard, live):
@@ -122,7 +122,7 @@ def refuse_other_address(conn: Connection, definition: Definition, client: Conne
 
 
 def is_readdressed(shard: Definition, live: Mapping[str, str]) -> bool:
-    """Return whether the definition names another address than the live configuration. Pure."""
+    """Return whether the definition and the live connector have different database addresses. Pure."""
     wanted = {"database.port": "5432", **render_for_oldest(shard)}
     have = {"database.port": "5432", **live}
     return any(have.get(key) != wanted.get(key) for key in ADDRESS)
@@ -138,7 +138,7 @@ def why_connector_is_elsewhere(
 ) -> str | None:
     """Return the evidence that a shard's connector reads another database; None if there is none.
 
-    Asking Connect takes a second or more, and the heartbeat topic about one heartbeat interval on top.
+    The check through Connect takes a second or more. Watching the heartbeat topic adds about one interval.
     """
     name, live = shard.connect.connector, _read_live_config(client, shard)
     readdressed = live is not None and is_readdressed(shard, live)
@@ -169,7 +169,7 @@ def why_connector_is_elsewhere(
 
 
 def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[str, str]) -> LoginPlace:
-    """Find out where the stored configuration of a connector, with `changes`, logs in. Changes nothing."""
+    """Find out which database a connector would connect to with `changes` applied. Changes nothing."""
     try:
         return probe_config(conn, client, {**(client.stored_config(name) or {}), **changes})
     except OutboxError:
@@ -177,7 +177,7 @@ def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[s
 
 
 def probe_config(conn: Connection, client: ConnectClient, stored: Mapping[str, str]) -> LoginPlace:
-    """Find out where a configuration logs in. It need not be registered.
+    """Find out which database a connector configuration connects to. It need not be registered.
 
     Debezium logs in when Connect validates a configuration, and passes `database.*` on to its driver. The
     option `post_auth_delay` makes that login last a second, during which it holds a lock on its database
@@ -201,10 +201,10 @@ def probe_config(conn: Connection, client: ConnectClient, stored: Mapping[str, s
 
 
 def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str, str]) -> LoginPlace:
-    """Have Connect validate `config`, and watch for its delayed login in the database of `conn`.
+    """Have Connect validate `config`, and watch for its delayed login to the database of `conn`.
 
-    An ordinary login is over too soon to be seen for half of the delay. The validation's result is its
-    errors.
+    A login is recognized if it lasts at least half of the delay, which ordinary logins do not. If the
+    validation reports errors, the result is UNKNOWN.
     """
     began = time.monotonic()
     validation = background_thread.start(partial(client.validate, config))
@@ -220,7 +220,7 @@ def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str,
 
 
 def _read_live_config(client: ConnectClient | None, shard: Definition) -> Mapping[str, str] | None:
-    """Return the connector's configuration; None without an API or a Debezium connector of that name."""
+    """Return the connector's configuration, or None if there is no API or no such Debezium connector."""
     if client is None or not shard.connect.has_api:
         return None
     try:
@@ -245,10 +245,10 @@ def _may_stream(client: ConnectClient | None, shard: Definition) -> bool:
 
 
 def _heartbeat_arrives(shard: Definition, stopped_at: float | None) -> bool:
-    """Return whether a heartbeat reaches Kafka within one interval. Waits only if the last one is recent.
+    """Return whether a heartbeat reaches Kafka within one interval. Waits only if the last one was recent.
 
-    `stopped_at` is the epoch time by which a switch in this database had stopped the connector. Earlier
-    heartbeats are no reason to wait, and no event would be delivered meanwhile.
+    `stopped_at` is the epoch time by which a switch in this database had stopped the connector. If all
+    heartbeats are older, the function returns immediately, because waiting would delay delivery.
     """
     pause = (shard.watch.heartbeat_interval or _DEFAULT_INTERVAL) + _HEARTBEAT_DELAY
     topic = re.compile(re.escape(shard.heartbeat_topic))

@@ -12,10 +12,10 @@ from outbox_pipeline.servers.kafka import open_administrator
 
 
 def is_cluster_of(connect: Connect, kafka: Kafka) -> bool:
-    """Return whether `kafka`, which names one broker, is Connect's cluster and can be read from here.
+    """Return whether the single broker in `kafka` is reachable and belongs to Connect's cluster.
 
-    An open port does not show that. It may belong to another cluster, whose topics would seem to lack every
-    event, or to a broker that advertises a name which only other containers can resolve.
+    An open port is not enough. It may belong to another cluster, where every event would appear to be
+    missing, or to a broker that advertises a name which only other containers can resolve.
     """
     host, _, port = kafka.client["bootstrap.servers"].rpartition(":")
     try:

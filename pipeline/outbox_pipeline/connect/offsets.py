@@ -168,7 +168,7 @@ def peek(
 ) -> tuple[HeldTransaction, ...]:
     """List the transactions that an inactive slot can still send, without advancing the slot.
 
-    `position` and the stored `offset` select nothing: they only determine the counts in each transaction.
+    `position` and the stored `offset` do not filter the result. They only affect each transaction's counts.
 
     This function decodes all the WAL that the slot retains. It raises psycopg.Error if:
 
@@ -227,7 +227,7 @@ def verdicts(positions: Positions) -> tuple[Finding, ...]:
     if "connector.class" not in positions.config or View(positions.config).is_for_outbox:
         return findings
 
-    # For ordinary tables neither a snapshot nor a first start is a fault, and nothing can be published again.
+    # For ordinary tables, a snapshot or a first start is normal, and changes cannot be republished.
     target = CommandTarget(("--connector",), capture=Capture.TABLES)
     adapted = []
     for finding in findings:
@@ -330,7 +330,7 @@ def plan_set(
 def plan_reset(
     status: ConnectorStatus | None, positions: Positions | None, accept_loss: bool
 ) -> OffsetChange:
-    """Plan to delete the stored offset. `positions` is None if the database cannot be asked. Pure.
+    """Plan to delete the stored offset. `positions` is None if the database is unreachable. Pure.
 
     Raises Refused if the connector is not STOPPED. Unless `accept_loss` is set, also raises Refused if the
     slot is missing or lost.
@@ -360,7 +360,7 @@ def plan_reset(
 
 
 def effect_of_resuming(conn: psycopg.Connection[Any], positions: Positions, wanted: int) -> ResumeEffect:
-    """Count the rows that resuming at `wanted` would skip or repeat. Raises as `peek`."""
+    """Count the rows that resuming at `wanted` would skip or repeat. Raises the same errors as `peek`."""
     publication = positions.config.get("publication.name", "dbz_publication")
     held = peek(conn, positions.slot_name, publication, wanted, positions.offset)
     return effect(held, wanted, positions.confirmed or 0, positions.offset)

@@ -1,4 +1,4 @@
-"""Register a connector: validate its configuration, judge what it changes, and watch it start.
+"""Register a connector: validate its configuration, assess the changes, and monitor its startup.
 
 The relay, replay, recover and switch commands write to Kafka themselves, in the format that the definition
 specifies. If the connector used a different format, the same event could appear with two keys, in two
@@ -43,7 +43,7 @@ RESTART_SECONDS = 5.0  # time allowed for a restart to appear in Connect's statu
 # Most mistakes that pass Connect's validation fail the task within 0.3 to 12 s (Debezium 3.7.0.Final).
 SETTLED_SECONDS: Final = 15.0
 _FAILS_EVERY_ROW: Final = ("missing_column", "column_type", "no_predicate")
-# Warnings that come with ordinary tuning, or with a table, and must not hold up an update.
+# Warnings caused by ordinary tuning or by a table's setup. They must not block an update.
 _OF_TUNING: Final = ("heartbeat_too_often", "snapshot_threads", "no_row_trigger")
 
 
@@ -72,14 +72,14 @@ def differences(have: Mapping[str, str], want: Mapping[str, str]) -> tuple[Diffe
 
 
 def fingerprint(config: Mapping[str, str]) -> str:
-    """Return what names a configuration in `register --replaces`. No known secret goes into it."""
+    """Return a hash that identifies a configuration in `register --replaces`. Excludes known secrets."""
     masked = {key: masking.without_secret(key, value) for key, value in config.items() if key != "name"}
     return hashlib.sha256(json.dumps(masked, sort_keys=True).encode()).hexdigest()[:8]
 
 
 @dataclass(frozen=True, slots=True)
 class CheckedConfig:
-    """A configuration with the mistakes that our own checks find in it."""
+    """A configuration, and the problems that our own checks found in it."""
 
     config: Mapping[str, str] = dataclasses.field(repr=False)
     findings: tuple[Finding, ...] = ()
@@ -97,7 +97,7 @@ class Registration:
     objections: tuple[str, ...] = ()  # what the action would do that the user has to accept
     has_failed: bool = False  # the live connector or its task is FAILED
     has_run: bool = True  # False: it has failed before it stored an offset or wrote a record
-    undo_needs_consent: bool = False  # the update back to `live` would meet objections
+    undo_needs_consent: bool = False  # reverting to `live` would also need the user's consent
     login: Secret | None = None  # a libpq conninfo for the database that the stored offset belongs to
 
     @property
@@ -106,7 +106,7 @@ class Registration:
 
     @property
     def action(self) -> str:
-        """The required action: `create` or `update`; without changes `restart` after a failure, or `none`."""
+        """The required action: `create`, `update`, `restart` (unchanged but failed) or `none`."""
         if self.live is None:
             return "create"
         if self.changes:
@@ -127,10 +127,7 @@ def require_debezium(client: ConnectClient) -> Version:
 
 
 def validate(client: ConnectClient, name: str, config: Mapping[str, str]) -> tuple[FieldError, ...]:
-    """Have Connect validate a configuration.
-
-    For that, Debezium logs in to the configuration's database.
-    """
+    """Have Connect validate a configuration, which makes Debezium log in to its database."""
     try:
         return client.validate({**config, "name": name})
     except Failed as error:  # as for a ${file:...} reference to a file that the worker lacks
@@ -144,9 +141,9 @@ def is_working(status: ConnectorStatus) -> bool:
 
 
 def foreign(live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition) -> tuple[str, ...]:
-    """List the properties that suggest to `apply` that a connector belongs to somebody else. Pure.
+    """List the properties that indicate that a connector belongs to another application. Pure.
 
-    Such a connector reads another source or other tables, or its records are not those of `definition`.
+    Such a connector reads a different source or tables, or writes a different format than `definition`.
     """
     keys = [*changes.source_changes(live, wanted), "publication.name"]
 
@@ -169,10 +166,10 @@ def objections(
     is_other_server: bool = False,
     has_run: bool = True,
 ) -> tuple[str, ...]:
-    """List what an update would do that needs the user's consent, each as a phrase after "would". Pure.
+    """List the effects of an update that need the user's consent, each phrased to follow "would". Pure.
 
-    `tables` are those of the database, if known. Unless the connector `has_run`, no offset and no consumer
-    depends on its configuration.
+    `tables` lists the tables of the database, if known. If `has_run` is False, no offset or consumer depends
+    on the configuration yet, so only newly introduced problems are listed.
     """
     added = [
         f"introduce a problem: {finding.cause}" for finding in _only_in(wanted, live) if _is_grave(finding)
@@ -191,7 +188,7 @@ def objections(
         old, new = changes.server_of(live.config), changes.server_of(wanted.config)
         reasons.append(f"point the stored offset at {new}, which is not shown to be the same server as {old}")
 
-    # A property on which every row failed has produced no format that a consumer could rely on.
+    # If a property made every row fail, no consumer can depend on the format that it specified.
     mended: set[str] = set()
     for finding in _only_in(live, wanted):
         if finding.code in _FAILS_EVERY_ROW and _is_grave(finding):
@@ -209,14 +206,14 @@ def _only_in(checked: CheckedConfig, other: CheckedConfig) -> list[Finding]:
 
 
 def _faults(finding: Finding) -> set[tuple[object, ...]]:
-    """Split a finding into one fault for each of its tables, since its cause names only the first few."""
+    """Split a finding into one entry per table, because its `cause` lists only the first few tables."""
     tables = finding.evidence.get("tables")
     subjects = tables if tables and isinstance(tables, list) else [finding.cause]
     return {(finding.code, finding.severity, finding.kind, subject) for subject in subjects}
 
 
 def _is_grave(finding: Finding) -> bool:
-    """Return whether a finding stops the connector or loses events, be it only after another fault."""
+    """Return whether a finding can stop the connector or lose events, even if that takes a second failure."""
     can_lose = finding.kind is FindingKind.LOSES_EVENTS and finding.code not in _OF_TUNING
     can_stop = finding.kind is FindingKind.STOPS and finding.code in _FAILS_EVERY_ROW
     return can_lose or can_stop or finding.severity is Severity.CRITICAL
@@ -265,7 +262,7 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
 
 
 def await_worker(client: ConnectClient, name: str, seconds: float, on_progress: OnProgress) -> None:
-    """Wait until a worker that may still be starting answers about a connector. Raises Unreachable."""
+    """Wait until a worker, which may still be starting, responds to requests. Raises Unreachable."""
     problem = None
     for _ in backoff.pace_attempts(seconds, POLL_SECONDS):
         try:
@@ -344,7 +341,7 @@ def explain(status: ConnectorStatus) -> str:
 def read_expected_config(shard: Definition, client: ConnectClient) -> dict[str, str] | None:
     """Return the live connector's configuration, or None if there is no such connector.
 
-    An external connector cannot be asked, and is taken to have the configuration of the definition.
+    An external connector cannot be queried, so it is assumed to match the definition.
     """
     if not shard.connect.has_api:
         return render_for_oldest(shard)

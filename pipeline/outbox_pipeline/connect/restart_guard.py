@@ -65,9 +65,9 @@ def read_open_transactions(
 ) -> tuple[OpenTransaction, ...]:
     """Find the open or prepared transactions that have written to a published table, oldest first.
 
-    Without a `publication`, every table counts.
-    Reads pg_locks and pg_stat_activity in one statement and locks no table. A role without pg_read_all_stats
-    sees these transactions too, but not their application and age.
+    If `publication` is None, all tables are considered. Reads pg_locks and pg_stat_activity in one statement,
+    and locks no table. A role without pg_read_all_stats sees these transactions too, but not their
+    application and age.
     """
     return tuple(
         catalog.read_publication_rows(
@@ -128,13 +128,13 @@ def protect_offset(
 ) -> None:
     """Raise Refused if the connector could skip rows when it restarts from its stored offset.
 
-    If the worker cannot show the offset, any open transaction that has written to a published table is a
-    reason to refuse, and so is `provide.transaction.metadata`.
+    If the worker cannot report the offset, the restart is rejected if an open transaction has written to a
+    published table, or if `provide.transaction.metadata` is set.
     """
     try:
         offset = client.offsets(name)
     except (NotOffered, Failed):
-        # A wrong login for Kafka can fail this request, and must not prevent the update that corrects it.
+        # Wrong Kafka credentials can make this request fail. That must not block the update that fixes them.
         _protect_unknown_offset(client.config(name) or {}, f"{action} of connector {name}", database)
         return
 
@@ -142,7 +142,7 @@ def protect_offset(
     if offset is None or offset.message_type not in risky_types(debezium):
         return
 
-    # PostgreSQL is asked only if the offset alone is no reason to wait.
+    # Query PostgreSQL only if the offset alone does not already make the restart unsafe.
     reason = reason_to_wait(offset, debezium, ())
     if not reason:
         config = client.config(name) or {}

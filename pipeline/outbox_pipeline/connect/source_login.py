@@ -1,6 +1,6 @@
-"""Choose the login for the database that a connector reads, for every command.
+"""Choose the credentials with which commands connect to a connector's database.
 
-`logins` says which logins may be tried, and with which TLS settings. `choose` tries them.
+The module `logins` lists the candidates and their TLS settings. `choose` tries them in order.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from outbox_pipeline.servers.postgres.logins import Login, LoginSource
 
 @dataclass(frozen=True, slots=True)
 class ChosenLogin:
-    """The login that leads to a connector's server, if any, and those that were tried in vain."""
+    """The login that reaches a connector's server, if any, and the logins that failed."""
 
     login: Login | None = None
     failures: tuple[tuple[Login, OutboxError], ...] = ()
@@ -41,20 +41,21 @@ class ChosenLogin:
 
     @property
     def problem(self) -> OutboxError | None:
-        """Why the most likely login has failed. None if a login was found, or there was none to try."""
+        """The error of the most likely login, or None if a login succeeded or there were no candidates."""
         return self.failures[0][1] if self.failures and not self.login else None
 
 
 def choose(
     candidates: Sequence[Login], config: Mapping[str, str], verify: Callable[[Connection], None]
 ) -> ChosenLogin:
-    """Try the logins in order, and return the first that leads to the server of the connector with `config`.
+    """Try the logins in order, and return the first that reaches the server of the connector with `config`.
 
-    `verify` raises UnknownServer for a session on another server. It is not asked about a login that the
-    operator gave for this very server.
+    `verify` must raise UnknownServer if a session is on a different server. It is not called for a login that
+    the operator configured for this particular server.
 
-    A server that fails a TLS check may be an impostor, so no fallback follows. A connector's own settings
-    end only the attempts with its own credentials: its author must not be able to lock the operator out.
+    A server that fails a TLS check may be an impostor, so no further logins are tried. If the failed login
+    was the connector's own, the operator's logins are still tried, so that a connector's author cannot lock
+    the operator out.
     """
     failures: list[tuple[Login, OutboxError]] = []
     for login in candidates:
@@ -93,7 +94,7 @@ def list_candidates(
     """
     connect_host = urlsplit(connect_url or "").hostname or ""
     candidates = logins.candidates(view, environ, connect_host, one_server=one_server, definition=definition)
-    if connect_url is None:  # checking a file alone must not contact a server that only the file names
+    if connect_url is None:  # when checking only a file, never contact a server that only the file specifies
         candidates = [login for login in candidates if not login.is_connectors_own]
     if as_admin and definition is not None:
         return _with_admin(candidates, view.config, definition)
@@ -103,7 +104,7 @@ def list_candidates(
 def _with_admin(
     candidates: Sequence[Login], config: Mapping[str, str], definition: Definition
 ) -> list[Login]:
-    """Put `postgres.admin` before the other logins, unless the operator gave one for that other server."""
+    """Put `postgres.admin` first, unless the connector reads another server that has a dedicated login."""
     admin, server = definition.postgres.admin, definition.postgres.login
     if server is not None:
         address = {"database.hostname": server.host, "database.port": str(server.port)}
@@ -137,7 +138,7 @@ def for_config(
 def is_shown_to_reach(
     login: Secret | None, config: Mapping[str, str], address: Mapping[str, str], client: ConnectClient | None
 ) -> bool:
-    """Return whether a session proves that `login` reaches the server of `config` at `address`'s host."""
+    """Connect with `login`, and return whether it reaches the server at the host and port in `address`."""
     if login is None:
         return False
 
@@ -150,7 +151,7 @@ def is_shown_to_reach(
 def _is_server_of(conn: Connection, config: Mapping[str, str], client: ConnectClient | None) -> bool:
     if source_server.has_address(conn, View(config), client.url if client else "http://localhost"):
         return True
-    # A name such as postgres:5432 means something only to the worker, so watch the worker log in.
+    # A name such as postgres:5432 may resolve only on the worker, so watch for the worker's login.
     return client is not None and identity.probe_config(conn, client, config) is LoginPlace.HERE
 
 

@@ -1,8 +1,9 @@
-"""Decide whether a session is on the server that somebody else's connector reads.
+"""Check that a session is connected to the same server as a connector that outboxctl did not create.
 
-A slot's name proves nothing: most are called `debezium`. The server is the connector's if it has the address
-that the connector names. Often that address means nothing on this machine, as `postgres:5432` in a container
-does. Then the slot must fit the connector's stored offset, and nothing may point to another server.
+The slot's name is no evidence, because most slots are called `debezium`. The server matches if it has the
+address in the connector's configuration. That address often does not resolve on this machine, for example
+`postgres:5432` in a container. In that case, the slot must be consistent with the connector's stored offset,
+and there must be no sign of a different server.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ _DEFAULTS: Final = {"database.port": "5432", "slot.name": "debezium"}
 
 
 class UnknownServer(Unreachable):
-    """A server has answered, but it is not known to be the one that the connector reads."""
+    """A server responded, but could not be verified as the one that the connector reads."""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """The IP addresses of a host, none if its name does not resolve here, and a port, None if unknown."""
+    """A host's IP addresses and a port. `ips` is empty if the name does not resolve on this machine."""
 
     ips: frozenset[str]
     port: int | None
@@ -52,8 +53,8 @@ class Address:
 def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> None:
     """Raise UnknownServer unless the session is on the server of the connector with `connect.config`.
 
-    A server that was recognized by its slot is remembered on this machine, since a slot that is gone or made
-    anew fits no offset. Writes nothing to any server. Raises psycopg errors.
+    A server that was recognized by its slot is cached in a local file, because the slot no longer matches the
+    offset once it is dropped or recreated. Writes nothing to any server. Raises psycopg errors.
     """
     view = View({**_DEFAULTS, **connect.config})
     ((own_ip, own_port, system_identifier, in_recovery),) = conn.execute(sql.get("read_server_address"))
@@ -83,7 +84,7 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
 
 
 def has_address(conn: Connection, view: View, connect_url: str) -> bool:
-    """Return whether the session's server has the address that a connector names. Raises psycopg errors."""
+    """Return whether the session's server has the connector's configured address. Raises psycopg errors."""
     ((own_ip, own_port, _, _),) = conn.execute(sql.get("read_server_address"))
     return _is_at(_resolve_named_address(view, connect_url), conn, own_ip, own_port)
 
@@ -95,14 +96,14 @@ def _is_at(named: Address, conn: Connection, own_ip: str | None, own_port: int) 
 
 
 def address_doubt(named: Address, own_port: int) -> str | None:
-    """Return why an address that is not the server's cannot be another name for it; None if it can."""
+    """Return why the connector's address cannot be an alias of this server, or None if it could be."""
     if named.port is not None and named.port != own_port:
         return "it listens on another port"
     return "that host has another address" if named.ips else None
 
 
 def rival_of(name: str, configs: Mapping[str, Mapping[str, str]]) -> str | None:
-    """Return another connector that reads a slot and a database of the same names on another server."""
+    """Return another connector that uses the same slot and database names on a different server, if any."""
     ours = {**_DEFAULTS, **configs.get(name, {})}
     for other, stored in configs.items():
         config = {**_DEFAULTS, **stored}
@@ -113,7 +114,7 @@ def rival_of(name: str, configs: Mapping[str, Mapping[str, str]]) -> str | None:
 
 
 def on_same_slot(name: str, configs: Mapping[str, Mapping[str, str]]) -> list[str]:
-    """Return the other connectors that name the same server, database and slot as connector `name`."""
+    """Return the other connectors that use the same server, database and slot as connector `name`."""
 
     def source(stored: Mapping[str, str]) -> tuple[bool, str | None, str]:
         config = {**_DEFAULTS, **stored}
@@ -125,10 +126,10 @@ def on_same_slot(name: str, configs: Mapping[str, Mapping[str, str]]) -> list[st
 
 
 def is_same_server(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
-    """Return whether two connectors name one server, as far as that can be told. May ask the name service.
+    """Return whether two connectors are known to use the same server. May perform DNS lookups.
 
-    A host can be written as a name or its address, and as a short or a qualified name. Unrelated names count
-    as two servers even at one address, because the proxy of a hosted service chooses the server by name.
+    A name matches its IP address, and a short name matches its qualified form. Unrelated names are treated as
+    different servers even if they share an address, because a hosted service's proxy routes by name.
     """
     (host, port), (other_host, other_port) = _host_and_port(first), _host_and_port(second)
     if port != other_port:
@@ -143,7 +144,7 @@ def is_same_server(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
 
 
 def _host_and_port(config: Mapping[str, str]) -> tuple[str, str]:
-    """Return a connector's host and port, each in one of its equivalent spellings."""
+    """Return a connector's host and port in normalized form."""
     host = config.get("database.hostname", "").strip()
     if not holds_reference(host):
         host = host.strip("[]").rstrip(".").lower()
@@ -161,7 +162,7 @@ def _is_ip_address(host: str) -> bool:
 
 
 def slot_doubt(positions: Positions) -> str | None:
-    """Return why the slot does not show that it is the connector's; None if it does."""
+    """Return why the slot cannot be confirmed as the connector's, or None if it is confirmed."""
     slot, offset = positions.slot, positions.offset
     if slot is None or positions.database not in (slot.database, ""):
         return (
@@ -180,7 +181,7 @@ def slot_doubt(positions: Positions) -> str | None:
 
 
 def _ask_connect_for_doubt(conn: Connection, connect: Connect, view: View) -> str | None:
-    """Return why the slot of `conn` may not be the connector's; None if Connect shows that it is."""
+    """Use Kafka Connect to confirm that the slot is the connector's. Return the reason if that fails."""
     with ConnectClient(
         connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
     ) as client:
@@ -195,7 +196,7 @@ def _ask_connect_for_doubt(conn: Connection, connect: Connect, view: View) -> st
 
 
 def _resolve_named_address(view: View, connect_url: str) -> Address:
-    """Resolve the connector's address. To a worker on another machine, `localhost` is that machine."""
+    """Resolve the connector's database address, interpreting `localhost` as the worker's machine."""
     ips = _resolve(view.get("database.hostname").strip("[]"))
     if _is_this_machine(ips):
         worker = _resolve(urlsplit(connect_url).hostname or "")
@@ -212,5 +213,5 @@ def _resolve(host: str) -> frozenset[str]:
     lookup = background_thread.start(lambda: socket.getaddrinfo(host, None) if host else [])
     try:
         return frozenset(str(answer[4][0]) for answer in lookup.result(time_limits.NAME_LOOKUP))
-    except (OSError, ValueError):  # also a time-out, and a name that is none
+    except (OSError, ValueError):  # includes timeouts and invalid names
         return frozenset()

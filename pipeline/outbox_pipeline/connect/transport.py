@@ -87,7 +87,7 @@ def read_limited_content(response: requests.Response) -> bytes | None:
 
 
 class ConnectIsDown(Unreachable):
-    """Kafka Connect has not answered, so it is not known which server and slot a connector reads."""
+    """Kafka Connect did not respond, so the connector's server and slot are unknown."""
 
     def __init__(self, cause: Unreachable) -> None:
         slots_hint = "With a PostgreSQL login (PGHOST and so on), --slot NAME shows a slot meanwhile"
@@ -101,7 +101,7 @@ class NotKafkaConnect(Unreachable):
 
 
 class NoSuchPath(NotKafkaConnect):
-    """The web server does not know the path: connect.url is wrong, or the worker is too old for it."""
+    """The web server returned 404 for the path. Either connect.url is wrong, or the worker is too old."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class HttpAnswer:
         return " ".join(self.lines)
 
     def without_values_of(self, config: Mapping[str, str]) -> HttpAnswer:
-        """Return the answer with only harmless values of a connector's configuration in its error text."""
+        """Return the response with the potentially secret values of `config` masked in its error message."""
         if not isinstance(self.body, Mapping) or not self.body.get("message"):
             return self
         return HttpAnswer(
@@ -136,7 +136,7 @@ class ReadOnlyConnect(Refused):
 
 
 class NotOffered(Refused):
-    """Whatever runs the connector has no endpoint for this request, so the answer is not known."""
+    """The service that runs the connector has no endpoint for this request."""
 
 
 class NoConnectApi(NotOffered):
@@ -201,9 +201,9 @@ class Transport:
         self._session.close()
 
     def pace_attempts(self, seconds: float, longest_pause: float = LONGEST_DELAY_SECONDS) -> Iterator[None]:
-        """Yield for each attempt within `seconds`. The pauses begin at 0.1 s and double each time.
+        """Yield once per attempt for up to `seconds`. The pauses start at 0.1 s and double each time.
 
-        There is at least one attempt. Running out of time raises nothing: the loop just ends.
+        There is always at least one attempt. The loop ends without an error when the time is up.
         """
         pauses = (backoff.delay(n, FIRST_DELAY_SECONDS, longest_pause) for n in itertools.count(1))
         return backoff.pace_attempts(seconds, pauses, clock=self._clock, sleep=self._sleep)
@@ -222,7 +222,7 @@ class Transport:
 
         Retries with backoff while the workers are rebalancing (409), starting (503) or unable to reach their
         leader (500). The constructor's `patience` is the time limit for these retries, in seconds.
-        `config` is the connector's configuration in `body`, whose secrets an error must not repeat.
+        If `body` contains a connector's configuration, pass it as `config` to mask its secrets in errors.
 
         Raises Unreachable if there is no response or the retries run out, and NotKafkaConnect if another
         service responds. Raises LoginFailed, AccessDenied or ReadOnlyConnect if Connect denies access,
@@ -239,7 +239,7 @@ class Transport:
     def _send_once(
         self, method: str, path: str, body: object, params: Mapping[str, str] | None, timeout: float
     ) -> HttpAnswer:
-        """Send a request without retrying it. Raises Unreachable if no answer comes; see also `_read`."""
+        """Send a request without retrying. Raises Unreachable if there is no response; see also `_read`."""
         try:
             response = self._session.request(
                 method,
@@ -271,7 +271,7 @@ class Transport:
         return self._read(method, path, response, content)
 
     def _read(self, method: str, path: str, response: requests.Response, content: bytes | None) -> HttpAnswer:
-        """Parse an answer. A denial, a redirect or a foreign body raises; other statuses are returned."""
+        """Parse a response. Raises an error for denied access, a redirect, or a non-Connect body."""
         if self._by_operator and method != "GET" and response.status_code in (401, 403, 405):
             raise ReadOnlyConnect(
                 f"is read-only ({response.status_code}), and a Kubernetes operator manages the connector",
