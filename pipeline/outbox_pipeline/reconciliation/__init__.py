@@ -1,10 +1,10 @@
-"""Decide for every outbox row whether its record is on Kafka (docs/explanation/reconciliation.md).
+"""Check that every outbox row has a record in Kafka (docs/explanation/reconciliation.md).
 
-`Reconciler` does so incrementally, with a stored checkpoint. `compare` does so once, for a range of rows.
+`Reconciler` checks incrementally, using a stored checkpoint. `compare` checks a range of rows once.
 
-The checkpoint only raises alarms; `audit`, `recover` and `prune` act on `compare`. `expiry` decides which
-missing records Kafka's retention explains, `doubt` when the comparison must start over, and `resume_point`
-when a recovery may start from the checkpoint.
+The checkpoint is used only for alerts. `audit`, `recover` and `prune` act on the result of `compare`.
+`expiry` decides whether Kafka's retention explains a missing record, `doubt` decides when the comparison must
+start over, and `resume_point` decides when a recovery may start from the checkpoint.
 """
 
 from outbox_pipeline.reconciliation.comparison import Comparison, compare

@@ -1,8 +1,8 @@
-"""The state of the reconciliation, and every decision about it. No I/O.
+"""The state of the reconciliation, and the logic that updates it. No I/O.
 
-Rows enter as in flight, in the order of their positions, and leave when their record is read or when they are
-given an outcome. A row's *position* is the value that the outbox's sequence gave it. A `Mark` ties the three
-logs together: that sequence, the WAL and the topics.
+Rows are added in position order, and stay "in flight" until their record is read or they are given another
+outcome. A row's *position* is the value that it got from the outbox's sequence. A `Mark` relates a value of
+that sequence to positions in the WAL and in the topics.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ _PREPARED_BEFORE_RESTART: Final = "-1/"  # how pg_locks names a prepared transac
 
 @dataclass(slots=True)
 class Mark:
-    """Readings of the servers, taken in the order of the fields.
+    """A set of positions read from PostgreSQL and Kafka, in the order of the fields.
 
-    The mark is *settled* once its `writers` have ended (see `relay.scan_start`). From then on every row up to
-    `position` is visible or never will be, and so is the row of every record before `ends`.
+    The mark is *settled* once its `writers` have finished (see `relay.scan_start`). After that, no new row
+    can become visible at or below `position`, or for a record before `ends`.
     """
 
     at: float  # epoch seconds on the database server's clock
-    # The LSN that each shard's slot has confirmed; MAX_BIGINT if it will send nothing more, as when it is
-    # lost or gone. Empty: slots do not count.
+    # The LSN that each shard's slot has confirmed, or MAX_BIGINT if the slot will send nothing more, for
+    # example because it is lost or dropped. Empty if the slots must be ignored.
     confirmed: list[int]
     ends: dict[str, list[int]]  # the end offset of each partition of each topic
     position: int  # the last value of the sequence
@@ -63,7 +63,7 @@ class TopicProgress:
 
 @dataclass(slots=True)
 class OutcomeGroup:
-    """Rows with the same outcome, topic and reason. `unlisted` counts more events, which have no row."""
+    """Rows with the same outcome, topic and reason. `unlisted` counts further events that have no row."""
 
     outcome: Outcome
     topic: str
@@ -76,14 +76,14 @@ class OutcomeGroup:
 
     @property
     def survives_start_over(self) -> bool:
-        """Whether the group is remembered when the checkpoint compares again from the start."""
+        """Whether the group is kept when the comparison restarts from the beginning."""
         if self.outcome in (Outcome.MISSING, Outcome.WRITTEN_OFF):
             return True
         return self.reason in (*ONCE_DELIVERED, ReasonCode.ROW_DELETED)
 
     @property
     def judged_at(self) -> float:
-        """A time after each of the rows was written."""
+        """A time by which all rows in the group had been written."""
         return max(self.since, self.extended_at)
 
     def counted(self) -> OutcomeCount:
@@ -98,7 +98,7 @@ class OutcomeGroup:
 
 @dataclass(frozen=True, slots=True)
 class RowDigest:
-    """Identifies a row. While it is at its position, the rows have not been numbered anew."""
+    """A row's position and fingerprint, used to detect that positions have been reused."""
 
     position: int
     fingerprint: str
@@ -106,21 +106,22 @@ class RowDigest:
 
 @dataclass(frozen=True, slots=True)
 class LateTrigger:
-    """A trigger that was created or enabled after its table, as first seen. See the module `kept_rows`."""
+    """A delete trigger that was created or enabled later than its table. See the module `kept_rows`."""
 
     version: str
     table_version: str
     position: int  # no event from before the trigger has a higher position
-    lsn: int  # or a later commit
+    lsn: int  # no event from before the trigger has a later commit
     passed_at: float | None = None  # when the publisher was seen to have passed those events
 
 
 @dataclass(slots=True)
 class Checkpoint:
-    """Every row up to `position` counts as delivered, except those in `in_flight` and in `groups`.
+    """The progress of the reconciliation.
 
-    That includes dead letters, and rows that the relay or the application has rightly deleted, although
-    their records were not read.
+    Every row up to `position` is treated as delivered, except those in `in_flight` and `groups`. This
+    includes dead letters, and rows that the relay or the application deleted legitimately, although their
+    records were not read.
     """
 
     position: int = 0
@@ -136,8 +137,8 @@ class Checkpoint:
     template: str = ""  # the `kafka.topic` of the definition
     renamed_after: int = 0  # rows up to this position may have been found under a former template
     late_trigger: LateTrigger | None = None
-    # The positions at which a row may still appear: those of dead letters and, if writers may take a position
-    # long before their INSERT, the recent ones without a row.
+    # The positions at which a row may still appear. These are the positions of dead letters and, if writers
+    # can reserve a position long before their INSERT, recent positions without a row.
     holes: PositionSet = field(default_factory=PositionSet)
     # For each row in flight that has filled a hole, its position and an LSN after its commit.
     late: list[list[int]] = field(default_factory=list)
@@ -145,22 +146,22 @@ class Checkpoint:
     numbering: list[int] = field(default_factory=list)  # the table's oid, its file, its sequence's file
     last_row: RowDigest | None = None
     surplus: int = 0  # rows inserted beyond what the sequence gave out
-    restarted_at: float = 0.0  # when the sequence was last seen to have given out its values again
+    restarted_at: float = 0.0  # when the sequence was last found to have reused values
     started_over: str = field(default="", compare=False)  # why; it is not stored
 
     # -- the servers
 
     def follow_server(self, server: str) -> None:
-        """Drop the marks of another server: their LSNs and transactions may be those of another history."""
+        """Drop all marks if the server has changed, because their LSNs and transactions may be invalid."""
         if server != self.server:
             self.server = server
             self.marks = []
 
     def follow_publisher(self, *, relayed: bool) -> None:
-        """Note who publishes. A relay that takes over publishes every row that is left in the outbox.
+        """Record the current publisher. When a relay takes over, it publishes every row left in the outbox.
 
-        What a comparison has found missing beyond `position` stays so until its record is read. Those rows
-        cannot be in flight yet, and would leave no trace if they were deleted.
+        Missing rows up to `position` then become in flight again. Missing rows beyond `position` stay missing
+        until their records are read, because they cannot be in flight yet and would be forgotten if deleted.
         """
         if relayed and not self.relayed:
             missing = self.positions(Outcome.MISSING).up_to(self.position)
@@ -171,7 +172,7 @@ class Checkpoint:
         self.relayed = relayed
 
     def follow_template(self, template: str) -> None:
-        """Note a change of `kafka.topic`. The former topics are still read, for the rows sent there."""
+        """Record a change of `kafka.topic`. The previous topics are still read, to find rows sent there."""
         if self.template not in ("", template):
             self.renamed_after = self.position
             for topic in self.topics.values():
@@ -210,9 +211,9 @@ class Checkpoint:
         self.started_over = why
 
     def note_deleted_topic(self, name: str, by_topic: Mapping[str, PositionSet], at: float) -> None:
-        """Call the rows of a deleted topic missing, and its events without a row unknown.
+        """Mark the delivered rows of a deleted topic as missing, and its events without a row as unknown.
 
-        `by_topic` has all rows up to the checkpoint's position.
+        `by_topic` must contain all rows up to the checkpoint's position.
         """
         before = self.topics[name]
         numbers = by_topic.get(name, PositionSet())
@@ -239,14 +240,14 @@ class Checkpoint:
             self.groups.append(OutcomeGroup(Outcome.UNKNOWN, name, reason, at, unlisted=without_row))
 
     def needs_step_before(self, compared: Checkpoint, found: PositionSet) -> bool:
-        """Return whether a comparison has seen records, or a deleted topic, that no step has seen yet."""
+        """Return whether a comparison found records or a deleted topic that no step has seen yet."""
         for name, topic in self.topics.items():
             if topic.id and compared.topics.get(name, topic).id != topic.id:
                 return True
         return bool(found & self.unresolved)
 
     def track_topic(self, name: str, topic_id: str, starts: Sequence[int]) -> None:
-        """Note a topic's id and where its partitions start. New ones are read from their beginning."""
+        """Record a topic's id and start offsets. New partitions are read from their beginning."""
         topic = self.topics[name]
         topic.id = topic_id
         topic.partitions += [PartitionProgress() for _ in starts[len(topic.partitions) :]]
@@ -304,7 +305,7 @@ class Checkpoint:
 
     @property
     def last_known(self) -> int:
-        """The highest position of which anything is known. `compare` may have judged beyond `position`."""
+        """The highest position in this checkpoint. `compare` may have set outcomes beyond `position`."""
         decided = (group.positions.last for group in self.groups if group.positions)
         return max([self.position, *decided, *(mark.position for mark in self.marks)])
 
@@ -325,13 +326,13 @@ class Checkpoint:
         self.position = position
 
     def note_holes(self, after: int, by_topic: Mapping[str, PositionSet]) -> None:
-        """Remember which of the recent positions above `after` were passed without a row."""
+        """Add the recent positions above `after` that have no row to `holes`."""
         oldest = self.position - HOLE_POSITIONS
         passed = PositionSet.of(range(max(after, oldest) + 1, self.position + 1))
         self.holes |= passed - PositionSet.union(by_topic.values())
 
     def keep_holes(self, dead: PositionSet, *, recent_too: bool) -> None:
-        """Make the positions of the `dead` letters the only holes, or keep the recent holes too."""
+        """Reset `holes` to the positions of the `dead` letters. With `recent_too`, recent holes are kept."""
         recent = self.holes.within(self.position - HOLE_POSITIONS + 1, self.position)
         self.holes = dead | recent if recent_too else dead
 
@@ -343,7 +344,7 @@ class Checkpoint:
         self.add_rows(by_topic, self.position)
 
     def delivered_among(self, numbers: PositionSet) -> PositionSet:
-        """Return those of these existing rows that are delivered."""
+        """Return the delivered rows among `numbers`, which must all exist."""
         return numbers.up_to(self.position) - self.in_flight - self.positions(*Outcome)
 
     @property
@@ -352,7 +353,7 @@ class Checkpoint:
         return self.in_flight | self.positions(*UNRESOLVED)
 
     def note_found(self, numbers: PositionSet) -> PositionSet:
-        """Note that the records of these rows were read, and return the rows for which that is news."""
+        """Mark these rows as delivered, and return the ones that were unresolved until now."""
         new = numbers & self.unresolved
         count = len(new.up_to(self.position))  # the others are found again once they are added
         self.delivered += count
@@ -360,7 +361,7 @@ class Checkpoint:
         return new
 
     def note_routed(self, name: str, at: float) -> None:
-        """Note that a row's record was found in its topic. Rows thought to be elsewhere are then missing."""
+        """Record that a topic does receive the rows' records. Rows assumed to be elsewhere become missing."""
         self.topics[name].routed = True
         for group in list(self.groups):
             if group.topic == name and group.reason is ReasonCode.OTHER_TOPIC:
@@ -379,9 +380,9 @@ class Checkpoint:
         return all(end <= partition.offset for end, partition in pairs)
 
     def due_among(self, numbers: PositionSet, name: str, shard: int, *, archived: bool) -> PositionSet:
-        """Return those of the rows whose records would have been read by now if they had been published.
+        """Return the rows among `numbers` whose records should have been read by now.
 
-        `archived` means that the relay had archived the rows before the target was taken.
+        `archived` means that the relay had moved the rows to its history before the target mark was taken.
         """
         target = self.target
         if target is None or not all(self.has_read(topic, target) for topic in (name, *self.former_topics)):
@@ -399,10 +400,10 @@ class Checkpoint:
     def note_not_found(
         self, name: str, due: PositionSet, expired: PositionSet, at: float, why_elsewhere: str | None = None
     ) -> None:
-        """Give an outcome to rows that are due and were not found: missing, unless there is an explanation.
+        """Mark overdue rows without a record as missing, or as unknown if there may be a harmless cause.
 
-        `expired` are those whose records may have expired unread. `why_elsewhere` is why records may be in
-        another topic.
+        `expired` holds the rows whose records may have expired before they were read. `why_elsewhere`
+        explains why records may be in another topic.
         """
         why_expired = ReasonCode.BEFORE_FIRST_LOOK if self.first_look else ReasonCode.EXPIRED_UNREAD
         self.set_outcome(Outcome.UNKNOWN, name, why_expired, expired, at)
@@ -420,7 +421,7 @@ class Checkpoint:
         at: float,
         detail: str = "",
     ) -> None:
-        """Give rows an outcome, in place of the one that they had."""
+        """Set the outcome of these rows, replacing their previous outcome."""
         if not numbers:
             return
 
@@ -434,14 +435,14 @@ class Checkpoint:
         self.groups.append(OutcomeGroup(outcome, topic, reason, at, numbers, detail=detail))
 
     def clear_outcome(self, numbers: PositionSet) -> None:
-        """Take rows out of `in_flight` and `groups`. Up to `position`, they then count as delivered."""
+        """Remove rows from `in_flight` and `groups`. Rows up to `position` are then treated as delivered."""
         self.in_flight -= numbers
         for group in self.groups:
             group.positions -= numbers
         self.groups = [group for group in self.groups if group.positions or group.unlisted]
 
     def losses(self, *outcomes: Outcome, up_to: int = MAX_BIGINT) -> list[OutcomeGroup]:
-        """Return copies of the groups with these outcomes, without the rows above a position."""
+        """Return copies of the groups with these outcomes, limited to positions up to `up_to`."""
         losses = []
         for group in self.groups:
             if group.outcome in outcomes:
@@ -451,14 +452,14 @@ class Checkpoint:
         return losses
 
     def scope_of(self, kind: LossKind, losses: Sequence[OutcomeGroup]) -> ScopePart:
-        """Return what names exactly these events in a write-off."""
+        """Return the value that identifies exactly these events in `write-off --scope`."""
         last = max((group.positions.last for group in losses if group.positions), default=0)
         rows = sorted((group.topic, group.reason, group.positions.digest()) for group in losses)
         unlisted = sorted((int(group.since), group.unlisted) for group in losses if group.unlisted)
         return ScopePart.of(kind, last, rows, unlisted, int(self.restarted_at))
 
     def write_off(self, losses: Sequence[OutcomeGroup], reason: str, at: float) -> None:
-        """Give up those events of `losses` that still have the same outcome, also those without a row."""
+        """Write off the events in `losses` whose outcome has not changed, including events without a row."""
         for loss in losses:
             positions = loss.positions & self.positions(loss.outcome)
 
@@ -478,11 +479,11 @@ class Checkpoint:
                 self.groups.append(replace(given_up, since=at, positions=positions, unlisted=unlisted))
 
     def apply_comparison(self, compared: Checkpoint, found: PositionSet, at: float) -> None:
-        """Take over the result of a comparison, which has looked on Kafka itself and `found` these rows."""
+        """Merge the result of a full comparison. `found` holds the rows whose records it saw in Kafka."""
         unresolved = self.unresolved
         disagrees = self._disagrees_with(compared, found)
 
-        # A row counts as delivered only once a step has read its record, or a truncation would go unnoticed.
+        # Only a step may mark a row as delivered. Otherwise a truncated partition would go unnoticed.
         to_read_again = found & unresolved
         self.clear_outcome(to_read_again)
         self.in_flight |= to_read_again.up_to(self.position)
@@ -503,7 +504,7 @@ class Checkpoint:
             self.start_over("the checkpoint did not match the records in Kafka")
 
     def _disagrees_with(self, compared: Checkpoint, found: PositionSet) -> bool:
-        """Return whether a row that counts as delivered has no record, or a step has overlooked a record."""
+        """Return whether the comparison contradicts this checkpoint about the existence of a record."""
         absent = compared.positions(Outcome.MISSING)
         absent |= compared.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_EARLY)
         if (absent - self.unresolved).up_to(self.position):

@@ -1,7 +1,8 @@
-"""Check on a compacted topic itself that publishing a missing row cannot overwrite a newer record.
+"""Read a compacted topic to check that republishing a missing row cannot overwrite a newer record.
 
-A comparison calls a row superseded if a later row of its key was delivered. That row may be gone: pruned,
-deleted by the application, or written with `keep=False`. Its record is then the only evidence.
+A comparison marks a row as superseded if a later row with the same key was delivered. However, the later row
+may have been pruned, deleted by the application, or written with `keep=False`. Its record in Kafka is then
+the only evidence.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ Ranks = Callable[[Sequence[bytes]], Mapping[int, Rank]]  # by the index of each 
 
 
 def find_compacted_topics(definition: Definition, names: Iterable[str]) -> list[str]:
-    """Return those of these topics that exist and are compacted.
+    """Return the topics in `names` that exist and are compacted.
 
-    Raises Unreachable, which is AccessDenied if the user may not read a topic's configuration.
+    Raises Unreachable, or its subclass AccessDenied if the user may not read a topic's configuration.
     """
     with kafka_lender(definition)() as kafka:
         described = kafka.describe(set(names))
@@ -40,12 +41,12 @@ def find_compacted_topics(definition: Definition, names: Iterable[str]) -> list[
 def find_possibly_superseded(
     conn: Connection, definition: Definition, rows: Sequence[OutboxRow]
 ) -> list[OutboxRow]:
-    """Return the rows whose key has a record in a compacted topic that is not known to be older.
+    """Return the rows that could overwrite a newer record with the same key in a compacted topic.
 
-    A record is older than a row if its own row has a lower rank: an earlier position, or else an earlier
-    time. An equal rank proves nothing, since the rows of one transaction usually share their time. A record
-    without a row is older if a later record of its partition is. Reads those topics once; raises Unreachable
-    and Failed.
+    A record is known to be older than a row only if the record's own row has a lower rank (see `Rows`). An
+    equal rank is not enough, because the rows of one transaction usually have the same time. A record without
+    a row is older if a later record in its partition is older. Reads each compacted topic once. Raises
+    Unreachable and Failed.
 
     A row of such a topic is also returned if it has no rank, or if a later row of its key precedes it in
     `rows`.
@@ -75,10 +76,10 @@ def find_possibly_superseded(
 def find_followed_by_others(
     conn: Connection, definition: Definition, rows: Sequence[OutboxRow]
 ) -> list[OutboxRow]:
-    """Return those rows of compacted topics whose key has a later row that is not among `rows`.
+    """Return the rows in compacted topics for which a later row with the same key exists outside `rows`.
 
-    The later row may be a tombstone that Kafka has removed together with the key. A row of equal rank counts
-    as later.
+    The later row may be a tombstone that Kafka has removed together with the key. A row of equal rank is
+    treated as later.
     """
     compacted = find_compacted_topics(definition, (row.topic for row in rows))
     keyed = [row for row in rows if row.topic in compacted]
@@ -97,12 +98,12 @@ def read_newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[
 
 
 def is_ordered_by_time(conn: Connection, definition: Definition) -> bool:
-    """Return whether the positions do not say which row is later, as after a restart of their sequence."""
+    """Return whether rows must be ordered by time instead of position, as after a sequence restart."""
     return _read_rows(conn, definition).state.sequence is None
 
 
 def _read_rows(conn: Connection, definition: Definition) -> Rows:
-    """Scan the outbox and its history, and return their rows, ranked by time if positions tell no order."""
+    """Scan the outbox and its history, and return their rows, ranked by time if positions are unreliable."""
     shape = outbox_shape.read(conn, definition.outbox)
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
 
@@ -114,7 +115,7 @@ def _read_rows(conn: Connection, definition: Definition) -> Rows:
 
 
 def _read_ranks(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRow, Rank | None]]:
-    """Return each row with its rank, which is None if the row is gone or nothing tells its order."""
+    """Return each row with its rank. The rank is None if the row is gone or its order is unknown."""
     ranks = session.read_ranks([str(row.id).encode() for row in rows])
     return [(row, ranks.get(index)) for index, row in enumerate(rows)]
 
@@ -122,9 +123,9 @@ def _read_ranks(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRo
 def _read_newest_ranks(
     kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], ranks: Ranks
 ) -> dict[bytes, Rank]:
-    """Return for each key with a record the highest rank that the row of its last record can have had.
+    """Return, for each key that has a record, an upper bound for the rank of its last record.
 
-    That rank is infinite if neither this record nor a later one of its partition has a row.
+    The bound is infinite if neither that record nor a later one in its partition has a row.
     """
     state = kafka.describe([name])[name]
     spans = enumerate(map(range, state.starts, state.ends))
@@ -150,7 +151,7 @@ def _update_newest(
     newest: dict[bytes, Rank],
     rowless: set[bytes],
 ) -> None:
-    """Update `newest` by the next records of a partition.
+    """Update `newest` with the next batch of records from a partition.
 
     `rowless` holds the keys whose last record has no row. They get the rank of the next record that has one.
     """

@@ -1,7 +1,7 @@
-"""Compare a range of rows with Kafka all at once: the same rounds as a step, on one snapshot.
+"""Compare a range of rows with Kafka in one pass, using a single database snapshot.
 
-It looks on Kafka itself. The stored checkpoint helps to judge the rows that are not found there, but makes a
-row count as delivered only if its record must be gone by now.
+The comparison runs the same rounds as `Reconciler.step`, but reads the records again. The stored checkpoint
+helps to classify rows without a record. It can mark a row as delivered only if its record must have expired.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ from outbox_pipeline.servers.postgres import shard_layout, snapshots
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape, beside_parameters
 from outbox_pipeline.servers.state.relay_names import relay_names
 
-# Records are looked for from this long before the oldest row, and before that only if some are not found.
+# The search starts this long before the oldest row. Earlier records are read only if some are not found.
 MARGIN_SECONDS: Final = 600.0
-REREADS: Final = 10  # rounds that do not count as waiting, because retention has cut the reading short
+REREADS: Final = 10  # no further round after this many, if retention keeps interrupting the reads
 
 
 @dataclass(slots=True)
@@ -82,17 +82,17 @@ class Comparison:
         return self._rows.read_batches(self.numbers(*outcomes))
 
     def read_unarchived(self) -> PositionSet:
-        """Return the rows in flight that were in the outbox table at the snapshot, and not in the history."""
+        """Return the in-flight rows that were in the outbox, not the history, at the snapshot."""
         return self._rows.read_in_outbox(self.checkpoint.in_flight)
 
     def session(self, conn: Connection | None = None) -> Rows:
-        """Return the compared rows. Another session, `conn`, sees those of them that are still the same."""
+        """Return the compared rows. With `conn`, return those that are still unchanged in that session."""
         return self._rows if conn is None else self._rows.read_unchanged_in(conn)
 
     def write_off(self, conn: Connection, numbers: PositionSet, reason: str) -> None:
-        """Give up these rows, in one INSERT into the write-off table on the session `conn`.
+        """Write off these rows, with one INSERT into the write-off table on the session `conn`.
 
-        A row that has changed since the snapshot is not stored.
+        Rows that have changed since the snapshot are skipped.
         """
         self.session(conn).write_off(numbers, reason)
         self._rows.refresh()  # raises TableRewritten if a rewrite has hidden the rows from the INSERT
@@ -106,9 +106,9 @@ class Comparison:
         self.status = _read_status(self.checkpoint, self._rows, self.status.kept_since)
 
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
-        """Bring the stored checkpoint into line with this result. Returns whether that is possible.
+        """Update the stored checkpoint with this result. Return False if that is not possible.
 
-        This commits on the session of `reconciler`, which may first take a step and so read Kafka.
+        This commits on the session of `reconciler`, which may first run a step and so read Kafka.
         """
         if self._rows.state.sequence is None:  # the checkpoint knows rows only by their positions
             return False
@@ -145,21 +145,22 @@ def compare(
 ) -> Iterator[Comparison]:
     """Compare the rows of the outbox and its history with their topics. Stores nothing.
 
-    The rows are those that occurred from `since` on, are among the `old` ones, lie above the position
-    `after`, and belong to one `shard`. They are read from one snapshot, held until the block ends.
-    The tables are locked only during each query. If one is rewritten in between, the next query raises
-    TableRewritten, also inside the block: see `snapshots.repeated_after_rewrite`.
+    The rows can be filtered by time (`since`), age and table (`old`), position (`after`) and `shard`. They
+    are read from one snapshot, which is held until the block ends. The tables are locked only during each
+    query. If a table is rewritten between queries, the next query raises TableRewritten, even inside the
+    block. See `snapshots.repeated_after_rewrite`.
 
-    With `resume_at`, the rows that its checkpoint has decided are left out, and so are the records that it
-    has read. `on_progress` is told how far a long reading has come, and what a long wait is for.
+    With `resume_at`, the rows and records that its checkpoint has already processed are skipped.
+    `on_progress` receives progress messages during long reads and waits.
 
-    It waits up to `wait` seconds for rows in flight. `final` says that the publisher is stopped, so that no
-    row is in flight. With `on_records` the whole topics are read, also `other_topics`, and it gets the
-    records with an id, and their `messages` if that is set.
+    Waits up to `wait` seconds for rows in flight. Pass `final` if the publisher is stopped, so that no row is
+    in flight. With `on_records`, the topics and `other_topics` are read in full, and the callback receives
+    every record that has an id. With `messages`, it also receives the Kafka messages.
 
-    While it waits for a slot, it calls `send_heartbeat` once a second. A caller that holds the pipeline's
-    lock passes its backend's pid as `lock_holder`. While any other session holds that lock, the slots prove
-    nothing, because a command may have moved them past rows that it has yet to publish. Raises OutboxError.
+    While waiting for a slot, calls `send_heartbeat` once a second. A caller that holds the pipeline's lock
+    must pass its backend's pid as `lock_holder`. While any other session holds that lock, slot positions are
+    ignored, because a command may have advanced a slot past rows that it has not published yet. Raises
+    OutboxError.
     """
     whole = definition.whole
     stored = resume_at.checkpoint if resume_at else _load_checkpoint(whole)
@@ -196,7 +197,7 @@ def compare(
 
 
 def _load_checkpoint(definition: Definition) -> Checkpoint | None:
-    """Return the stored checkpoint, or None if it says nothing about the present rows."""
+    """Return the stored checkpoint, or None if it does not apply to the current rows."""
     with Reconciler(definition, store=False) as reconciler:
         stored = reconciler.load_checkpoint()
         if stored and stored.former_topics:  # only a step finds the last rows that were sent there
@@ -213,7 +214,7 @@ def _begin_run(
     old: OldRows | None,
     on_progress: OnProgress | None,
 ) -> ComparisonRun:
-    """Read which rows take part. If only `old` ones are judged, others are left out where that is safe."""
+    """Select the rows to compare. With `old`, newer rows are left out if that cannot change the result."""
     if old and rows.state.ids_indexed and rows.detect_renumbering(share_positions=False) is rows:
         run = ComparisonRun(definition, rows.only(old), routing, stored, on_progress)
         if not run.depends_on_others(rows, old):
@@ -236,7 +237,7 @@ def _take_snapshot(
     shape: OutboxShape,
     condition: sql.Composable,
 ) -> Rows:
-    """Return the present rows, which `conn` reads from a snapshot that lasts as long as `keeper`."""
+    """Return the current rows, which `conn` reads from a snapshot that stays open on `keeper`."""
     names = relay_names(definition)
     history = [names.history] if "history" in read_state(conn, definition, shape).present else []
     tables = [names.qualified(table).as_string(conn) for table in (names.outbox, *history)]
@@ -263,7 +264,7 @@ def _condition(
 
 
 class ComparisonRun:
-    """One comparison. All of `rows` take part, since a record may be that of another one with the same id."""
+    """One comparison. All `rows` are matched, because a record may belong to another row with the same id."""
 
     def __init__(
         self,
@@ -299,14 +300,14 @@ class ComparisonRun:
         self._resumed = False
         self._matched = 0
         self._delivered_earlier = PositionSet()
-        self._before: float | None = None  # the epoch time that the wanted rows precede
+        self._before: float | None = None  # the wanted rows are older than this epoch time
         self._prunes_expired = False  # whether every wanted row may be deleted if it was delivered earlier
 
     def depends_on_others(self, every: Rows, old: OldRows) -> bool:
-        """Read whether the outcome of these rows can depend on the others among `every` row.
+        """Return whether the outcome of the selected rows can depend on other rows in `every`.
 
-        Another row may supersede one in a compacted topic, or own the record with its id. If the stored
-        checkpoint can permit a delete, it also matters whether another row has the same position.
+        Another row may supersede a selected row in a compacted topic, or have the same id. If the stored
+        checkpoint may be used to allow a delete, another row with the same position also matters.
         """
         if self.shares_positions:
             return True
@@ -326,7 +327,7 @@ class ComparisonRun:
         return every.repeats_an_id_of(self._rows)
 
     def select_old(self, old: OldRows) -> None:
-        """Judge only the `old` rows."""
+        """Limit the result to the `old` rows."""
         considered = self._all - old.ignored if self._rows.state.sequence else self._all
         only = None if considered == self._all else considered
         groups = list(self._rows.only(old).read_groups(-MAX_BIGINT, MAX_BIGINT, only=only))
@@ -337,7 +338,7 @@ class ComparisonRun:
         self._prunes_expired = self._definition.outbox.prune_expired or not old.outbox_tables
 
     def observe(self, on_records: OnRecords, other_topics: Iterable[str], *, messages: bool) -> None:
-        """Read the whole of the rows' topics and of `other_topics`, and pass on their records."""
+        """Read the rows' topics and `other_topics` in full, and pass their records to `on_records`."""
 
         def count_and_pass(batch: RecordIds, with_row: list[int]) -> None:
             self._matched += len(with_row)
@@ -349,7 +350,7 @@ class ComparisonRun:
             self._checkpoint.topics.setdefault(name, TopicProgress())
 
     def resume_reading(self, kafka: Topics) -> None:
-        """Read the topics from about the offsets of the stored checkpoint, which must have found no row."""
+        """Start reading near the stored checkpoint's offsets. It must not have found any of the rows."""
         topics = self._checkpoint.topics
         for name, topic in deepcopy(self._stored.topics).items():
             if name in self._by_topic:
@@ -369,10 +370,10 @@ class ComparisonRun:
         *,
         final: bool,
     ) -> Comparison:
-        """Take rounds until no row is in flight, or `wait` seconds after the first.
+        """Run rounds until no row is in flight, or until `wait` seconds after the first round.
 
-        Rows that the stored checkpoint calls missing are not waited for. `final` says that the publisher is
-        stopped, so the slots count as having passed every row.
+        Rows that are missing according to the stored checkpoint are not waited for. `final` means that the
+        publisher is stopped, so the slots are treated as having passed every row.
         """
         rows, checkpoint = self._rows, self._checkpoint
         sequence = rows.state.sequence
@@ -429,7 +430,7 @@ class ComparisonRun:
             self._on_progress(f"waiting for {awaited}: {waited:.0f} s of at most {limit:.0f}")
 
     def _judge_passed(self, round_: Round, mark: Mark) -> None:
-        """Judge the rows that the stored checkpoint has decided, even if the slot is behind them now."""
+        """Classify the rows that the stored checkpoint has decided, even if the slot is now behind them."""
         checkpoint, state = self._checkpoint, self._rows.state
         if not state.always:  # a writer may just have filled such a position
             return
@@ -446,7 +447,7 @@ class ComparisonRun:
         self._take_round(round_, mark, first=False)
 
     def _take_round(self, round_: Round, mark: Mark, *, first: bool) -> None:
-        """Read and judge up to `mark`. Raises Failed if a partition was truncated during the comparison."""
+        """Read and classify up to `mark`. Raises Failed if a partition was truncated in the meantime."""
         checkpoint = self._checkpoint
         if first and not (self._on_records or self._resumed):
             self._read_recent_first(round_, mark)
@@ -464,7 +465,7 @@ class ComparisonRun:
                 self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)
 
     def _still_needed(self, mark: Mark) -> Mark:
-        """Return `mark`; if only old rows are judged, without the topics in which all of them were found."""
+        """Return `mark`. If only old rows are compared, omit the topics in which all of them were found."""
         if self._before is None:
             return mark
         unfound = (self._checkpoint.unresolved & self._wanted) - self._delivered_earlier
@@ -472,7 +473,7 @@ class ComparisonRun:
         return replace(mark, ends={name: ends for name, ends in mark.ends.items() if name in needed})
 
     def _read_recent_first(self, round_: Round, mark: Mark) -> None:
-        """Read from the time of the oldest row on, and then the skipped records if rows are still unfound."""
+        """Read from the time of the oldest row first, and read earlier records only if necessary."""
         if self._earliest is None or not MARGIN_SECONDS < self._earliest < mark.at:
             return
 
@@ -504,7 +505,7 @@ class ComparisonRun:
         self._read_skipped(round_, self._still_needed(replace(mark, ends=skipped_to)), first_reading)
 
     def _stop_looking_for_expired(self, round_: Round) -> None:
-        """Leave out the rows whose records were found and have expired. They may be deleted in any case."""
+        """Stop searching for delivered rows whose records have expired. They can be pruned anyway."""
         for name, numbers in self._by_topic.items():
             self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)
         round_.wanted = self._wanted - self._delivered_earlier
@@ -514,7 +515,7 @@ class ComparisonRun:
     ) -> None:
         """If rows are still unfound, read each partition from its start to where the first reading began.
 
-        `skipped.ends` has those offsets. `first_reading` says how far that reading came.
+        `skipped.ends` holds those offsets. `first_reading` holds the progress of the first reading.
         """
         topics = self._checkpoint.topics
         first_reading = {key: first for key, first in first_reading.items() if key[0] in skipped.ends}
@@ -524,14 +525,14 @@ class ComparisonRun:
                     topics[name].partitions[index] = expiry.PartitionProgress(first.start)
         round_.read(skipped)
 
-        # Where the two readings join without a gap, go on from the end of the first.
+        # Where the two readings join without a gap, continue from the end of the first.
         for (name, index), first in first_reading.items():
             second = topics[name].partitions[index]
             if second.offset >= skipped.ends[name][index] and not first.expired_position:
                 second.offset = max(second.offset, first.offset)
 
     def _retention_overtook(self, kafka: Topics, mark: Mark) -> bool:
-        """Return whether retention has removed records while they were about to be read."""
+        """Return whether retention has removed records before they could be read."""
         topics = self._checkpoint.topics
         needed = self._still_needed(mark).ends
         unfinished = [name for name in needed if not self._checkpoint.has_read(name, mark)]
@@ -545,7 +546,7 @@ class ComparisonRun:
         return False
 
     def _find_delivered_before(self, round_: Round, name: str, numbers: PositionSet) -> PositionSet:
-        """Return the rows that the stored checkpoint has found, and whose records must be gone by now."""
+        """Return the rows that the stored checkpoint found earlier, and whose records must have expired."""
         checkpoint, stored = self._checkpoint, self._stored
         topic = checkpoint.topics[name]
         if stored.topics.get(name, TopicProgress()).id != topic.id:
@@ -568,10 +569,10 @@ class ComparisonRun:
         return gone
 
     def _missed_before(self, name: str) -> PositionSet:
-        """Return the rows of a topic that are missing, though this comparison alone cannot tell.
+        """Return the rows of a topic that only the stored checkpoint can identify as missing.
 
-        Either the stored checkpoint calls them missing, or they seem expired although it has read all the
-        records that are gone by now without finding theirs.
+        These are the rows that it lists as missing, and rows that appear to have expired although it read all
+        of the expired records without finding theirs.
         """
         checkpoint, stored = self._checkpoint, self._stored
         numbers = self._by_topic[name]
@@ -591,13 +592,13 @@ class ComparisonRun:
     def _find_removed_after_delivery(self, name: str) -> PositionSet:
         """Return the rows that the stored checkpoint has found, and whose records Kafka has removed early.
 
-        Their partition must show that: it is empty, or its oldest record is younger than they are.
+        The partition must confirm this: either it is empty, or its oldest record is newer than the row.
         """
         checkpoint, stored = self._checkpoint, self._stored
         topic, earlier = checkpoint.topics[name], stored.topics.get(name, TopicProgress())
         pairs = zip(earlier.partitions, topic.partitions, strict=False)
         if earlier.id != topic.id or any(now.offset < then.offset for then, now in pairs):
-            return PositionSet()  # it was deleted or truncated, which no retention does
+            return PositionSet()  # the topic was deleted or truncated, which retention never does
 
         numbers = self._by_topic[name]
         found_before = stored.delivered_among(numbers)
@@ -618,9 +619,9 @@ class ComparisonRun:
         return known | stored.delivered_among(unfound.up_to(stored.renamed_after))
 
     def _find_once_delivered(self) -> list[tuple[str, ReasonCode, PositionSet]]:
-        """Return, by topic and reason, the rows that are not missing if the stored checkpoint is right.
+        """Return, by topic and reason, the rows that were delivered according to the stored checkpoint only.
 
-        It is not believed, so they are unknown. They include the rows that were not asked for.
+        The checkpoint may be wrong, so these rows become unknown. Rows outside the selection are included.
         """
         groups = []
         for name in self._by_topic:
@@ -631,7 +632,7 @@ class ComparisonRun:
         return groups
 
     def _conclude(self) -> Comparison:
-        """Combine the rounds' outcomes with what the stored checkpoint knows, for the wanted rows."""
+        """Combine the outcomes of the rounds with the stored checkpoint, and return the final result."""
         checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
         once_delivered = self._find_once_delivered()

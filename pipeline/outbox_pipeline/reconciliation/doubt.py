@@ -1,7 +1,7 @@
-"""The signs that the checkpoint is no longer true. The one reaction is to compare again from the start.
+"""Detect that the checkpoint has become invalid, in which case the comparison restarts from the beginning.
 
-The checkpoint knows rows by their positions, and records by their offsets. `setval`, a restore or a writer
-can give a position to another row, and a broker that has lost the end of its log gives out offsets again.
+The checkpoint identifies rows by position and records by offset. Both can be reused: `setval`, a restore or a
+writer can give a position to another row, and a broker that has lost the end of its log reuses offsets.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 
 def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
-    """Start over if rows may have taken positions that were compared already."""
+    """Restart the comparison if new rows may have reused positions that were already compared."""
     state = rows.state
     surplus = state.inserted - (state.last or 0)  # PostgreSQL's count of inserts, less the sequence's value
     if sign := _find_sign_of_reused_positions(checkpoint, rows):
@@ -34,7 +34,7 @@ def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
 
 
 def _read_older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSet:
-    """Return those of these positions whose row occurred, or was relayed, before an epoch time."""
+    """Return the positions whose row occurred, or was relayed, before the epoch time `before`."""
     groups = rows.read_groups(positions.first, positions.last, only=positions, before=before)
     return PositionSet.union(group.numbers for group in groups)
 
@@ -70,7 +70,7 @@ def _has_new_files(before: Sequence[int], now: Sequence[int]) -> bool:
 
 
 def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) -> Partition | None:
-    """Return a partition of the topic that ends earlier than it did. Pure."""
+    """Return a partition of the topic whose end offset has moved backwards, or None. Pure."""
     for mark in checkpoint.marks:
         for index, (before, now) in enumerate(zip(mark.ends.get(name, ()), ends, strict=False)):
             if now < before:
@@ -85,9 +85,9 @@ def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) 
 def find_rewritten_partition(
     checkpoint: Checkpoint, kafka: Topics, form: RecordForm, partitions: Collection[Partition]
 ) -> Partition | None:
-    """Return one of `partitions` that no longer has the last record that was read from it.
+    """Return a partition in which the last record that was read has since changed or vanished, or None.
 
-    It fetches these records from Kafka, without a deadline.
+    Fetches these records from Kafka again, without a deadline.
     """
     expected = {}
     for name, index in partitions:

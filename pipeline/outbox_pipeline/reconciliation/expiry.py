@@ -1,4 +1,4 @@
-"""What is known of one partition, and whether retention can have removed the record of a row. No I/O."""
+"""Track how far each partition was read, and decide whether a row's record may have expired. No I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from outbox_connectors.record import partition_of
 from outbox_pipeline.reconciliation.position_set import PositionSet
 
-# By how much a writer's clock may be ahead before a row that was found once is called missing.
+# How far a writer's clock may be ahead before a previously found row is reported as missing.
 TOLERANCE_SECONDS: Final = 1.0
 # Transactions overlap, so a row may be committed this long before a row with a lower position.
 OVERLAP_MILLISECONDS: Final = 1000
@@ -19,16 +19,16 @@ _partition_of = lru_cache(maxsize=65_536)(partition_of)
 
 
 class RowKeyAndTime(NamedTuple):
-    """A row's number, with what tells in which partition its record would be and how old."""
+    """A row's number, key and time, which determine the partition and the age of its record."""
 
     number: int
-    key: str | None  # None: it does not tell the partition
+    key: str | None  # None if the key does not determine the partition
     occurred_at: float | None  # epoch seconds
 
 
 @dataclass(frozen=True, slots=True)
 class RecordDigest:
-    """Identifies a record. If its offset holds another one later, the log was truncated."""
+    """A record's offset and checksum. A different record at that offset means that the log was truncated."""
 
     offset: int
     checksum: int
@@ -36,7 +36,7 @@ class RecordDigest:
 
 @dataclass(slots=True)
 class PartitionProgress:
-    """How far a partition has been read, and which rows can have lost their records before that."""
+    """How far a partition has been read, and which rows' records may have expired before they were read."""
 
     start: int = 0  # the first offset that Kafka had at the last look
     offset: int = 0  # the next to read
@@ -45,13 +45,13 @@ class PartitionProgress:
     expired_position: int = 0  # 0: no record was lost unread
     expired_before: float = 0.0  # epoch seconds
     without_ids: bool = False  # it begins with the records of a former poller
-    awaits_record: bool = False  # the next records that are read tell these limits better
+    awaits_record: bool = False  # the next records that are read can narrow these limits
 
     def skip_expired(self, end: int, position: int, retained_since: float) -> None:
-        """Move past the records that Kafka has removed, which were those of rows up to `position`.
+        """Skip the records that Kafka has removed. They belonged to rows up to `position`.
 
-        `end` is where the partition ended at the round's mark, so `start` may lie beyond it. Retention by
-        time has removed nothing from after `retained_since`.
+        `end` is the partition's end offset at the round's mark, so `start` may be greater. Time-based
+        retention has removed no records newer than `retained_since`.
         """
         self.offset = min(self.start, end)
         self.expired_position = position
@@ -59,15 +59,15 @@ class PartitionProgress:
         self.awaits_record = self.start != end
 
     def note_oldest_record(self, timestamp: int) -> None:
-        """Take the timestamp, in milliseconds, of the oldest record that is left."""
+        """Set `expired_before` from the timestamp, in milliseconds, of the oldest remaining record."""
         self.expired_before = min(max(0, timestamp + 1) / 1000, LATEST_TIME)  # it was rounded down
         self.awaits_record = False
 
     def note_oldest_rows(self, rows: Sequence[tuple[int, int]]) -> None:
-        """Lower `expired_position`, given rows whose records are younger than all that have expired here.
+        """Lower `expired_position`, using rows whose records are newer than all expired records here.
 
-        Each row is its record's timestamp, in epoch milliseconds, and its position. The records may be from
-        any partition of the topic.
+        Each row is given as (record timestamp in epoch milliseconds, position). The records may be from any
+        partition of the topic.
         """
         if rows:
             limit = min(rows)[0] + OVERLAP_MILLISECONDS
@@ -77,14 +77,14 @@ class PartitionProgress:
 
 
 def _of_key(partitions: Sequence[PartitionProgress], key: str | None) -> Sequence[PartitionProgress]:
-    """Return the partition to which a key is sent, or all of them if the key does not tell."""
+    """Return the partition to which a key is sent, or all partitions if `key` is None."""
     if key is None or len(partitions) < 2:
         return partitions
     return (partitions[_partition_of(key.encode(), len(partitions))],)
 
 
 def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]) -> PositionSet:
-    """Return the rows that are older than what their own partition had lost when it was read."""
+    """Return the rows whose records may have expired from their partition before it was read."""
 
     def may_be_gone(row: RowKeyAndTime) -> bool:
         for partition in _of_key(partitions, row.key):
@@ -99,7 +99,7 @@ def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[Row
 def in_emptied_partition(
     partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]
 ) -> PositionSet:
-    """Return the rows whose own partition has lost all its records. It must have been read to its end."""
+    """Return the rows whose partition has lost all of its records. It must have been read to its end."""
 
     def is_emptied(key: str | None) -> bool:
         return any(0 < partition.start == partition.offset for partition in _of_key(partitions, key))
@@ -114,10 +114,10 @@ def expired_by_now(
     *,
     by_size: bool,
 ) -> PositionSet:
-    """Return the rows whose records would be gone if they had been delivered when they were written.
+    """Return the rows whose records would have expired by now, had they been delivered immediately.
 
-    Beyond the retention, the loss of any partition counts: partitions may have been added since, which
-    moves keys. Within it, only a topic that is limited `by_size` loses records by itself.
+    For a row older than the retention period, expiry in any partition counts, because adding partitions moves
+    keys. A newer record can expire only if the topic has a size limit (`by_size`).
     """
     latest = max((partition.expired_before for partition in partitions), default=0.0)
     anywhere = min(latest, retained_since)

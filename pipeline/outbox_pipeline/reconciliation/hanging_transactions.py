@@ -62,7 +62,7 @@ _STABLE_READERS = PerCluster(ClientPool[OffsetReader])
 
 @dataclass(frozen=True, slots=True)
 class OverdueTransaction:
-    """A transaction that is still open after its timeout. It hangs if the broker does not abort it soon."""
+    """A transaction that is still open after its timeout. It is hanging unless the broker aborts it soon."""
 
     topic: str
     partition: int
@@ -78,7 +78,7 @@ class OverdueTransaction:
 
 
 class _Origin(NamedTuple):
-    """What the first record of a transaction reveals about it."""
+    """The properties of a transaction that can be inferred from its first record."""
 
     timeout_seconds: float
     is_only_copy: bool
@@ -93,7 +93,7 @@ class TransactionFinder:
         self._origins: dict[tuple[Partition, int], _Origin] = {}
 
     def is_event_topic(self, name: str) -> bool:
-        """Return whether a topic is known to be the pipeline's. Other topics may match kafka.topic too."""
+        """Return whether a topic is known to belong to the pipeline, and not just to match a pattern."""
         kafka = self._definition.kafka
         if kafka.only_aggregates or kafka.topic == "{aggregate_type}":
             return any(spec.name == name for spec in kafka.aggregates.values())
@@ -143,7 +143,7 @@ class TransactionFinder:
         return [(name, number) for name in names for number in cluster[name]]
 
     def _origin_of(self, partition: Partition, start: int) -> _Origin:
-        """Find out who has opened a transaction. Only a complete answer is cached."""
+        """Determine which producer opened a transaction. A failed lookup is not cached."""
         if (partition, start) not in self._origins:
             with suppress(OutboxError, psycopg.Error):
                 if record := _read_record(self._definition, partition, start):
@@ -154,7 +154,7 @@ class TransactionFinder:
 def _older_than(reader: OffsetReader, starts: Mapping[Partition, int], seconds: float) -> list[Partition]:
     """Return the partitions in which every record up to the transaction's start is older than `seconds`.
 
-    That includes the markers of earlier transactions, which have the broker's time.
+    The markers of earlier transactions, which carry the broker's timestamp, are included.
     """
     first_young = reader.read_offsets(starts, int((time.time() - seconds) * 1000))
     return [partition for partition, offset in first_young.items() if not 0 <= offset <= starts[partition]]
@@ -193,7 +193,7 @@ def _read_origin(definition: Definition, record: Message) -> _Origin:
 
 
 def _is_connect_offset(record: Message) -> bool:
-    """Return whether a record is a stored offset. Its key is a JSON array: the connector's name and more."""
+    """Return whether a record is a Connect offset. Its key is a JSON array that starts with a name."""
     return bool(_CONNECT_OFFSETS.search(record.topic() or "")) and (record.key() or b"").startswith(b'["')
 
 

@@ -1,7 +1,7 @@
-"""Decide which row a record proves, if its id does not say so alone. No I/O.
+"""Match records to rows when the event id alone is ambiguous. No I/O.
 
-A serial id comes again after a restore or a restart of its sequence, often with the same key. A partitioned
-table, or one without a unique index, can hold any id twice.
+A serial id can be reused after a restore or a sequence restart, often with the same key. A partitioned table,
+or a table without a unique index, can hold any id twice.
 
 `times` holds the timestamps of a batch's records, in epoch milliseconds. All other times are in seconds.
 """
@@ -39,11 +39,12 @@ def _seconds(timestamp: int) -> float:
 def without_older(
     matches: Matches, times: Sequence[int], skew: float, restarted_at: float
 ) -> tuple[Matches, PositionSet]:
-    """Return the pairs whose record is not older than its row, and the rows of which that is not known.
+    """Return the pairs whose record is not older than its row, and the rows for which this is uncertain.
 
-    A row's clock may be `skew` seconds ahead. A record from before `restarted_at` gets no such allowance: if
-    it is older, it is that of an earlier row, and the pair is in neither result. An infinite `skew` says that
-    the times cannot be compared, so such a record leaves its row undecided.
+    A row's clock may be up to `skew` seconds ahead. This tolerance does not apply to a record from before
+    `restarted_at`. If such a record is older than the row, it belongs to an earlier row, and the pair is
+    dropped. If `skew` is infinite, the times are not comparable, and the row is returned as uncertain
+    instead.
 
     `restarted_at` is when the outbox's sequence was last seen to have been set back, or 0.
     """
@@ -66,7 +67,7 @@ def without_older(
 def without_earlier(
     matches: Matches, times: Sequence[int], missing: PositionSet, judged_at: float
 ) -> Matches:
-    """Leave out the records that were written before a missing row. They are those of a row that is gone."""
+    """Drop the pairs whose record predates a missing row. Such a record belongs to a deleted row."""
 
     def is_earlier(pair: int) -> bool:
         occurred = matches.occurred[pair]
@@ -78,7 +79,7 @@ def without_earlier(
 
 
 def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet) -> Matches:
-    """Give each record to one row: one that has no record yet, and of these the last one before it."""
+    """Assign each record to one row, preferring rows without a record, then the closest preceding row."""
     if len(set(matches.record_indexes)) == len(matches.record_indexes):
         return matches
 

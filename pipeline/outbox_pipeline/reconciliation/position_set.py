@@ -134,7 +134,7 @@ class PositionSet:
         return "{" + ",".join(f"[{start},{stop})" for start, stop in self._runs()) + "}"
 
     def _runs(self) -> Iterator[tuple[int, int]]:
-        """Yield the start and the exclusive end of consecutive positions, ascending, block by block."""
+        """Yield each run of consecutive positions in a block as (start, exclusive end), in order."""
         for index in sorted(self.blocks):
             for run in _RUN.finditer(f"{self.blocks[index]:b}"[::-1]):
                 yield index * _BITS + run.start(), index * _BITS + run.end()
@@ -144,7 +144,7 @@ class PositionSet:
         return base64.b64encode(zlib.compress(self._packed(), 1)).decode()
 
     def digest(self) -> str:
-        """Return a text that only equal sets share. Unlike `encoded`, it does not depend on zlib's build."""
+        """Return a hash of the set. Unlike `encoded`, it does not depend on the zlib build."""
         return hashlib.sha256(self._packed()).hexdigest()
 
     def _packed(self) -> bytes:
@@ -153,7 +153,7 @@ class PositionSet:
 
     @classmethod
     def decoded(cls, text: str) -> PositionSet:
-        """Read what `encoded` has written. Raises ValueError, TypeError, struct.error or zlib.error."""
+        """Decode the output of `encoded`. Raises ValueError, TypeError, struct.error or zlib.error."""
         stream = zlib.decompressobj()
         packed = stream.decompress(base64.b64decode(text), _LARGEST_BYTES)
         blocks = {index: int.from_bytes(bits) for index, bits in _BLOCK.iter_unpack(packed)}

@@ -1,7 +1,8 @@
 """The incremental reconciliation, and its checkpoint in the table `<outbox>_checkpoint`.
 
-The checkpoint is in the outbox's database and is written after the rows that it covers, so a failover or a
-restore takes both back together. It is replaced only if nobody else has replaced it since it was read.
+The checkpoint is stored in the outbox's database, and is written after the rows that it covers. A failover or
+a restore therefore rolls both back together. An update succeeds only if no other process has changed the
+checkpoint since it was read.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ from outbox_pipeline.servers.state.scope import LossKind, ScopePart
 
 APPLICATION: Final = "outboxctl reconciliation"
 STATEMENT_SECONDS: Final = 120.0
-NOTED_SECONDS: Final = 600.0  # for how long a process says that it has started over
+NOTED_SECONDS: Final = 600.0  # how long a process keeps reporting that it has started over
 ROWS_SECONDS: Final = 30.0  # between two checks of whether the missing events still have rows
-ROWS_SHARE: Final = 0.01  # of the time, at most, goes into these checks
+ROWS_SHARE: Final = 0.01  # the largest fraction of time to spend on these checks
 IDLE_SECONDS: Final = 60.0  # between two checks of the partitions that have no new records
 KEEP_HISTORY: Final = f"{delete_trigger.OPT_IN}, run outboxctl relay --init, and restart the relay"
 _AUDIT: Final = "use outboxctl audit to verify delivery"
@@ -59,7 +60,7 @@ _AUDIT: Final = "use outboxctl audit to verify delivery"
 
 @dataclass(frozen=True, slots=True)
 class Blocker:
-    """Why rows cannot be compared step by step. It is a fault if there are commands that `repair` it."""
+    """A reason why rows cannot be compared incrementally. It is reported as a fault if `repair` is set."""
 
     cause: str
     remedy: str
@@ -68,7 +69,7 @@ class Blocker:
 
 
 class _SaveResult(Enum):
-    """What has become of a checkpoint that was to be stored."""
+    """The result of an attempt to store the checkpoint."""
 
     STORED = auto()
     CONFLICT = auto()  # another process has stored a checkpoint first
@@ -77,7 +78,7 @@ class _SaveResult(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _MissingRows:
-    """What was read about the rows at the missing `positions`."""
+    """Cached information about the rows at the missing `positions`."""
 
     positions: PositionSet
     first_ids: tuple[str, ...] = ()
@@ -87,7 +88,7 @@ class _MissingRows:
 
 @dataclass(frozen=True, slots=True)
 class _Database:
-    """The open connection, and what was read once about the outbox."""
+    """The open connection, and the outbox metadata that is read once per connection."""
 
     conn: Connection
     shape: OutboxShape
@@ -97,9 +98,9 @@ class _Database:
 def blocker_of(
     state: ServerState, definition: Definition, shape: OutboxShape, rewrite: str = ""
 ) -> Blocker | None:
-    """Return why rows cannot be compared step by step, if there is a reason. Pure.
+    """Return why rows cannot be compared incrementally, or None if they can. Pure.
 
-    `rewrite` says what `outbox.add_position` would cost, for a table without a position.
+    `rewrite` describes the cost of `outbox.add_position`, for a table without a position column.
     """
     table = definition.outbox.table
     if "" not in state.present:  # the outbox itself has no suffix
@@ -148,7 +149,7 @@ def with_limits(
     *,
     relayed: bool,
 ) -> ReconciliationStatus:
-    """Add to a status what keeps it from covering every event, and whether that is a fault. Pure."""
+    """Add to a status any reason why not all events can be verified, and whether that is a fault. Pure."""
     status = replace(status, rows_kept=state.rows_kept)
     # An `observed` definition is derived from live servers, not from a file, so it promises nothing.
     promised = definition.outbox.rows is RowPolicy.KEPT and not definition.observed
@@ -178,7 +179,7 @@ def with_limits(
 
 
 def count_stored_missing(conn: Connection, definition: Definition) -> int:
-    """Return how many events the stored checkpoint calls missing; 0 if it cannot be read or trusted.
+    """Return the number of missing events in the stored checkpoint, or 0 if it is unreadable or untrusted.
 
     Raises UnknownFormat if another release has written it.
     """
@@ -203,11 +204,12 @@ def count_stored_missing(conn: Connection, definition: Definition) -> int:
 
 
 class Reconciler:
-    """Moves a pipeline's checkpoint and answers from it. Use it as a context manager, or call `close`.
+    """Advances a pipeline's checkpoint and reports its status. Use it as a context manager, or call `close`.
 
-    It has one PostgreSQL session, which it opens when needed, and is not thread-safe. With `store=False`, or
-    without the table or the privilege, its progress stays in memory. A command that holds the pipeline's lock
-    passes its backend's pid as `lock_holder`: while another session holds the lock, slots prove nothing.
+    It opens one PostgreSQL session on demand, and is not thread-safe. Progress is kept only in memory if
+    `store` is False, or if the checkpoint table is missing or not writable. Slot positions are ignored while
+    another session holds the pipeline's lock, so a command that holds the lock must pass its backend's pid as
+    `lock_holder`.
 
     Methods raise OutboxError, such as Unreachable, and can be called again afterwards.
     """
@@ -242,13 +244,13 @@ class Reconciler:
     def step(
         self, seconds: float = 2.0, *, wait: bool = False, send_heartbeat: Callable[[], object] | None = None
     ) -> ReconciliationStatus:
-        """Compare the rows and records that are new, for about `seconds` at most, and store the checkpoint.
+        """Compare new rows and records for up to about `seconds`, and store the checkpoint.
 
-        With `wait`, it goes on until every row committed before the call is decided, or `seconds` are over.
-        It then calls `send_heartbeat` once a second while rows wait for a slot's confirmation, which an idle
-        slot gives only after a heartbeat.
+        With `wait`, continues until every row committed before the call has an outcome, or the time is up.
+        While rows are waiting for a slot's confirmation, calls `send_heartbeat` once a second, because an
+        idle slot advances only after a heartbeat.
 
-        With a `Blocker` it compares nothing and does not raise: the status has the cause in `unavailable`.
+        If there is a `Blocker`, nothing is compared, and the cause is returned in the status's `unavailable`.
         """
         deadline = time.monotonic() + seconds
 
@@ -257,7 +259,7 @@ class Reconciler:
 
         with self._connect_and_load() as rows:
             if self._blocker:
-                if self._checkpoint.started_over:  # store it now: its cause may not show after the blocker
+                if self._checkpoint.started_over:  # store it now, as the cause may not be detectable later
                     self._save(rows)
                 self._note_start_over(rows)
                 return self._read_status(rows)
@@ -279,7 +281,7 @@ class Reconciler:
             return self._read_status(rows)
 
     def _run_round(self, rows: Rows, deadline: float) -> None:
-        """Run one round. Only the first, and then one every IDLE_SECONDS, fetches from idle partitions."""
+        """Run one round. Idle partitions are checked only in the first round, and then every IDLE_SECONDS."""
         assert self._database is not None
         routing, now = self._database.routing, time.monotonic()
         skips_idle = now < self._idle_checked_at + IDLE_SECONDS
@@ -292,7 +294,7 @@ class Reconciler:
             self._idle_checked_at = now
 
     def status(self) -> ReconciliationStatus:
-        """Return the result of the last step, whoever took it. Does not contact Kafka."""
+        """Return the result of the last step, which another process may have run. Does not contact Kafka."""
         with self._connect_and_load() as rows:
             self._note_start_over(rows)
             return self._read_status(rows)
@@ -330,9 +332,9 @@ class Reconciler:
                     return result is _SaveResult.STORED
 
     def note_pruned(self, verified: PositionSet) -> None:
-        """Store that a comparison had `verified` these positions, whose rows may be gone now.
+        """Record that a comparison has verified these positions, whose rows may since have been pruned.
 
-        Those that were in flight, missing or unknown then count as delivered.
+        Rows that were in flight, missing or unknown are then treated as delivered.
         """
         while True:  # again if another process has stored a checkpoint first
             with self._connect_and_load() as rows:
@@ -341,7 +343,7 @@ class Reconciler:
                     return
 
     def note_published(self, positions: PositionSet) -> None:
-        """End the alarm for the missing rows among these, whose records Kafka has just acknowledged."""
+        """Mark the missing rows among `positions` as delivered, once Kafka has acknowledged them."""
         while True:  # again if another process has stored a checkpoint first
             with self._connect_and_load() as rows:
                 if self._blocker:
@@ -356,20 +358,20 @@ class Reconciler:
             return self._checkpoint.losses(*outcomes)
 
     def read_losses_in(self, part: ScopePart) -> list[OutcomeGroup]:
-        """Return the events that a part of a scope names; none if they are no longer as they were shown."""
+        """Return the events that a scope part identifies, or none if they have changed since then."""
         with self._connect_and_load():
             losses = self._checkpoint.losses(Outcome(part.kind), up_to=part.number)
             return losses if self._checkpoint.scope_of(part.kind, losses) == part else []
 
     def count_without_row(self, losses: Sequence[OutcomeGroup]) -> int:
-        """Count those of these events that have no row, and that `compare` therefore misses."""
+        """Count the events in `losses` that have no row, and that `compare` therefore cannot see."""
         with self._connect_and_load() as rows:
             positions = PositionSet.union(group.positions for group in losses)
             gone = PositionSet() if self._blocker else positions - rows.read_existing(positions)
             return len(gone) + sum(group.unlisted for group in losses)
 
     def write_off(self, reason: str, losses: Sequence[OutcomeGroup]) -> None:
-        """End the alarm for these events. Raises Refused if that cannot be stored."""
+        """Write off these events, which clears their alert. Raises Refused if that cannot be stored."""
         while True:  # again if another process has stored a checkpoint first
             with self._connect_and_load() as rows:
                 changed = deepcopy(self._checkpoint)
@@ -394,7 +396,7 @@ class Reconciler:
                 )
 
     def load_checkpoint(self) -> Checkpoint | None:
-        """Return the checkpoint, or None if it says nothing about the present rows."""
+        """Return the checkpoint, or None if it does not apply to the current rows."""
         with self._connect_and_load():
             return None if self._blocker else self._checkpoint
 
@@ -402,8 +404,8 @@ class Reconciler:
     def _connect_and_load(self) -> Iterator[Rows]:
         """Connect, read the stored checkpoint, and check that it still applies to this server and table.
 
-        What no longer applies is dropped in memory, and nothing is stored. It sets `_blocker`, and yields
-        even if there is one. The session stays open afterwards, unless a psycopg error is raised.
+        Outdated state is dropped in memory only. Sets `_blocker`, and yields even if there is a blocker. The
+        session stays open afterwards, unless a psycopg error is raised.
         """
         try:
             rows = self._connect()
@@ -422,7 +424,7 @@ class Reconciler:
             raise postgres.failure(error) from error
 
     def _follow_sequence(self, rows: Rows) -> Blocker | None:
-        """Start over if positions were used again. Returns a blocker if the sequence lags."""
+        """Start over if positions were reused. Return a blocker if some rows are ahead of the sequence."""
         doubt.follow_sequence(self._checkpoint, rows)
         if not rows.is_ahead_of_sequence():
             return None
@@ -467,17 +469,17 @@ class Reconciler:
                 conn.close()
 
         state = read_state(conn, definition, shape)
-        if state.server != self._checkpoint.server:  # what is only in memory may be of a lost history
+        if state.server != self._checkpoint.server:  # the state in memory may predate a restore or failover
             self._checkpoint = Checkpoint()
             self._version = None
             self._saved = {}
         return Rows(conn, definition, shape, state)
 
     def _load(self, rows: Rows) -> None:
-        """Take over the stored checkpoint, unless the one in memory descends from it.
+        """Load the stored checkpoint, unless the one in memory is based on the same version.
 
-        If the table cannot be used, the one in memory stays. A malformed or deleted checkpoint gives an empty
-        one. Raises UnknownFormat if it has another format number.
+        If the table cannot be used, the checkpoint in memory is kept. A malformed or deleted checkpoint is
+        replaced with an empty one. Raises UnknownFormat if the stored one has another format number.
         """
         if "checkpoint" not in rows.state.readable:
             self._version = None
@@ -509,13 +511,13 @@ class Reconciler:
         self._version = version  # not after UnknownFormat, or the next step would overwrite the row
 
     def _note_start_over(self, rows: Rows) -> None:
-        """If the checkpoint has started over, take the reason from it, to be reported for NOTED_SECONDS."""
+        """If the checkpoint has started over, keep the reason, to be reported for NOTED_SECONDS."""
         if self._checkpoint.started_over:
             self._started_over = self._checkpoint.started_over, rows.state.at
             self._checkpoint.started_over = ""
 
     def _note_locked(self, rows: Rows) -> None:
-        """Go on in memory: whoever may write the table may lock it, and must not stop a recovery that way."""
+        """Continue in memory, so that a role that can lock the checkpoint table cannot block a recovery."""
         table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
         self._table_usable = False
         self._started_over = f"another session holds a lock on table {table}", rows.state.at
@@ -529,7 +531,7 @@ class Reconciler:
         return self._store and self._table_usable and "checkpoint" in state.writable
 
     def _save(self, rows: Rows) -> _SaveResult:
-        """Store and commit the checkpoint, if more than its times have changed."""
+        """Store and commit the checkpoint, unless only its timestamps have changed."""
         if not self._stores(rows.state):
             return _SaveResult.IN_MEMORY
         document = stored_form.document(self._checkpoint)
@@ -589,7 +591,7 @@ class Reconciler:
 
 
 def _read_missing_rows(rows: Rows, missing: PositionSet, known: _MissingRows) -> _MissingRows:
-    """Read which of the missing events have a row. Until `known` is due, only those that it lacks are read.
+    """Find the missing events that still have a row. Until `known.due_at`, only new positions are queried.
 
     While a slot is lost, every step adds missing rows, and must not read all the earlier ones again.
     """
@@ -606,14 +608,14 @@ def _read_missing_rows(rows: Rows, missing: PositionSet, known: _MissingRows) ->
 
 
 def _before_recovery(definition: Definition, shape: OutboxShape, rewrite: str) -> str:
-    """Return what must be done before a recovery, which adds a position only if the definition asks it to."""
+    """Return the step that is needed before `recover` can run, or "" if there is none."""
     if "position" in shape.columns or definition.outbox.add_position or definition.observed or not shape.live:
         return ""
     return f"set outbox.add_position: true, so that recover can add a column that orders the rows; {rewrite}"
 
 
 def _needs_another_round(checkpoint: Checkpoint) -> bool:
-    """Return whether the last round has started over, or has met a topic that its mark does not know."""
+    """Return whether the last round started over, or found a topic that its mark does not include."""
     if not checkpoint.marks:
         return True
     return checkpoint.target is not None and not checkpoint.topics.keys() <= checkpoint.marks[-1].ends.keys()

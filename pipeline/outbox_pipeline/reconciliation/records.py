@@ -66,7 +66,7 @@ _HARMLESS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class RecordForm:
-    """Where a record has its id, and how it spells its key."""
+    """Which header holds a record's id, how its key is encoded, and what to extract from it."""
 
     names: HeaderNames
     key: Encoding
@@ -77,7 +77,7 @@ class RecordForm:
 
 @dataclass(slots=True)
 class RecordIds:
-    """Consecutive records of one partition, or of several after `extend`. Only those with a valid id."""
+    """Data from consecutive records that have a valid id. Covers one partition, or several after `extend`."""
 
     ids: list[bytes] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)
@@ -112,9 +112,9 @@ class TopicOffsets:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """How a topic loses records. The defaults are for a user who may not read its configuration."""
+    """A topic's retention settings. The defaults apply if the user may not read its configuration."""
 
-    seconds: float = 0.0  # for which it keeps records at least
+    seconds: float = 0.0  # the minimum time for which records are kept
     may_compact: bool = True
     by_size: bool = True  # it may remove younger records as well
     tombstones_ms: int | None = None  # the delete.retention.ms of a topic that is known to be compacted
@@ -125,7 +125,7 @@ OnRecords = Callable[[RecordIds, list[int]], None]  # records, and the indexes o
 
 
 class Topics:
-    """The topics that rows are compared with. These defaults are for a destination that has none."""
+    """Access to the topics that rows are compared with. This base class is a stub without topics."""
 
     def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
         return dict.fromkeys(names, TopicOffsets())
@@ -157,7 +157,10 @@ class KafkaClients(Topics):
         self.servers = self._admin.servers
 
     def describe(self, names: Collection[str]) -> dict[str, TopicOffsets]:
-        """Return each topic's id and offsets. Raises KafkaException if a topic is just coming or going."""
+        """Return each topic's id and offsets.
+
+        Raises KafkaException while a topic is being created or deleted.
+        """
         self._admin.forget_reasons()
         self._offsets.forget_reasons()
 
@@ -165,14 +168,14 @@ class KafkaClients(Topics):
         try:
             described = topics.describe(self._admin, legal, time_limits.KAFKA_OFFSETS)
         except AccessDenied:
-            self._offsets.read_partitions(legal)  # names READ, which is needed and includes DESCRIBE
+            self._offsets.read_partitions(legal)  # its error asks for READ, which implies DESCRIBE
             raise
 
         live = {
             name: (str(topic.topic_id), len(topic.partitions)) for name, topic in described.items() if topic
         }
         if any(self._ids.get(name, topic_id) != topic_id for name, (topic_id, _) in live.items()):
-            # A client that knew the earlier topic goes on using its id and its leader epochs.
+            # A client that used the previous topic would keep its id and its leader epochs.
             self._offsets, self._consumer = OffsetReader(self._kafka, "outboxctl-reconciliation"), None
         self._ids |= {name: topic_id for name, (topic_id, _) in live.items()}
 
@@ -195,12 +198,12 @@ class KafkaClients(Topics):
         return states
 
     def read_offsets_at(self, partitions: Collection[Partition], seconds: float) -> dict[Partition, int]:
-        """Return the offset of the first record from an epoch time on, in the partitions that have one."""
+        """Return each partition's first offset at or after an epoch time, omitting partitions without one."""
         offsets = self._offsets.read_offsets(partitions, int(seconds * 1000))
         return {partition: offset for partition, offset in offsets.items() if offset >= 0}
 
     def read_retention(self, name: str, *, required: bool = False) -> Retention:
-        """Read how a topic loses records. Raises AccessDenied only if the answer is `required`."""
+        """Read a topic's retention settings. Raises AccessDenied only if `required` is set."""
         try:
             config = topics.read_configs(self._admin, [name], time_limits.KAFKA_OFFSETS).get(name)
         except AccessDenied:
@@ -224,8 +227,8 @@ class KafkaClients(Topics):
     ) -> Generator[Batches, None, None]:
         """Yield the committed records in these ranges of offsets, until `deadline` (time.monotonic).
 
-        It ends early at records that retention has just removed, and at a transaction that stays open. That
-        raises nothing: only the `next_offset` of the batches tells how far it has come.
+        Stops early, without an error, if retention has just removed the next records or a transaction stays
+        open. Use the `next_offset` of the batches to see how far the reading got.
         """
         consumer = self._consumer = self._consumer or self._open_consumer()
         consumer.assign([TopicPartition(*partition, offsets.start) for partition, offsets in ranges.items()])
@@ -262,7 +265,7 @@ class KafkaClients(Topics):
             del self._reasons[:-20]
 
     def _check(self, failures: Sequence[tuple[KafkaError, str]], reading: _Reading) -> None:
-        """Raise for the errors that are fatal, and end the whole reading if records or a topic are gone."""
+        """Raise fatal errors, and stop reading all partitions if records or a topic have been deleted."""
         for error, topic in failures:
             if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 raise missing_acl("READ", f"topic {topic}", self.servers)
@@ -388,7 +391,7 @@ class _Reading:
             batch.messages += kept
 
     def finish_partitions(self) -> None:
-        """Note in the batches how far the reading has come, and unassign the partitions that are finished."""
+        """Update each batch's `next_offset`, and unassign the partitions that are finished."""
         for partition, offset in self._reached.items():
             if partition in self.ends:
                 self._batches[partition].next_offset = min(offset, self.ends[partition])

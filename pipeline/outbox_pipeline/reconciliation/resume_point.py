@@ -1,7 +1,7 @@
-"""Let a comparison begin at the stored checkpoint, so that it costs the same however many rows are kept.
+"""Start a comparison at the stored checkpoint, so that its cost does not depend on the size of the outbox.
 
-Such a comparison proves nothing about the rows that it leaves out, because the checkpoint may be wrong. It
-serves to publish the missing rows early, and a comparison of all rows must follow it.
+The checkpoint may be wrong, so such a comparison proves nothing about the rows that it skips. It is used to
+republish missing rows early, and must be followed by a comparison of all rows.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ LOOK_BACK_RECORDS: Final = 10_000  # of each topic, besides two for each of its 
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """A checkpoint, and those rows up to its position that are compared again."""
+    """A checkpoint, and the rows up to its position that must be compared again."""
 
     checkpoint: Checkpoint
     not_found: PositionSet
 
     def condition(self, shape: OutboxShape) -> sql.Composable:
         """Return the condition that selects these rows, and all rows beyond the checkpoint."""
-        # No index can search for a multirange, so the ranges around its clusters are named too.
+        # An index cannot search for a multirange, so also add plain ranges that cover the positions.
         spans: list[sql.Composable] = [
             shape.statement("reconcile_span", first=sql.Literal(first), last=sql.Literal(last))
             for first, last in self.not_found.spans(MAX_SPANS)
@@ -57,7 +57,7 @@ class NoResumePoint:
 def read_resume_point(definition: Definition, *, include_unknown: bool) -> ResumePoint | NoResumePoint:
     """Read the stored checkpoint, and check it against PostgreSQL and Kafka. Stores nothing.
 
-    The rows that it calls unknown are compared again only with `include_unknown`. Raises Unreachable.
+    Rows with the outcome UNKNOWN are compared again only with `include_unknown`. Raises Unreachable.
     """
     borrow_kafka = kafka_lender(definition)
     with Reconciler(definition, store=False) as reconciler:
@@ -89,7 +89,7 @@ def _find_compacted_topic(kafka: Topics, checkpoint: Checkpoint) -> str | None:
 
 
 def not_found_by(checkpoint: Checkpoint, *, include_unknown: bool) -> PositionSet:
-    """Return the positions whose rows a recovery may have to publish, although a step has seen them. Pure."""
+    """Return the positions that the checkpoint has passed, but that a recovery may have to publish. Pure."""
     outcomes = (Outcome.MISSING, Outcome.UNKNOWN) if include_unknown else (Outcome.MISSING,)
     return checkpoint.in_flight | checkpoint.holes | checkpoint.positions(*outcomes)
 
@@ -97,11 +97,11 @@ def not_found_by(checkpoint: Checkpoint, *, include_unknown: bool) -> PositionSe
 def look_back(
     kafka: Topics, topics: Mapping[str, TopicProgress], rows: Mapping[str, PositionSet], earliest: float
 ) -> None:
-    """Move the offsets in `topics` back towards the epoch time `earliest`, at which the oldest row occurred.
+    """Move the offsets in `topics` back towards `earliest`, the epoch time of the oldest row.
 
-    If the checkpoint is right, none of the `rows` has a record before its offsets. If it is wrong, their
-    events would be published a second time. The number of records that are read again is limited, or one old
-    or backdated row would make the comparison read the whole topic.
+    This is a safeguard. If the checkpoint wrongly skipped the record of one of the `rows`, its event would be
+    published twice. The number of records to reread is limited, because otherwise one old or backdated row
+    would make the comparison read the whole topic.
     """
     partitions = [(name, index) for name in rows for index in range(len(topics[name].partitions))]
     if not partitions:

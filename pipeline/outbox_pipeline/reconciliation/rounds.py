@@ -1,4 +1,4 @@
-"""One round: take a mark, add the new rows, read the new records, decide what is due."""
+"""One round of the reconciliation: take a mark, add new rows, read new records, and classify overdue rows."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ POOLS: Final[PerCluster[ClientPool[KafkaClients]]] = PerCluster(ClientPool)
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """What the definition says about records."""
+    """How rows map to topics and records, according to the definition."""
 
     form: RecordForm
     why_elsewhere: str | None  # why a row's record may be in another topic
     skew: float | None = None  # seconds by which a row may seem newer than its record; None: ids are UUIDs
     declared: tuple[str, ...] = ()  # topics
-    keyed: bool = False  # whether a row's key tells its partition
+    keyed: bool = False  # whether a row's key determines its partition
 
     @classmethod
     def of(cls, definition: Definition, shape: OutboxShape) -> Routing:
@@ -73,7 +73,7 @@ class Routing:
         record = definition.record
         why_elsewhere = _why_records_may_be_elsewhere(definition, config, shape)
 
-        # A serial id comes again after a restore or a restart of its sequence, often with the same key.
+        # A serial id can be reused after a restore or a sequence restart, often with the same key.
         verbatim = record.value is Encoding.PLAIN and not (
             record.expand_json or record.envelope or why_elsewhere
         )
@@ -116,9 +116,9 @@ def _allowed_skew(definition: Definition, shape: OutboxShape) -> float | None:
 
 
 def kafka_lender(definition: Definition) -> Callable[[], AbstractContextManager[Topics]]:
-    """Return a function that lends Kafka clients, or no topics for a pipeline without Kafka.
+    """Return a function that borrows Kafka clients from a pool. Without Kafka, it provides an empty stub.
 
-    Idle clients are kept as long as the function. A failed request raises Unreachable.
+    Idle clients stay open as long as the function is referenced. A failed request raises Unreachable.
     """
     if not definition.has_kafka:
         return lambda: nullcontext(Topics())
@@ -149,7 +149,7 @@ def poll_until(
 
 
 def describe_reading(done: int, total: int, seconds: float) -> RunningTotal:
-    """Return the line of progress for `done` of `total` records, which have taken `seconds`. Pure."""
+    """Return a progress message, given that `done` of `total` records were read in `seconds`. Pure."""
     left = duration(seconds * (total - done) / done)
     return RunningTotal(
         f"compared {done:,} of {total:,} records ({100 * done // total} %), about {left} left"
@@ -157,7 +157,7 @@ def describe_reading(done: int, total: int, seconds: float) -> RunningTotal:
 
 
 def _read_ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
-    """Read the next records in a thread, while PostgreSQL looks for the rows of the last ones."""
+    """Prefetch the next records in a thread while PostgreSQL looks up the rows of the previous ones."""
     with ThreadPoolExecutor(1) as thread:
         following = thread.submit(next, reading, None)
         while (batches := following.result()) is not None:
@@ -169,7 +169,7 @@ def _read_ahead(reading: Iterator[Batches]) -> Generator[Batches, None, None]:
 class Round:
     """The phases of one round. `checkpoint` stays correct if one of them fails or runs out of time.
 
-    `Reconciler.step` takes rounds with `run`. `compare` calls the phases itself.
+    `Reconciler.step` calls `run`, while `compare` calls the phases individually.
     """
 
     definition: Definition
@@ -182,7 +182,7 @@ class Round:
     with_messages: bool = False
     wanted: PositionSet | None = None  # if set, reading ends once these rows are found
     stored: Checkpoint | None = None  # of the same rows, if this is a comparison
-    on_progress: OnProgress | None = None  # is told how far a long reading has come
+    on_progress: OnProgress | None = None  # receives progress messages during a long read
     skips_idle: bool = False  # see `read_ends`
     _skipped: list[Partition] = field(default_factory=list)
     _lowest_found: dict[str, int] = field(default_factory=dict)  # a position for each topic
@@ -191,7 +191,7 @@ class Round:
     def run(self, lock_holder: int | None) -> None:
         """Take a mark, and move the checkpoint to the newest mark that is settled.
 
-        It goes by `rows.state` as last read, so the caller refreshes that between rounds.
+        Uses `rows.state` without rereading it, so the caller must refresh it between rounds.
         """
         checkpoint, rows, state = self.checkpoint, self.rows, self.rows.state
         doubt.follow_sequence(checkpoint, rows)  # may make the checkpoint start over
@@ -223,10 +223,11 @@ class Round:
         return not self.definition.has_kafka or self.rows.is_relayed()
 
     def confirmed(self, lock_holder: int | None) -> list[int]:
-        """Return the LSN that each shard's slot has confirmed, or none if the slots prove nothing now.
+        """Return the LSN that each shard's slot has confirmed, or an empty list if slots must be ignored.
 
-        That is so with a relay, and while another session holds the pipeline's lock: a command that changes
-        the pipeline moves slots before it publishes. `lock_holder` is the pid of the caller's own session.
+        Slots are ignored with a relay. They are also ignored while another session holds the pipeline's lock,
+        because a command may advance slots before it publishes. `lock_holder` is the pid of the caller's
+        session.
 
         A shard whose slot is lost or gone gets MAX_BIGINT, so its rows are judged without waiting for it.
         """
@@ -236,12 +237,13 @@ class Round:
         return confirmed(own_slots(state, self.definition), self.definition.postgres.shards)
 
     def read_ends(self) -> dict[str, list[int]]:
-        """Read where the partitions end, and notice those that have lost records.
+        """Read the partitions' end offsets, and detect partitions that have lost records.
 
         This changes the checkpoint: the delivered rows of a deleted topic become missing, and a truncated
-        partition makes it start over. To notice that, it also fetches again the last record that was read
-        from each partition. One that looks idle may have grown again to exactly its former end, so with
-        `skips_idle` it is left out only until a row is not found.
+        partition makes it start over. To detect truncation, the last record read from each partition is
+        fetched again. With `skips_idle`, this check is postponed for idle partitions until a row is not
+        found. It cannot be omitted, because a truncated partition may have grown back to exactly its former
+        end.
         """
         checkpoint = self.checkpoint
         for name in self.routing.declared:
@@ -342,7 +344,7 @@ class Round:
             )
 
     def read(self, target: Mark) -> None:
-        """Read the records up to the target's ends. All rows up to its position must have been added."""
+        """Read records up to the target's end offsets. Call this after adding the target's rows."""
         if self._needs_records():
             self._skip_expired(target)
             self._read_and_match(self._unread(target))
@@ -352,7 +354,7 @@ class Round:
                 self._progress(partition).awaits_record = False
 
     def _read_and_match(self, unread: dict[Partition, range]) -> None:
-        """Match the records at these offsets with rows while any is needed. The reading may end early."""
+        """Match the records at these offsets with rows, stopping early once no more records are needed."""
         if not unread:
             return
 
@@ -366,7 +368,7 @@ class Round:
                 self._report_reading(unread, time.monotonic() - began)
 
     def _report_reading(self, unread: Mapping[Partition, range], seconds: float) -> None:
-        """Report how far the reading of `unread` has come in `seconds`, once it has taken a while."""
+        """Report the progress of reading `unread`, if `seconds` is long enough to warrant a message."""
         if self.on_progress is None or seconds < time_limits.FIRST_LINE:
             return
 
@@ -404,9 +406,9 @@ class Round:
                     self._look_at_oldest_record((name, index))
 
     def _look_at_oldest_record(self, partition: Partition) -> None:
-        """Note the time of a partition's oldest record, if it has one, although that lies beyond the target.
+        """Record the timestamp of a partition's oldest record, even though that record is beyond the target.
 
-        Without it, rows whose records were removed by retention by size would be called missing.
+        Otherwise, rows whose records were removed by size-based retention would be reported as missing.
         """
         name, index = partition
         progress = self._progress(partition)
@@ -422,9 +424,9 @@ class Round:
                     return
 
     def read_retained_since(self, name: str) -> float:
-        """Ask Kafka for the time from which the topic's retention by time has removed nothing.
+        """Return the epoch time after which no record can have been removed by time-based retention.
 
-        That is the present time if the user may not read the topic's configuration.
+        Returns the current time if the user may not read the topic's configuration.
         """
         return max(0.0, self.rows.state.at - self.kafka.read_retention(name).seconds)
 
@@ -447,9 +449,9 @@ class Round:
                 self._progress(partition).last_record = batch.last_record
 
     def _match_topic(self, name: str, batch: RecordIds) -> None:
-        """Note as delivered the rows that a topic's records prove, and pass the records to `on_batch`.
+        """Mark the rows that match a topic's records as delivered, and pass the records to `on_batch`.
 
-        A row in flight becomes unknown if its only record may be that of an earlier row with the same id.
+        An in-flight row becomes unknown if its only record may belong to an earlier row with the same id.
         """
         checkpoint, now = self.checkpoint, self.rows.state.at
         unresolved = checkpoint.unresolved
@@ -478,7 +480,7 @@ class Round:
     def _find_rows_of(
         self, name: str, batch: RecordIds, span: tuple[int, int]
     ) -> tuple[Matches, PositionSet]:
-        """Return the rows of the records, and the rows that a record may be too old for."""
+        """Return the rows that match the records, and the rows whose matching record may be too old."""
         keyed = self.rows.compares_keys and self.routing.form.key is not Encoding.OTHER
         former = self.checkpoint.topics[name].former_template
         matches = self.rows.match(name, batch.ids, batch.keys if keyed else [], batch.digests, span, former)
@@ -487,7 +489,7 @@ class Round:
         return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
 
     def _note_oldest_time(self, partition: Partition, batch: RecordIds) -> None:
-        """Learn from the oldest records that are left which rows can have lost theirs."""
+        """Use the time of a partition's oldest remaining record to limit which rows may have expired."""
         progress = self._progress(partition)
         if batch.first_time is None or (progress.offset and not progress.awaits_record):
             return
@@ -506,15 +508,15 @@ class Round:
             progress.note_oldest_record(oldest)
 
     def _narrow_expired_positions(self, partition: Partition, batch: RecordIds) -> None:
-        """Where rows have no time, learn from the positions of these records' rows what can have expired.
+        """For an outbox without timestamps, use row positions to limit which records may have expired.
 
-        Kafka removes the oldest records first. So a row that comes after those of the oldest records that are
-        left has not lost its record to retention.
+        Kafka removes the oldest records first. So a row cannot have lost its record to retention if it comes
+        after the rows of the oldest remaining records.
         """
         name, _ = partition
         progress = self._progress(partition)
 
-        # These have lost records, and none of theirs has been read since: they depend on other partitions.
+        # No record has been read from these partitions since some expired, so use other partitions' records.
         emptied = [
             other
             for other in self.checkpoint.topics[name].partitions
@@ -539,7 +541,7 @@ class Round:
                 other.note_oldest_rows(retained)
 
     def judge(self, target: Mark) -> None:
-        """Decide the rows whose records would have been read by now."""
+        """Give an outcome to the rows whose records should have been read by now."""
         checkpoint, now = self.checkpoint, self.rows.state.at
         self._leave_out_dead_letters()
         self._note_newly_superseded()
@@ -572,13 +574,13 @@ class Round:
             else:
                 checkpoint.set_outcome(Outcome.UNKNOWN, "", ReasonCode.ROW_DELETED, gone, now)
 
-            # A backlog is not read to its end, but a few blocked rows must not hide a later loss.
+            # Do not scan a whole backlog, but do not let a few blocked rows hide a later loss either.
             is_backlog = len(checkpoint.in_flight) == in_flight_before and not 0 < waiting_count < WINDOW
             if self.deadline < inf and (is_backlog or time.monotonic() > self.deadline):
                 break
 
     def _leave_out_dead_letters(self) -> None:
-        """Stop looking for the records of dead letters, which are reported as such."""
+        """Stop searching for the records of dead letters, which are reported separately."""
         if unresolved := self.checkpoint.unresolved:
             dead = self.rows.read_dead_letters() & unresolved
             reused = self.rows.read_existing(dead)  # another row may have taken the position
@@ -586,7 +588,7 @@ class Round:
             self.checkpoint.holes |= dead - reused
 
     def _note_newly_superseded(self) -> None:
-        """Decide missing rows again in the topics in which this round has found records."""
+        """Check whether records found in this round supersede missing rows in compacted topics."""
         missing = [
             group for group in self.checkpoint.groups if group.outcome is Outcome.MISSING and group.positions
         ]
@@ -597,7 +599,7 @@ class Round:
                 )
 
     def _decide(self, name: str, due: PositionSet) -> None:
-        """Give an outcome to a topic's rows that are due, trying each harmless explanation first."""
+        """Classify a topic's overdue rows. A row is missing only if no harmless explanation applies."""
         due -= self.note_written_off(name, due)
         if due:
             due = self._decide_compacted(name, due, due.first, first_time=True)
@@ -615,7 +617,7 @@ class Round:
         )
 
     def _find_within_retention(self, name: str, numbers: PositionSet) -> PositionSet:
-        """Return the rows that are too young for the topic's present retention to explain their loss."""
+        """Return the rows that are too recent to have expired under the topic's current retention."""
         partitions = self.checkpoint.topics[name].partitions
         if not numbers or any(partition.without_ids for partition in partitions):
             return PositionSet()
@@ -627,7 +629,7 @@ class Round:
         return PositionSet.of(row.number for row in candidates if (row.occurred_at or 0.0) > since)
 
     def note_written_off(self, name: str, numbers: PositionSet) -> PositionSet:
-        """Set WRITTEN_OFF for those of a topic's rows that the write-off table lists, and return them."""
+        """Mark the rows that are listed in the write-off table as WRITTEN_OFF, and return them."""
         by_reason = self.rows.read_written_off(numbers)
         for reason, written_off in by_reason.items():
             self.checkpoint.set_outcome(
@@ -636,9 +638,9 @@ class Round:
         return PositionSet.union(by_reason.values())
 
     def _find_due(self, numbers: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
-        """Return those of these rows that are due, by topic, and those that no longer exist.
+        """Return the overdue rows among `numbers`, by topic, and the rows that no longer exist.
 
-        Without Kafka, a row that the relay has archived counts as gone, which `judge` takes for delivered.
+        Without Kafka, a row in the relay's history is returned as gone, which `judge` treats as delivered.
         """
         if not numbers:
             return {}, numbers
@@ -660,14 +662,15 @@ class Round:
     def _decide_compacted(
         self, name: str, numbers: PositionSet, after: int, *, first_time: bool
     ) -> PositionSet:
-        """Decide those of these rows whose records compaction may have removed, and return the others.
+        """Classify the rows whose records compaction may have removed, and return the remaining rows.
 
-        Delivered rows that supersede them are looked for among their own range and from position `after` on.
-        An old tombstone explains a row only the `first_time` that it is judged, not once it is missing.
+        Superseding rows are searched for in the range of `numbers`, and from position `after` on. An old
+        tombstone is accepted as an explanation only if `first_time` is set, not for a row that is already
+        missing.
         """
         checkpoint, now = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id
-        # Without the right to ask, the loss must still be named; `recover` asks before it publishes.
+        # Report the loss even if the topic's configuration is unreadable. `recover` checks before publishing.
         tombstones_ms = self.kafka.read_retention(name).tombstones_ms if exists else None
         if tombstones_ms is None:  # it is not compacted
             return numbers

@@ -1,8 +1,8 @@
 """The reconciliation's queries: the rows of the outbox and of the relay's history, and the server's state.
 
-Each row has a *number*: its position if a sequence gives it one, else its physical location, which holds
-only within one snapshot. Its *rank* says which of two rows is the later one: its position if that sequence is
-in order, else its time.
+Each row has a *number*. This is its position if a sequence generates positions, and otherwise its physical
+location, which is valid only within one snapshot. A row's *rank* determines which of two rows is later. The
+rank is the position if the sequence is in order, and otherwise the row's time.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ _CONTENT: Final[Mapping[str, LiteralString]] = {
 
 @dataclass(frozen=True, slots=True)
 class ServerState:
-    """The facts that a round starts from. The statement `reconcile_read_state` describes them."""
+    """The server's state at the start of a round, mostly from the statement `reconcile_read_state`."""
 
     at: float
-    server: str  # the time at which the server started, which tells one run of it from another
+    server: str  # the server's start time, which changes with every restart
     role: str
     database: str
     standby: bool
@@ -62,9 +62,9 @@ class ServerState:
     writable: Sequence[str]
     leaves: Sequence[int]  # the oids of the tables and partitions that hold rows, the history's included
     ids_indexed: bool
-    inserted: int  # by the outbox's statistics, so with rollbacks, less the deleted dead letters
+    inserted: int  # from the outbox's statistics, including rollbacks, minus deleted dead letters
     sequence: str | None  # None unless a sequence numbers the rows in the order of their INSERTs
-    cached_sequence: str | None  # one that would do so but for its CACHE
+    cached_sequence: str | None  # a sequence that would qualify if its CACHE were 1
     always: bool  # writers cannot choose the position
     last: int | None  # the sequence's value; None without the privilege, and on a standby
     numbering: Sequence[int]  # the outbox's oid, and the files of the table and of its sequence
@@ -72,7 +72,7 @@ class ServerState:
 
     @property
     def rows_kept(self) -> bool:
-        """Whether PostgreSQL refuses to delete rows of the outbox."""
+        """Whether the delete trigger is enabled, so that outbox rows cannot be deleted."""
         return self.trigger is not None and self.trigger.enabled
 
 
@@ -90,7 +90,7 @@ class RowGroup:
 
 @dataclass(frozen=True, slots=True)
 class OldRows:
-    """The rows of some tables or partitions that occurred (in the history: were relayed) `before` a time."""
+    """Selects the rows of the given tables that are older than `before`. History rows use `relayed_at`."""
 
     before: datetime
     outbox_tables: Sequence[str]  # names in the outbox's schema
@@ -135,7 +135,7 @@ def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, 
 def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
     """Return the LSN from `own_slots` for each of `count` shards; MAX_BIGINT if it has no slot. Pure.
 
-    MAX_BIGINT makes the publisher count as having passed every row, so that none is waited for.
+    With MAX_BIGINT, the publisher is treated as having passed every row, so no row is waited for.
     """
     if any(shard.count != count for shard in slots):
         return [min(slots.values())] * count  # any of them may be the one that sends a row
@@ -145,7 +145,7 @@ def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
 class Rows:
     """The rows that are compared: those of the outbox and the history that meet `condition`.
 
-    With a `snapshot`, each method reads from it, and may raise TableRewritten. No lock outlasts a method.
+    With a `snapshot`, methods read from it and may raise TableRewritten. No lock is held between calls.
     """
 
     def __init__(
@@ -206,13 +206,13 @@ class Rows:
         self._rows_by_id = union("({} AND {}) IS TRUE") if self.state.ids_indexed else self._rows
 
     def only(self, old: OldRows) -> Rows:
-        """Return the old ones of these rows, with the same numbers."""
+        """Return the subset of these rows that `old` selects. The rows keep their numbers."""
         selected = copy(self)
         selected._select(old.outbox_tables, old.history_tables, old.before)
         return selected
 
     def repeats_an_id_of(self, some: Rows) -> bool:
-        """Read whether two of these rows have the id of one of `some`. Makes one lookup for each of them."""
+        """Return whether the id of any row in `some` occurs twice in these rows. Does one lookup per row."""
         return bool(self._fetch_one("reconcile_read_repeated_id", {}, some=some._rows)[0])
 
     def detect_renumbering(self, *, share_positions: bool) -> Rows:
@@ -246,13 +246,13 @@ class Rows:
 
     @property
     def compares_keys(self) -> bool:
-        """Whether a row's key has the same text as its record's."""
+        """Whether a row's key can be compared as text with its record's key."""
         plain = self.shape.type_of("aggregate_id") in _KEY_TYPES
         return plain and self.conn.info.parameter_status("server_encoding") != "SQL_ASCII"
 
     @property
     def _template(self) -> str:
-        """What rows are grouped by: their topic, or without Kafka their aggregate type."""
+        """The template by which rows are grouped: the topic name, or the aggregate type without Kafka."""
         return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
 
     def is_relayed(self) -> bool:
@@ -279,7 +279,7 @@ class Rows:
         return int(self._fetch_one("reconcile_read_log_end", {})[0])
 
     def read_unchanged_in(self, conn: Connection) -> Rows:
-        """Return, for another session, the rows that have stayed at their numbers since this snapshot."""
+        """Return the rows that are unchanged since this snapshot, for use in the session `conn`."""
         values = {"leaves": list(self.state.leaves)}
         snapshot = self._fetch_one("reconcile_read_snapshot", values)
         following, open_transactions, files = map(sql.Literal, snapshot)
@@ -289,19 +289,19 @@ class Rows:
         return Rows(conn, self._definition, self.shape, self.state, unchanged)
 
     def among(self, numbers: PositionSet) -> sql.Composable:
-        """Return the condition, on the outbox, its history or a partition, that selects these rows."""
+        """Return a SQL condition that selects these rows in the outbox, its history or a partition."""
         ranges = sql.Literal(numbers.multirange())
         return statements.compose(
             "reconcile_among", number=self.number, only=ranges, condition=self._condition
         )
 
     def read_first_after(self, number: int) -> int | None:
-        """Read the lowest number of a row above `number`, or None if there is none."""
+        """Return the lowest row number above `number`, or None if there is none."""
         next_number: int | None = self._fetch_one("reconcile_read_next", {"after": number})[0]
         return next_number
 
     def read_fingerprint(self, number: int) -> str | None:
-        """Read a digest of what identifies a row, or None if it does not exist."""
+        """Return a digest of the row's identifying columns, or None if the row does not exist."""
         values = {"number": number, "only_id": self.shape.id_kind is IdKind.UUID}
         digest: str | None = self._fetch_one("reconcile_read_fingerprint", values)[0]
         return digest
@@ -362,19 +362,19 @@ class Rows:
         return numbers_by_topic
 
     def read_existing(self, numbers: PositionSet) -> PositionSet:
-        """Return those of these numbers that have a row."""
+        """Return the subset of `numbers` for which a row exists."""
         if not numbers:
             return numbers
         return PositionSet.union(self.read_by_topic(numbers.first, numbers.last, numbers).values())
 
     def read_in_outbox(self, numbers: PositionSet) -> PositionSet:
-        """Return those of these numbers that have a row in the outbox itself. The history is not read."""
+        """Return the subset of `numbers` for which a row exists in the outbox. The history is not read."""
         outbox = copy(self)
         outbox._select([self.names.outbox], [], None)
         return outbox.read_existing(numbers)
 
     def read_keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
-        """Yield the time of each row, and its key if that tells its partition (`keyed`)."""
+        """Yield each row's number and time. With `keyed`, include its key if keys are comparable."""
         if not numbers:
             return
         values = _among(numbers) | {"keyed": keyed and self.compares_keys}
@@ -383,7 +383,7 @@ class Rows:
                 yield from map(RowKeyAndTime, *columns)
 
     def read_written_off(self, numbers: PositionSet) -> dict[str, PositionSet]:
-        """Read which of these rows an operator has given up, by the text "reason (role)"."""
+        """Return the rows among `numbers` that are written off, grouped by the text "reason (role)"."""
         by_reason: defaultdict[str, PositionSet] = defaultdict(PositionSet)
         if numbers and "write_off" in self.state.readable:
             query = self._statement("write_off_read", write_off=self._write_off_table)
@@ -393,9 +393,9 @@ class Rows:
         return by_reason
 
     def write_off(self, numbers: PositionSet, reason: str) -> None:
-        """Store that these rows are given up, in one INSERT, which commits if the session autocommits.
+        """Write off these rows with one INSERT, which commits immediately in autocommit mode.
 
-        A row that was given up before keeps its first reason.
+        A row that was already written off keeps its original reason.
         """
         query = self._statement("write_off_add", write_off=self._write_off_table)
         self.conn.execute(query, _among(numbers) | {"reason": reason}, prepare=False)
@@ -405,7 +405,7 @@ class Rows:
         return self.names.qualified(auxiliary_tables.name(self._definition.outbox.table, "write_off").name)
 
     def read_latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], Decimal]:
-        """Read for each topic and key of `rows` the highest rank of a row that is not among `rows`."""
+        """Return, for each topic and key in `rows`, the highest rank of any row outside `rows`."""
         values = {"ids": [str(row.id) for row in rows], "keys": list({row.key for row in rows})}
         answer = self._fetch_all("reconcile_read_latest_others", values)
         return {(self._topic(kind), key): rank for kind, key, rank in answer}
@@ -417,7 +417,7 @@ class Rows:
         )
 
     def read_ranks(self, ids: Sequence[bytes]) -> dict[int, Decimal]:
-        """Read the ranks of the rows with these ids, by the index of the id."""
+        """Return the ranks of the rows with these ids, keyed by the id's index in `ids`."""
         return dict(self._fetch_all("reconcile_read_ranks", {"ids": self.id_array(ids)}))
 
     def match(
@@ -429,7 +429,7 @@ class Rows:
         span: tuple[int, int],
         former_template: str = "",
     ) -> Matches:
-        """Find the rows of a topic's records, among the numbers from the first to the last of `span`.
+        """Find the rows that match a topic's records, within the inclusive range of numbers in `span`.
 
         `ids` are valid values of the id column, as UTF-8. `keys` and `digests` (SHA-256 of the payloads) are
         compared unless they are empty. A `former_template` routes the rows in place of `kafka.topic`.
@@ -459,7 +459,7 @@ class Rows:
         if self.shape.id_kind is not IdKind.TEXT:
             return "{" + b",".join(ids).decode() + "}"
 
-        encoding = self.conn.info.encoding  # what the database cannot hold is the id of no row
+        encoding = self.conn.info.encoding  # an id that the database cannot encode matches no row
         texts = (event_id.decode(errors="replace").replace("\0", "?") for event_id in ids)
         return [text.encode(encoding, "replace").decode(encoding) for text in texts]
 
@@ -471,11 +471,12 @@ class Rows:
         later: tuple[int, int],
         tombstones_ms: int | None,
     ) -> tuple[PositionSet, PositionSet]:
-        """Return those of these rows whose records compaction may have removed.
+        """Return two sets of rows among `numbers` whose records compaction may have removed.
 
-        The first set has a later row with the same key, among the numbers in `later` and not `unfound`. The
-        second has the other rows that are, or precede, a tombstone of their key that is itself in `numbers`
-        and older than `tombstones_ms`, so that Kafka may have removed it as well. With None it is empty.
+        A row is in the first set if a later row with the same key is in the range `later` and not in
+        `unfound`. Any other row is in the second set if it is, or precedes, a tombstone for its key that
+        Kafka may have removed too. That tombstone must be in `numbers` and older than `tombstones_ms`. If
+        `tombstones_ms` is None, the second set is empty.
         """
         values = {
             "template": self._template,
@@ -510,7 +511,7 @@ class Rows:
                     yield self._to_outbox_rows(rows)
 
     def read_first_ids(self, numbers: PositionSet) -> tuple[str, ...]:
-        """Read the ids of the rows with the FIRST_IDS lowest of these numbers."""
+        """Return the ids of the first FIRST_IDS rows in `numbers`."""
         lowest = PositionSet.of(islice(numbers, FIRST_IDS))
         return tuple(str(row.id) for row in chain.from_iterable(self.read_batches(lowest)))
 
@@ -557,8 +558,8 @@ def _among(numbers: PositionSet) -> dict[str, Any]:
 def open_session(conn: Connection, definition: Definition, statement_seconds: float) -> OutboxShape:
     """Prepare a new session for these queries, and read the outbox's columns. Raises psycopg.Error.
 
-    A statement may then take `statement_seconds`; 0 sets no limit.
-    Commits do not wait for a standby, and row-level security fails a query instead of hiding rows.
+    `statement_seconds` is the statement timeout, or 0 for none. Commits do not wait for a standby, and
+    row-level security makes a query fail instead of hiding rows.
     """
     conn.execute(statements.get("reconcile_set_session"), {"milliseconds": f"{statement_seconds * 1000:.0f}"})
     return outbox_shape.read(conn, definition.outbox)
@@ -567,7 +568,7 @@ def open_session(conn: Connection, definition: Definition, statement_seconds: fl
 def unreadable(state: ServerState, definition: Definition) -> str:
     """Return the name of a table with rows that this role may not read, or "". Pure.
 
-    A table counts as unreadable also if row-level security applies to this role.
+    A table is also treated as unreadable if row-level security applies to this role.
     """
     outbox = definition.outbox.table
     tables = {"": outbox, "history": auxiliary_tables.name(outbox, "history")}
@@ -580,7 +581,7 @@ def unreadable(state: ServerState, definition: Definition) -> str:
 def find_in_outbox(
     conn: Connection, definition: Definition, batches: Iterable[list[OutboxRow]]
 ) -> Iterator[OutboxRow]:
-    """Yield those of the rows whose ids are in the outbox itself; the relay's history is not read."""
+    """Yield the rows whose ids are still in the outbox table. The relay's history is not read."""
     query = outbox_shape.read(conn, definition.outbox).statement("ids_find")
     for rows in batches:
         present = {event_id for (event_id,) in conn.execute(query, {"ids": [row.id for row in rows]})}

@@ -1,4 +1,4 @@
-"""What the reconciliation knows about the rows of an outbox. Plain data."""
+"""Data classes for the results of the reconciliation."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ CATCHING_UP: Final = "the comparison with Kafka to catch up"
 
 
 class Outcome(StrEnum):
-    """What became of a row."""
+    """The delivery status of a row."""
 
     DELIVERED = "delivered"  # its record was read from Kafka
     IN_FLIGHT = "in_flight"  # not found yet, and the publisher may still send it
     MISSING = "missing"  # the publisher has confirmed a later point, and the record is not there
     UNKNOWN = "unknown"  # not found, for a reason that may be harmless, such as retention
     SUPERSEDED = "superseded"  # not found, but its compacted topic has a later record of its key
-    WRITTEN_OFF = "written_off"  # an operator has given it up
+    WRITTEN_OFF = "written_off"  # an operator has accepted its loss
 
 
 class ReasonCode(StrEnum):
     """Why rows have their outcome. These codes are stored and compared; `OutcomeCount.why` is for display."""
 
     NONE = ""  # the publisher has simply passed the row
-    OTHER = "other"  # stored by a release that knows more reasons; the detail is what it has stored
+    OTHER = "other"  # a reason from a later release; the detail is that release's code
     TOPIC_DELETED = "topic_deleted"
     TOPIC_DELETED_WITHOUT_ROWS = "topic_deleted_without_rows"
     TOPIC_RENAMED = "topic_renamed"
@@ -88,7 +88,7 @@ _SENTENCES: Final = {
     ReasonCode.OPERATOR: "{detail}",
 }
 
-# The outcomes whose rows are kept from deletion, and whose records are still looked for.
+# Rows with these outcomes must not be deleted, and the search for their records continues.
 UNRESOLVED: Final = (Outcome.MISSING, Outcome.UNKNOWN)
 # Why events are unknown although the checkpoint has seen their records.
 ONCE_DELIVERED: Final = (
@@ -121,7 +121,7 @@ class OutcomeCount:
 
     @property
     def why(self) -> str:
-        """The reason in words, for display only. Empty for rows that the publisher has simply passed."""
+        """The reason as display text. Empty for missing rows that have no specific reason."""
         return _SENTENCES[self.reason].format(topic=self.topic, detail=self.detail)
 
     def document(self) -> dict[str, Any]:
@@ -142,7 +142,7 @@ class ReconciliationStatus:
     kept_since: float | None = 0.0  # see `kept_rows.kept_since`
     fault: str = ""  # why an outbox cannot be verified although it is set up for that
     remedy: str = ""  # for `unavailable`, or else for rows that are not kept
-    repair: tuple[str, ...] = ()  # commands that end the fault
+    repair: tuple[str, ...] = ()  # commands that fix the fault
     before_recovery: str = ""  # what must be done before `outboxctl recover` accepts this table
     delivered: int = 0
     in_flight: int = 0
@@ -159,7 +159,7 @@ class ReconciliationStatus:
     waiting_for: str = ""  # what keeps `compared_until` from moving
     by_batch_numbers: bool = False  # the relay deletes what the broker confirmed; `delivered` is incomplete
     stored: bool = False  # whether the checkpoint is kept in the database
-    started_over: str = ""  # why this process has lately begun to compare again from the start
+    started_over: str = ""  # why this process recently restarted the comparison from the beginning
     missing_scope: str = ""  # names the missing events in `write-off --scope`
     unknown_scope: str = ""  # the same for the unknown ones
 
@@ -169,7 +169,7 @@ class ReconciliationStatus:
         return self.rows_kept and not self.unavailable
 
     def had_rows_at(self, seen_at: float | None) -> bool:
-        """Return whether all events that a fault, first seen at this time, may have lost still have rows."""
+        """Return whether every event that a failure at time `seen_at` may have lost still has its row."""
         return self.kept_since is not None and self.kept_since <= (seen_at or 0.0)
 
     def document(self) -> dict[str, Any]:

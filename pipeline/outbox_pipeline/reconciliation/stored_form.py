@@ -1,4 +1,4 @@
-"""The checkpoint as JSON. The monitoring role may write it, so it is checked like any other input. No I/O."""
+"""Convert the checkpoint to and from JSON. It is validated, because the monitoring role can write it."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ FORMAT: Final = 3
 
 
 class MalformedCheckpoint(ValueError):
-    """The stored text is not a checkpoint. The message names the field, and none of its content."""
+    """The stored text is not a valid checkpoint. The message identifies the field, but omits its content."""
 
 
 def document(checkpoint: Checkpoint) -> dict[str, Any]:
-    """Return what is stored of a checkpoint."""
+    """Convert a checkpoint to the JSON document that is stored."""
     return {**_to_json(checkpoint), "format": FORMAT}
 
 
 def without_times(stored: dict[str, Any]) -> dict[str, Any]:
-    """Leave out of a `document` what changes with time alone, so that an idle pipeline writes nothing.
+    """Remove the timestamps from a checkpoint document, so that an idle pipeline causes no writes.
 
-    The result is never stored. It is only compared with that of the last checkpoint that was.
+    The result is never stored. It is only used to detect changes since the last stored checkpoint.
     """
     positions = sorted({mark["position"] for mark in stored["marks"]})
     return {**stored, "marks": positions, "compared_until": stored["compared_until"] is not None}
 
 
 def parse(text: str, where: str = "the checkpoint") -> Checkpoint:
-    """Read a stored checkpoint. Raises MalformedCheckpoint, or UnknownFormat, which names `where`."""
+    """Parse a stored checkpoint. Raises MalformedCheckpoint, or UnknownFormat mentioning `where`."""
     try:
         stored = json.loads(text)
         format_number.check(stored, FORMAT, where)
@@ -60,7 +60,7 @@ def parse(text: str, where: str = "the checkpoint") -> Checkpoint:
 
 
 def _with_known_reason(group: dict[str, Any]) -> dict[str, Any]:
-    """Keep a group whose reason only a later release knows: its events must not be forgotten."""
+    """Map a reason code from a later release to OTHER, so that the group's events are not forgotten."""
     code = group.get("reason")
     if isinstance(code, str) and code not in list(ReasonCode):
         return {**group, "reason": ReasonCode.OTHER, "detail": code}
@@ -88,7 +88,7 @@ def _stored_fields(kind: type) -> dict[str, Any]:
 
 
 def _from_json(kind: Any, value: Any, path: str) -> Any:
-    """Return `value` as the annotation `kind` describes it. `path` names it in a MalformedCheckpoint."""
+    """Convert a JSON value to the type `kind`. `path` identifies the value in a MalformedCheckpoint."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is UnionType:  # always `X | None`
         return None if value is None and NoneType in arguments else _from_json(arguments[0], value, path)
