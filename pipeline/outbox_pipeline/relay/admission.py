@@ -3,8 +3,9 @@
 The checks run at startup and whenever a worker opens a database session.
 
 The relay numbers its batches, and stores each number first in PostgreSQL, then in Kafka. If Kafka's number is
-higher, this database lacks commits. It is a copy if such numbers keep arriving, because the original's relay
-is then still running. Otherwise it was restored or has failed over, and the relay may repeat some events.
+higher, this database is missing commits. If higher numbers keep arriving, this database is a copy, and a
+relay is still running on the original. Otherwise the database was restored or has failed over, and the relay
+may repeat some events.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def check_start(conn: Connection, definition: Definition, on_progress: OnProgres
     Raises Failed if something that the relay needs, such as a table, is missing. Raises Unreachable
     if a server does not respond. Raises Refused in these cases:
 
-    - The database is not the pipeline's, but for example a copy.
+    - The database is not the pipeline's own, for example because it is a copy.
     - A Debezium connector reads the same outbox.
     - The relay of another pipeline reads the same outbox.
     - A foreign key refers to the outbox.
@@ -123,7 +124,7 @@ def open_session(
                 return None
             waiter.wait(SWITCH_POLL_SECONDS)
 
-        # The address may lead to another database than at the start.
+        # The address may now point to a different database than at startup.
         if difference := origin.read(session.conn, definition).difference:
             raise identity.refusal(session.conn, definition, difference)
         publisher.check_still_relay(session.conn, definition)
@@ -163,7 +164,7 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 def refuse_relay_elsewhere(
     conn: Connection, definition: Definition, on_progress: OnProgress = silent
 ) -> dict[int, int]:
-    """Raise Refused if the pipeline's relay is running on the original of this physical copy.
+    """Raise Refused if this database is a physical copy, and a relay is still running on the original.
 
     Otherwise, return Kafka's batch numbers that are ahead of this database, by stripe. If there are any, the
     check takes about six seconds. If the numbers cannot be read, it only logs a warning.

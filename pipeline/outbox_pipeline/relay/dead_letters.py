@@ -1,4 +1,4 @@
-"""The outbox's dead letters, rows that can never be published: add, list, retry or discard them."""
+"""Add, list, retry and discard the outbox's dead letters, which are rows that cannot be published."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 
 
 def add(conn: Connection, definition: Definition, event_id: str, cause: str) -> None:
-    """Move a row from the outbox to the dead letters, in one transaction; later rows do not wait for it.
+    """Move a row from the outbox to the dead-letter table, without blocking later rows of its aggregate.
 
-    Creates the table of dead letters if no relay has done so. Raises Refused if a foreign key refers to the
-    outbox.
+    Runs in one transaction, and creates the table if it does not exist. Raises Refused if a foreign key
+    refers to the outbox.
     """
     tables.refuse_referenced(conn, definition.outbox.table)
     variant = outbox_shape.read(conn, definition.outbox).variant
@@ -70,7 +70,7 @@ def find(
 
 
 def count(conn: Connection, definition: Definition, *, seconds: float | None = None) -> int:
-    """Count the dead letters, or those of the last `seconds`; 0 if their table does not exist."""
+    """Count all dead letters, or only those from the last `seconds`. Returns 0 if the table is missing."""
     if not _exists(conn, definition):
         return 0
     query = _read_shape_and_compose(conn, definition, "relay_count_dead_letters")

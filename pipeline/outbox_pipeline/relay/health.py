@@ -71,8 +71,8 @@ def _gauge(pipeline: str, name: str, number: float, text: str) -> Metric:
 class RelayHealth:
     """Whether a relay is healthy, and the values that determine it.
 
-    `alive` is for a liveness probe: it is false if a worker hangs, but not while a worker waits for its next
-    attempt to reach a server. `healthy` is for a readiness probe or an alert.
+    Use `alive` for a liveness probe. It is false if a worker hangs, but stays true while a worker is waiting
+    to reconnect to a server. Use `healthy` for a readiness probe or an alert.
     """
 
     pipeline: str

@@ -1,4 +1,4 @@
-"""Plan the changes that let the relay's tables store every row of the outbox after a migration."""
+"""Plan the column changes that the relay's tables need after the outbox has been migrated."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _MODIFIER: Final = re.compile(r"\([\d,-]+\)")
 
 
 class ColumnChange(NamedTuple):
-    """A difference from the outbox, and the statement that removes it."""
+    """A column that differs from the outbox, and the statement that fixes it."""
 
     change: FieldChange
     statement: sql.Composed

@@ -29,7 +29,8 @@ _NEEDED: Final[dict[str, tuple[LiteralString, ...]]] = {
 def check(conn: Connection, definition: Definition, *, only_current_role: bool = False) -> Iterator[Finding]:
     """Yield a warning with the GRANT statements for each role that lacks a privilege. Reads only catalogs.
 
-    The roles are those that may store the relay's batches, or with `only_current_role` that of this session.
+    Checks every role that has INSERT on the relay's batch table, or only this session's role if
+    `only_current_role` is set.
     """
     outbox, names = definition.outbox, relay_names(definition)
     suffixes = _NEEDED if definition.keeps_history else ["dedup"]

@@ -30,7 +30,7 @@ class TypeRetry:
     suspects: int = 0  # a bad row is among this many of the type's next rows; 0 if there is none
 
     def select(self, rows: Sequence[Row]) -> Sequence[Row]:
-        """Return which of the type's next rows to send."""
+        """Return the rows to send in the next attempt. While bisecting, this is half of the suspects."""
         return rows[: max(1, self.suspects // 2)] if self.suspects else rows
 
     def refused(self, fault: Fault, count: int, now: float) -> TypeRetry:

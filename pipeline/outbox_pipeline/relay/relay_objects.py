@@ -75,7 +75,7 @@ class SetUpOptions:
 
 @dataclass(frozen=True, slots=True)
 class RelayObjects:
-    """Records which of the relay's database objects exist."""
+    """Which of the relay's database objects exist."""
 
     settings: bool
     batch: bool
@@ -137,7 +137,10 @@ def init(conn: Connection, definition: Definition, options: SetUpOptions, *, on_
 
 
 def may_add_history(conn: Connection, definition: Definition) -> bool:
-    """Read whether the relay needs a history table that is missing, and this role owns its other tables."""
+    """Return whether a required history table is missing and can be created by this role.
+
+    The role must own the relay's settings table, and have CREATE on the schema.
+    """
     names = relay_names(definition)
     if not definition.keeps_history or read(conn, names).history:
         return False
@@ -168,7 +171,7 @@ def add_history(pipeline: Pipeline) -> None:
 
 
 def _add_gaps(pipeline: Pipeline) -> None:
-    """Create the gap table, unless it would tell `admission` that an application's table had a connector."""
+    """Create the gap table, unless `admission` would mistake it for evidence of an earlier connector."""
     definition = pipeline.definition
     if not definition.has_kafka:
         return
@@ -229,7 +232,7 @@ def _columns_step(pipeline: Pipeline) -> ProvisioningStep:
         if not found:
             return ObjectPlan(KIND, "column layout", State.PRESENT)
 
-        # Everywhere else, too, a time without a zone is taken to be UTC.
+        # As everywhere else, a time without a zone is interpreted as UTC.
         ddl = (sql.SQL("SET LOCAL TimeZone = 'UTC'").format(), *(column.statement for column in found))
         changes = tuple(column.change for column in found)
         return ObjectPlan(

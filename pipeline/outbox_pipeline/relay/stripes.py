@@ -70,7 +70,7 @@ def moves(
 
 @dataclass(slots=True, eq=False)
 class Batch:
-    """Rows that are in flight, and the producer's current call."""
+    """A batch of rows in flight, and the future of the producer's current call."""
 
     producer: Producer
     rows: Sequence[Row]

@@ -42,18 +42,18 @@ REBALANCE_SECONDS: Final = 2.5  # between two checks of the number of workers
 START_SECONDS: Final = 5.0  # startup period in which all configured workers are assumed to be running
 GRACE_SECONDS: Final = 15.0  # time allowed to finish in-flight batches at shutdown
 HAND_OVER_SECONDS: Final = 5.0  # the same before a stripe goes to another worker
-IDLE_PRODUCERS: Final = 2  # that a stripe keeps: one for ordinary batches, and one for retries
+IDLE_PRODUCERS: Final = 2  # per stripe: one for ordinary batches, and one for retries
 FIRST_BACKOFF_SECONDS: Final = 0.1
 LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
 RAISE_SECONDS: Final = 1.0  # minimum time between two updates of the scan starts (see `scan_start`)
 RAISE_ROWS: Final = 500  # minimum number of rows published between two such updates
 BACKLOG_SECONDS: Final = 0.1  # between two checks whether the backlog is published
-QUIET_SECONDS: Final = 5.0  # how long a worker waits for the backlog of others before it says so
+QUIET_SECONDS: Final = 5.0  # how long a worker waits for other workers' backlog before logging it
 
 
 class UnwritableRows(Failed):
-    """Rows of the backlog remain because their topics are not writable. Other workers can carry on."""
+    """Some backlog rows were not published because their topics are not writable. Other workers continue."""
 
 
 class RelayWorker:
@@ -406,7 +406,7 @@ class RelayWorker:
 
     @contextmanager
     def _pausing_if_move_fails(self, owned: OwnedStripe) -> Iterator[None]:
-        """Pause the stripe if the history table rejects its rows. Only the move is tried again."""
+        """Pause the stripe if the history table rejects its rows. The rows are not published again."""
         try:
             yield
         except (psycopg.DataError, psycopg.IntegrityError, psycopg.errors.DatatypeMismatch) as error:
@@ -466,7 +466,7 @@ class RelayWorker:
     def _send(
         self, session: RelaySession, owned: OwnedStripe, rows: Sequence[Row], retried_type: str | None = None
     ) -> None:
-        # A retry may ruin its producer, so it leaves a connected one for the other types.
+        # A retry may break its producer, so keep one connected producer for the other types.
         if len(owned.idle_producers) > (1 if retried_type else 0):
             producer = owned.idle_producers.pop()
         else:
@@ -477,10 +477,10 @@ class RelayWorker:
         owned.batches.append(Batch(producer, rows, future, retried_type, in_background=bool(retried_type)))
 
     def _backlog_is_done(self, session: RelaySession) -> bool:
-        """Return whether `until_empty` has no row left to wait for, in the stripes of any worker.
+        """Return whether `until_empty` is set and no backlog row is left to wait for in any stripe.
 
-        A row leaves the outbox only once it is published or a dead letter. Rows after the backlog are
-        published meanwhile, because no other relay can have this worker's stripes, but are not waited for.
+        A row leaves the outbox only when it is published or becomes a dead letter. Newer rows are not waited
+        for, but they are still published, because no other relay can take this worker's stripes.
         """
         now, end = time.monotonic(), self._settings.backlog_end
         if not self._settings.until_empty or not self._next_rebalance or now < self._next_backlog_check:
@@ -501,7 +501,7 @@ class RelayWorker:
         )
 
         others = session.read_workers().held - self._mine.keys() if stuck else frozenset()
-        # Only its owner learns that a stripe is stuck, so such owners must not wait for each other.
+        # Only a stripe's owner can detect that it is stuck, so such owners must not wait for each other.
         if (stuck and not waiting) or (stuck & self._mine.keys() and waiting <= others):
             self._left_behind = UnwritableRows(
                 f"rows of {', '.join(sorted(unwritable))} remain unpublished: their topic is not writable",

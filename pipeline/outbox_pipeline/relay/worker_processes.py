@@ -35,7 +35,8 @@ from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker import RelayWorker, UnwritableRows
 from outbox_pipeline.servers import OnProgress
 
-# More than a batch has. With Python's 700, collecting takes a third of the time to build its records.
+# More objects than a batch allocates. With Python's default of 700, garbage collection takes a third of the
+# time spent building records.
 COLLECTION_OBJECTS: Final = 100_000
 FIRST_PAUSE_SECONDS: Final = 1.0
 LONGEST_PAUSE_SECONDS: Final = 5.0

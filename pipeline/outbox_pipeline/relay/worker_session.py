@@ -31,7 +31,7 @@ from outbox_pipeline.servers.postgres.outbox_shape import (
 from outbox_pipeline.servers.postgres.row_format import RowFormat
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names, stripe_of
 
-RECENT_POSITIONS: Final = 1000  # among which the highest position is looked for first
+RECENT_POSITIONS: Final = 1000  # the highest position is first searched for among this many recent ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +107,7 @@ class RelaySession:
         return self._lock("relay_try_worker_lock")
 
     def set_cut_off(self, is_cut_off: bool) -> None:
-        """Tell the other workers whether this one is cut off from the broker, and so needs no stripes."""
+        """Signal to the other workers whether this one has lost the broker, and so should get no stripes."""
         if is_cut_off != self._is_cut_off:
             self._lock("relay_mark_cut_off" if is_cut_off else "relay_unmark_cut_off")
             self._is_cut_off = is_cut_off
@@ -174,7 +174,7 @@ class RelaySession:
     def take_over(self, stripe: int) -> tuple[int, list[str]]:
         """Return the number and the ids of the last batch of a stripe that this session has just locked.
 
-        After a failover or a restore, the stored number is first raised to the broker's.
+        After a failover or a restore, the stored number is first raised to match the broker's.
         """
         if number := self.numbers_ahead.get(stripe):
             self.conn.execute(self._statement("relay_adopt_batch_number"), {"stripe": stripe, "n": number})
@@ -279,7 +279,7 @@ def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str
 
 
 def index_key(rows: RowFormat, stripes: int) -> sql.Composed:
-    """Return the key of the index that the relay reads by: stripe, then position."""
+    """Return the key of the index that the relay scans: the stripe, then the position."""
     places = rows.places()
     key = sql.SQL("({}), {}").format(stripe_of(stripes, places["aggregate_id"]), places["position"])
     return without_parameters(key)
