@@ -1,4 +1,4 @@
-"""What the relay publishes to: the protocol, and an implementation for each `relay.destination`.
+"""The relay's destinations: their common interface, and one implementation for each `relay.destination`.
 
 To add a destination, add a dataclass of its keys to `DestinationSettings` in `outbox_connectors.definition`,
 implement `protocol` in a new module, and return it from `destination_of`. Its verdicts go in `watch.rules`.
@@ -11,7 +11,7 @@ from outbox_pipeline.destinations.protocol import Destination
 
 
 def destination_of(definition: Definition) -> Destination:
-    """Return the destination of a definition. Only its own client library is loaded."""
+    """Return the destination for a definition, importing only that destination's client library."""
     if isinstance(definition.destination, RabbitMQ):
         from outbox_pipeline.destinations.rabbitmq import RabbitMQDestination
 

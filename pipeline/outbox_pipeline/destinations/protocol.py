@@ -1,4 +1,4 @@
-"""The protocol of a destination: the broker, or whatever else the relay publishes to."""
+"""The interface between the relay and a destination, such as a message broker."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ NEED_KAFKA: Final[Mapping[str, str]] = {
 
 
 class Fault(StrEnum):
-    """Why a batch was refused, which decides the relay's reaction."""
+    """The cause of a rejected batch, which determines how the relay handles it."""
 
     ROW = "row"  # too large or invalid: it becomes a dead letter, or the relay stops
     TOPIC = "topic"  # missing or forbidden: its rows wait, and the other rows are published
@@ -69,7 +69,7 @@ class BrokenRows(OutboxError):
 
 
 class UnconfirmedBatch(Unreachable):
-    """Not all rows of a batch were confirmed. This attempt `delivered` some and had some `rejected`."""
+    """Some rows of a batch were not confirmed. `delivered` and `rejected` count this attempt's rows."""
 
     def __init__(self, problem: str, *, delivered: int = 0, rejected: int = 0) -> None:
         super().__init__(problem)
@@ -78,8 +78,8 @@ class UnconfirmedBatch(Unreachable):
     def attempts_to_count(self, earlier: int) -> int:
         """Return how many of the `earlier` failed attempts count towards the next pause.
 
-        The pause adapts to the reader of a full queue: it grows until the queue has room for several times as
-        many messages as it then rejects, and shrinks from there.
+        The pause adapts to how fast a full queue is drained. It grows until an attempt delivers several times
+        as many messages as are rejected, and then shrinks again.
         """
         if not self.delivered:
             return earlier
@@ -109,7 +109,7 @@ class Producer(ABC):
         """
 
     def wait(self) -> Sequence[Row]:
-        """Continue to wait for the rows in flight. Returns and raises like `send`."""
+        """Continue to wait for the rows in flight. The result and the errors are the same as for `send`."""
         return ()
 
     def close(self) -> None:
@@ -119,7 +119,7 @@ class Producer(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Producers:
-    """What the stripes of a worker share. None of these functions blocks."""
+    """The callbacks that all stripes of a worker share. None of them blocks."""
 
     create: Callable[[int, RowFormat], Producer]  # for a stripe
     is_cut_off: Callable[[], bool] = lambda: False  # if so, other workers should take over
@@ -135,17 +135,17 @@ class ProgressRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DestinationNames:
-    """How the watch speaks of a destination. The defaults are Kafka's."""
+    """The names that the watch uses when it reports on a destination. The defaults are for Kafka."""
 
     name: str = "kafka"
     servers: tuple[str, ...] = ("connect", "kafka")  # those that are sampled besides PostgreSQL
-    holder: str = "topic"  # what a published event is in
+    holder: str = "topic"  # the term for the place that holds a published event
     parts: tuple[tuple[str, str], ...] = ()  # kind and name of what is shown when there is no sample
-    why_behind: tuple[str, NextStep] | None = None  # if the watch cannot tell from its samples
+    why_behind: tuple[str, NextStep] | None = None  # used if the watch's samples do not show the cause
 
     @property
     def only_relay(self) -> bool:
-        """Whether no connector can publish to it."""
+        """Whether only the relay, and no connector, can publish to this destination."""
         return "connect" not in self.servers
 
 
@@ -169,9 +169,9 @@ class Gauge(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DestinationSample:
-    """What `status`, `watch` and `doctor` have read of a destination."""
+    """The state of a destination, as read by `status`, `watch` and `doctor`."""
 
-    parts: tuple[Part, ...] = ()  # the destination itself, then what is behind it
+    parts: tuple[Part, ...] = ()  # the destination itself, followed by its parts, such as queues
     faults: tuple[Finding, ...] = ()  # with the keys of its verdicts as codes
     notes: tuple[str, ...] = ()  # what could not be read
     gauges: tuple[Gauge, ...] = ()
@@ -187,9 +187,9 @@ class DestinationSource(Protocol):
 
 
 class Destination(ABC):
-    """What the relay and the commands need of a destination. Creating it contacts no server.
+    """The base class for destinations, used by the relay and the commands. Creating one contacts no server.
 
-    The defaults are those of a destination that gets each event at least once and cannot be read back.
+    The default methods suit a destination that receives each event at least once and cannot be read back.
     """
 
     unsupported: ClassVar[Mapping[str, str]] = NEED_KAFKA  # some or all of them
@@ -199,52 +199,52 @@ class Destination(ABC):
 
     @abstractmethod
     def steps(self, stripes: int, *, add_partitions: bool, has_publisher: bool) -> Iterable[ProvisioningStep]:
-        """Return the steps that create its objects, after the relay's objects in PostgreSQL.
+        """Return the steps that create the destination's objects. They run after the steps for PostgreSQL.
 
-        Existing event topics get more partitions only with `add_partitions`. Until the outbox
-        `has_publisher`, no step may advise `apply`, which would create a connector.
+        Existing event topics get more partitions only with `add_partitions`. If `has_publisher` is False, no
+        step may recommend `apply`, which would create a connector.
         """
 
     @abstractmethod
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterable[tuple[str, str, RemovalStep]]:
-        """Return kind, name and step of each object for `destroy`. Only with `data` may events be removed."""
+        """Return (kind, name, step) for each object to destroy. Deleting events requires `data`."""
 
     def find_further_removals(self, shards: Sequence[Definition]) -> Iterable[tuple[str, str, RemovalStep]]:
-        """Ask the broker for the objects that `destroy --data` concerns and `removals` does not name."""
+        """Query the broker for additional objects for `destroy --data` that `removals` does not return."""
         return ()
 
     def check_definition(self) -> None:
-        """Raise Refused if the relay cannot produce what the definition asks for. Contacts no server."""
+        """Raise Refused if the relay cannot write the definition's record format. Contacts no server."""
         return
 
     @abstractmethod
     def admit(self) -> None:
-        """Raise OutboxError unless a relay that starts now can publish."""
+        """Raise OutboxError if a relay could not publish to this destination now."""
 
     def read_progress(self) -> dict[int, ProgressRecord]:
-        """Return what was last written for each stripe. Raises OutboxError after a few seconds."""
+        """Return the last progress record of each stripe. On failure, raises OutboxError within seconds."""
         return {}
 
     def count_published(self, conn: Connection) -> int | None:
-        """Count the outbox's rows that it has received already; None if it cannot be searched."""
+        """Count the outbox rows that the destination already has, or return None if it cannot be searched."""
         return None
 
     @abstractmethod
     def open_producers(self, on_progress: OnProgress) -> AbstractContextManager[Producers]:
-        """Open what the stripes of a worker share."""
+        """Open the resources that all stripes of a worker share."""
 
     @abstractmethod
     def route(self, event: OutboxEvent) -> dict[str, str]:
-        """Say where an event would be published, for `outboxctl send`."""
+        """Return where an event would be published, for the output of `outboxctl send`."""
 
     @abstractmethod
     def names(self) -> DestinationNames:
-        """Return how the watch speaks of it."""
+        """Return the names that the watch uses for this destination."""
 
     def read_risks(self) -> Iterable[Finding]:
-        """Return the warnings about it for `doctor` and `relay --init`. Raises Unreachable."""
+        """Return warnings about this destination for `doctor` and `relay --init`. Raises Unreachable."""
         return ()
 
     def source(self) -> DestinationSource | None:
-        """Return what samples it, if the watch has no source of its own for it."""
+        """Return a sampler for this destination, or None if the watch has a built-in one."""
         return None

@@ -1,6 +1,6 @@
 """Kafka as the relay's destination: its records are byte-identical to Debezium's.
 
-Most commands load this module, so what only a few of them need is imported when it is used.
+Most commands import this module, so rarely needed modules are imported lazily.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _UNDECLARED = "kafka.aggregates does not list it, so it may belong to another pi
 
 
 class KafkaDestination(Destination):
-    """The topics of the events, and the progress topic."""
+    """Publishes to Kafka, and manages the event topics and the progress topic."""
 
     unsupported: ClassVar[Mapping[str, str]] = {}
 
@@ -76,7 +76,7 @@ class KafkaDestination(Destination):
             yield self._removal(name, keep="" if data else HOLDS_EVENTS)
 
     def find_further_removals(self, shards: Sequence[Definition]) -> Iterator[tuple[str, str, RemovalStep]]:
-        """Remove the relay's progress topic, and name the topics that their first event has created."""
+        """Plan to remove the progress topic, and list the automatically created topics, which are kept."""
         declared, progress_topic = _declared_topics(shards), relay_names(self.definition).progress_topic
         for name in event_topics.list_existing(self.definition):
             if name == progress_topic:

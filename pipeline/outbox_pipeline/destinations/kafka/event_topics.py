@@ -140,7 +140,7 @@ def create_or_alter(kafka: Kafka, spec: TopicSpec, planned: ObjectPlan) -> None:
 
 
 def validate(definition: Definition, objects: Iterable[ObjectPlan]) -> None:
-    """Ask Kafka whether it would create or change the topics among `objects` as planned. Changes nothing.
+    """Check that Kafka would accept the planned topic changes in `objects`. Changes nothing.
 
     Raises what `create_or_alter` would raise, such as AccessDenied for a missing ACL.
     """
@@ -153,7 +153,7 @@ def validate(definition: Definition, objects: Iterable[ObjectPlan]) -> None:
 
 
 def _requested_changes(plans: Iterable[ObjectPlan]) -> tuple[dict[str, int], dict[str, dict[str, str]]]:
-    """Return the new numbers of partitions and the new properties, each by the name of the topic."""
+    """Return the new partition counts and the new properties, both keyed by topic name."""
     counts: dict[str, int] = {}
     properties: dict[str, dict[str, str]] = {}
     for planned in plans:
@@ -286,9 +286,9 @@ def _sample_aggregate_types(definition: Definition) -> set[str]:
 
 
 def list_existing(definition: Definition) -> list[str]:
-    """List the existing topics that the definition names or that `kafka.topic` matches. Raises Unreachable.
+    """List the existing topics that are in the definition or match `kafka.topic`. Raises Unreachable.
 
-    Kafka hides the topics on which the user has no right.
+    Kafka omits topics that the user may not access.
     """
     with Reader(definition.kafka) as reader:
         return _own_names(definition, reader.list_topics(re.compile(".+")))

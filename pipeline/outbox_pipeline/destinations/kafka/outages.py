@@ -1,10 +1,10 @@
 """Find out why a relay's worker is waiting for Kafka, and decide how long a request may wait.
 
-A producer retries in the background, and reports a broker that is down or a refused login only to an
-`error_cb`. The relay's producers cannot have one (see `producers`), so a new client tries to reach Kafka:
+A producer retries in the background, and reports an unavailable broker or a rejected login only through
+`error_cb`. The relay's producers cannot use that callback (see `producers`), so a new client probes Kafka:
 
-- If Kafka responds, only one connection, broker or topic has a problem. The request is given up at its time
-  limit, and its rows are sent again by a new producer.
+- If Kafka responds, only one connection, broker or topic has a problem. The request is abandoned at its time
+  limit, and a new producer sends its rows again.
 - If Kafka does not respond, a new producer would only cause duplicates. The worker is then cut off, and the
   request waits until Kafka is back or another worker can take over the stripe.
 """
@@ -36,9 +36,10 @@ ANSWER_SECONDS: Final = 5.0  # for the brokers' answer to the new client
 
 
 def reach_brokers(kafka: Kafka, seconds: float) -> Mapping[str, TopicMetadata]:
-    """Check that a broker responds at the address that it advertises, and return the visible topics.
+    """Check that a broker responds at its advertised address, and return the visible topics.
 
-    The bootstrap address can work while these do not. Raises Unreachable after `seconds` for each of the two.
+    The bootstrap address can work even if the advertised addresses do not. Each of the two checks raises
+    Unreachable after `seconds`.
     """
     brokers = open_administrator(kafka).read_metadata(seconds).brokers.values()
     addresses = (
@@ -53,12 +54,12 @@ class TimeLimit:
     """How long a worker's requests may wait for their confirmation. Times come from the monotonic clock."""
 
     responded_at: float = -inf  # when a new client last reached Kafka
-    failed_at: float = -inf  # when a new client last failed to
+    failed_at: float = -inf  # when a new client last failed to reach Kafka
     raised_to: float = 0.0
     raised_until: float = -inf
 
     def is_exceeded(self, sent_at: float, failures: int, now: float) -> bool:
-        """Return whether to give up a request. Its limit doubles with each earlier failure."""
+        """Return whether a request has timed out. The limit doubles with each earlier failure."""
         limit = backoff.delay(failures + 1, FIRST_LIMIT_SECONDS, LONGEST_LIMIT_SECONDS)
         if now < self.raised_until:
             limit = max(limit, self.raised_to)
@@ -68,7 +69,7 @@ class TimeLimit:
         return self.responded_at > since and now - since > limit
 
     def note_confirmation(self, sent_at: float, now: float) -> None:
-        """Give later requests more time if this one took long, so that a slow broker causes few repeats."""
+        """Raise the limit after a slow confirmation, so that a slow broker causes fewer duplicates."""
         seconds = now - max(sent_at, self.failed_at)
         if seconds > FIRST_LIMIT_SECONDS:
             self.raised_to = min(2 * seconds, LONGEST_LIMIT_SECONDS)
@@ -101,7 +102,7 @@ class OutageMonitor:
         self._thread.join(2 * ANSWER_SECONDS)
 
     def is_cut_off(self) -> bool:
-        """Return whether neither the producers nor a new client get a response from Kafka."""
+        """Return whether Kafka is unreachable both for the producers and for a new client."""
         return self._outage is not None
 
     def request_check(self) -> None:

@@ -69,9 +69,9 @@ def fault_of(code: int) -> Fault:
 
 
 def local_error(error: KafkaException | BufferError) -> KafkaError:
-    """Return the error of a call of `Producer.produce`, which fails before anything is sent.
+    """Convert an exception from `Producer.produce`, raised before anything was sent, to a KafkaError.
 
-    For a record above the client's own size limit, librdkafka's text wrongly names the broker.
+    If a record exceeds the client's own size limit, librdkafka's message wrongly blames the broker.
     """
     if isinstance(error, BufferError):
         return KafkaError(KafkaError._QUEUE_FULL)
@@ -122,11 +122,10 @@ def producer_config(definition: Definition) -> dict[str, Any]:
 
 
 def count_fitting(records: Sequence[Record], config: Mapping[str, Any]) -> int:
-    """Return how many of the first records a producer with this `config` may send together; at least one.
+    """Return how many leading records fit into one request with this `config`. The result is at least 1.
 
-    They fit into one request, so no partition gets a second request before it has answered the first. That
-    is needed for the order, because a broker that rejects a producer's first request for a partition accepts
-    the second one regardless of its sequence number (KAFKA-15591).
+    Sending one request at a time preserves the order. A broker that rejects a producer's first request for a
+    partition would accept a second one regardless of its sequence number (KAFKA-15591).
     """
     free_bytes = min(int(config["batch.size"]), int(config["message.max.bytes"])) - _REQUEST_HEADER_BYTES
     for at, made in enumerate(records):
@@ -197,7 +196,7 @@ def _make_record(row: Row, row_format: RowFormat) -> Record:
 
 
 def _check_topics(rows: Sequence[Row], records: Sequence[Record], limits: TopicLimits) -> None:
-    """Raise RefusedBatch if a topic cannot be used, and BrokenRows if records are too large for theirs."""
+    """Raise RefusedBatch if a topic cannot be used, and BrokenRows if records exceed their topic's limit."""
     by_topic: dict[str, list[tuple[Row, Record]]] = {}
     for row, made in zip(rows, records, strict=True):
         by_topic.setdefault(made.topic, []).append((row, made))
@@ -228,7 +227,7 @@ def _store_report(reports: dict[int, KafkaError | None], at: int, error: KafkaEr
 
 
 class KafkaProducer(protocol.Producer):
-    """Publishes a batch as a series of requests, each of which waits for the one before.
+    """Publishes a batch as a series of requests, sending each only after the previous one is confirmed.
 
     If its worker or a broker was frozen, a request can arrive after newer events have been published. Its
     records are then duplicates.

@@ -26,7 +26,7 @@ _REMEDY: Final = "run outboxctl relay --init, and check that the relay may read 
 
 
 class ProgressWriter:
-    """Writes batch numbers in the background. The first rejection is logged, and none is raised."""
+    """Writes batch numbers in the background. Write errors are ignored, but the first ACL error is logged."""
 
     def __init__(self, definition: Definition, on_progress: OnProgress) -> None:
         self._topic = topic = relay_names(definition).progress_topic

@@ -1,6 +1,6 @@
 """RabbitMQ as the relay's destination: at least once, in order for each aggregate.
 
-The modules that need pika are imported when the broker is contacted, because it is an optional extra.
+pika is an optional dependency, so the modules that need it are imported only when the broker is contacted.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from outbox_pipeline.servers.plan import ProvisioningStep, RemovalStep
 
 
 class RabbitMQDestination(Destination):
-    """An exchange."""
+    """Publishes to a RabbitMQ exchange."""
 
     unsupported: ClassVar[Mapping[str, str]] = {
         **NEED_KAFKA,

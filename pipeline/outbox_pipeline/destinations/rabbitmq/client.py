@@ -32,11 +32,11 @@ CLIENT_ERRORS: Final = (exceptions.AMQPError, AMQPConnectorException, OSError)
 
 
 class ExchangeMissing(Unreachable):
-    """The broker answers, but does not have the exchange."""
+    """The broker is reachable, but the exchange does not exist."""
 
 
 class QueueUnusable(Unreachable):
-    """A queue of `relay.queues` does not exist, or the broker does not say whether it does."""
+    """A queue in `relay.queues` does not exist, or the broker denies access to it."""
 
 
 def parameters(broker: RabbitMQ, name: str) -> pika.ConnectionParameters:
@@ -186,11 +186,11 @@ class ExchangeClient:
                 raise
 
     def probe_difference(self) -> str | None:
-        """Return the broker's error text if the existing exchange is not as `declare` would make it.
+        """Return the broker's error message if the existing exchange has different settings than expected.
 
-        AMQP cannot report an exchange's settings. So this method declares the exchange again with the
-        expected settings, and sees whether the broker objects. Returns "" if the settings match, and None if
-        they cannot be checked, for which the user needs the `configure` permission.
+        AMQP cannot report an exchange's settings, so this method redeclares the exchange with the expected
+        settings and checks for an error. Returns "" if the settings match, and None if they cannot be
+        checked. The check needs the `configure` permission.
         """
         with self._use_channel() as channel:
             try:
@@ -314,15 +314,16 @@ def _probe_difference(broker: RabbitMQ) -> str | None:
 
 
 def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
-    """Call a method of `ExchangeClient` on a connection of its own."""
+    """Call a method of `ExchangeClient` on a new connection, and close it afterwards."""
     with closing(ExchangeClient(broker)) as client:
         action(client)
 
 
 def plan_removal(broker: RabbitMQ) -> Removal:
-    """Plan to delete the exchange if it is the one that `apply` declares. Raises Unreachable.
+    """Plan to delete the exchange if its settings match those that `apply` uses. Raises Unreachable.
 
-    RabbitMQ does not tell who declared it. One with an alternate exchange routes without any binding.
+    RabbitMQ does not record who declared an exchange. One with other settings is kept, because it may be in
+    use even without bindings, for example through an alternate exchange.
     """
     try:
         difference = _probe_difference(broker)
@@ -434,7 +435,7 @@ def _count(value: object) -> int | None:
 
 
 def _unbound(broker: RabbitMQ, queues: Sequence[BoundQueue]) -> Iterator[Finding]:
-    """Report a queue of `relay.queues` that gets no events, although other queues may confirm them."""
+    """Report a queue in `relay.queues` that is not bound. Publishing can succeed through other queues."""
     if unbound := sorted(set(broker.queues) - {one.name for one in queues}):
         yield Finding(
             "events_unroutable",
@@ -453,7 +454,7 @@ def sample_of(
     queues: Sequence[BoundQueue] | None = None,
     note: str = "",
 ) -> DestinationSample:
-    """Describe what was read; `queues` is None if the management API was not. Pure."""
+    """Build a DestinationSample. `queues` is None if the management API was not queried. Pure."""
     parts = [Part(KIND, exchange, state, "" if queues is None else f"{count(len(queues), 'queue')} bound")]
     for queue in sorted(queues or (), key=lambda one: -(one.messages or 0)):
         consumers = "" if queue.consumers is None else count(queue.consumers, "consumer")

@@ -5,9 +5,9 @@ A later event could then overtake an earlier one. To prevent this, an event is s
 RabbitMQ has confirmed the previous event of the same aggregate. Events of different aggregates are
 sent together.
 
-If one queue rejects a message (nack), the other queues keep it, and get a duplicate with each further
-attempt. So a stripe limits its unconfirmed messages to a window, which is one message at first and after
-each failure, and grows with each success.
+If one queue rejects a message (nack), the other queues keep it, and receive a duplicate with each retry. A
+stripe therefore limits the number of unconfirmed messages. The limit starts at one, grows with each success,
+and is reset to one after a failure.
 
 RabbitMQ confirms a persistent message once all of its queues have stored it. A mandatory message that reaches
 no queue is first returned and then also confirmed (https://www.rabbitmq.com/docs/confirms).
@@ -214,7 +214,7 @@ class ConfirmingConnection:
         return confirms
 
     def close(self) -> None:
-        """Close the connection, without waiting long for a broker that is blocked or does not answer."""
+        """Close the connection, waiting only briefly if the broker is blocked or unresponsive."""
         self._loop.add_callback_threadsafe(self._close)
         self._thread.join()
         self._loop.close()
@@ -304,7 +304,7 @@ class SharedExchange:
             self._client.close()
 
     def require_queues(self) -> None:
-        """Raise Unreachable if a queue of `relay.queues` is missing. A success is valid for a second."""
+        """Raise Unreachable if a queue in `relay.queues` is missing. A success is cached for one second."""
         with self._client_lock:
             if time.monotonic() >= self._next_queue_check:
                 self._client.require_queues()
