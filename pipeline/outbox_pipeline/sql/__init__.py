@@ -1,4 +1,4 @@
-"""Every statement that the pipeline sends to PostgreSQL, in one file for each topic."""
+"""The SQL statements that the pipeline sends to PostgreSQL, grouped into files by subject."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
--- Who publishes the outbox, and changing that.
+-- Record and change the publisher of the outbox.
 
 -- name: cutover_advance_slot
--- Advance an idle slot past the transactions whose rows others publish.
+-- Advance an idle slot past the transactions whose rows are published by other means.
 SELECT pg_replication_slot_advance(%(slot)s, %(lsn)s::pg_lsn)
 
 -- name: cutover_flush_log
--- Flush the write-ahead log. A commit does that only after a change; this one, an empty large object created and removed, reaches no slot's reader and needs no right.
+-- Flush the WAL. A commit flushes only after a change, so create and delete an empty large object. That is invisible to slot readers and needs no privilege.
 SELECT set_config('synchronous_commit', 'local', true), lo_unlink(lo_create(0))
 
 -- name: cutover_lock_outbox
@@ -33,7 +33,7 @@ WHERE get_byte(m.data, 0) IN (ascii('R'), ascii('I'))
     AND substring(m.data FROM 2 FOR 4) = ANY (ARRAY(SELECT oidsend(oid) FROM tree))
 
 -- name: cutover_read_highest_position
--- Read the highest position in the outbox, or NULL if none is above a limit. Without a limit, it reads the whole table unless the position is its key.
+-- Read the highest position above a lower bound, or NULL if there is none. Without a bound, this scans the whole table unless the position is its key.
 SELECT max({position}) FROM {table} WHERE %(after)s::bigint IS NULL OR {position} > %(after)s::bigint
 
 -- name: cutover_read_last_sequence_value
@@ -154,11 +154,11 @@ LIMIT 1
 SELECT until_position FROM {settings}
 
 -- name: switch_read_ids_among
--- Read those of some ids whose rows are up to a position.
+-- Read which of the given ids belong to rows up to a position.
 SELECT {id} FROM {table} WHERE {id} = ANY (%(ids)s::{id_type}[]) AND {position} <= %(until)s::bigint
 
 -- name: switch_read_ids_until
--- Read some ids of the rows up to a position.
+-- Read a limited number of ids of the rows up to a position.
 SELECT {id} FROM {table} WHERE {position} <= %(until)s::bigint LIMIT %(limit)s
 
 -- name: switch_read_positions
@@ -166,7 +166,7 @@ SELECT {id} FROM {table} WHERE {position} <= %(until)s::bigint LIMIT %(limit)s
 SELECT array_agg({position}) FROM {table} WHERE {position} IS NOT NULL GROUP BY {position}::bigint >> 16
 
 -- name: switch_set_index_scan
--- Read by an index in this transaction. The table keeps the pages of the rows that have left it, and a scan would read them all.
+-- Force index scans in this transaction. The table keeps the pages of deleted rows, and a sequential scan would read them all.
 SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true)
 
 -- name: switch_vacuum
@@ -178,7 +178,8 @@ VACUUM (ANALYZE, INDEX_CLEANUP on, TRUNCATE off) {history}, {table}
 UPDATE {settings} SET until_position = %(until)s
 
 -- name: take_over_count
--- Count the rows for which a condition is true, false and NULL and read the highest position, and whether that row is true although another is false. The false ones count only up to a position.
+-- Count the rows for which a condition is true, false (only up to a position) and NULL, and read the highest position.
+-- `inverted` is true if a published row comes after all unpublished rows.
 SELECT
     count(*) FILTER (WHERE published) AS published,
     count(*) FILTER (WHERE NOT published AND position <= %(last)s) AS pending,
@@ -197,11 +198,11 @@ FROM (
 CREATE TABLE IF NOT EXISTS {legacy} (LIKE {table})
 
 -- name: take_over_create_legacy_identity
--- Give that table, which has no primary key, a replica identity. Otherwise DELETE fails on it if a publication FOR ALL TABLES exists.
+-- Give the legacy table, which has no primary key, a replica identity. Otherwise DELETE fails on it if a publication FOR ALL TABLES exists.
 ALTER TABLE {legacy} REPLICA IDENTITY FULL
 
 -- name: take_over_forget
--- Forget who publishes the outbox, so that the relay asks again which rows are published.
+-- Delete the stored publisher, so that the user must again specify which rows are published before the relay starts.
 DELETE FROM {publisher}
 
 -- name: take_over_move_back

@@ -48,7 +48,7 @@ WHERE EXISTS (
 )
 
 -- name: relay_count_dead_letters
--- Count the dead letters, or those of the last seconds.
+-- Count all dead letters, or only those from the last `seconds` seconds.
 SELECT count(*) FROM {dead_letter}
 WHERE %(seconds)s::float8 IS NULL OR failed_at >= now() - make_interval(secs => %(seconds)s::float8)
 

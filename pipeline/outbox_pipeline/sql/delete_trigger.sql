@@ -30,8 +30,8 @@ COMMENT ON TRIGGER keep_rows ON {table} IS {comment}
 
 -- name: delete_trigger_read_exemptions
 -- List the defaults that turn outbox.allow_delete on for new sessions of this database. Needs no privilege.
--- A role's default for this database overrides its default for all databases. The server's configuration
--- cannot be read without privileges, but it is what this session has if no default applies to it.
+-- A role's default for this database overrides its default for all databases. Reading the server's configuration
+-- needs privileges, so use this session's value instead, provided that no default applies to this session.
 WITH defaults AS (
     SELECT s.setrole, s.setdatabase, split_part(entry, '=', 2) AS value
     FROM pg_db_role_setting AS s, unnest(s.setconfig) AS entry

@@ -1,17 +1,17 @@
--- Recorded losses whose events cannot be named.
+-- Gaps: recorded losses whose events cannot be identified.
 
 -- name: gap_close
--- Close gaps, and keep who did it and why.
+-- Close gaps, and record who closed them and why.
 UPDATE {gap} SET closed_at = now(), closed_by = session_user || ': ' || %(by)s::text
 WHERE id = ANY (%(ids)s::bigint[]) AND closed_at IS NULL
 
 -- name: gap_close_earlier
--- Close the open gaps whose code begins like that of a later one, which includes them.
+-- Close the open gaps that have the same code prefix as a later gap, which includes them.
 UPDATE {gap} SET closed_at = now(), closed_by = session_user || ': continued by a later gap'
 WHERE slot = %(slot)s AND starts_with(code, %(prefix)s) AND code <> %(code)s AND closed_at IS NULL
 
 -- name: gap_create
--- Create the table of gaps: losses that were seen where the events cannot be named. Needs CREATE on the schema the first time.
+-- Create the table of gaps: detected losses whose events cannot be identified. Needs CREATE on the schema the first time.
 CREATE TABLE IF NOT EXISTS {gap} (
     id bigint NOT NULL GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     slot text NOT NULL,
@@ -47,7 +47,7 @@ UPDATE {gap} SET slot = %(successor)s, position = NULL WHERE slot = %(slot)s AND
 SELECT event_ids FROM {gap} WHERE id = %(id)s::bigint
 
 -- name: gap_read_open
--- Read the gaps of a slot that are not closed, oldest first, and the last closed ones of expired records. Times are epoch seconds.
+-- Read a slot's open gaps, oldest first, and its most recent closed gaps of expired records. Times are epoch seconds.
 SELECT coalesce(jsonb_agg(to_jsonb(o) ORDER BY o.id), '[]') AS gaps
 FROM (
     (
@@ -74,7 +74,7 @@ SELECT
     CAST(CAST(pg_current_xact_id() AS text) AS bigint) AS later
 
 -- name: gap_record
--- Record a gap, or give a new id to the slot's open one of that code and offset. Two sessions at once may store it twice, which does no harm.
+-- Record a gap. If the slot has an open gap with the same code and offset, give that gap a new id instead. Concurrent sessions may store a harmless duplicate.
 WITH renewed AS (
     UPDATE {gap} SET
         id = DEFAULT,

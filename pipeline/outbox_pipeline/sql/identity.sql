@@ -1,7 +1,7 @@
 -- Which database a pipeline was set up on.
 
 -- name: identity_read
--- Read the identity of this database, and the comment of the checkpoint's table, which records the pipeline's. Catalogs only; any role may run it.
+-- Read the identity of this database, and the identity recorded in the checkpoint table's comment. Catalogs only; any role may run it.
 SELECT jsonb_build_object(
     'system_identifier', CAST((SELECT system_identifier FROM pg_control_system()) AS text),
     'oid', (SELECT CAST(oid AS bigint) FROM pg_database WHERE datname = current_database()),
@@ -14,7 +14,7 @@ SELECT jsonb_build_object(
 ) AS identity
 
 -- name: identity_read_logins
--- Read the processes that are logging in to this database: until a session is ready, it holds this lock. Any role may run it.
+-- Read the processes that are logging in to this database. A session holds this lock until it is ready. Any role may run it.
 SELECT pid
 FROM pg_locks
 WHERE locktype = 'object' AND classid = CAST('pg_database' AS regclass) AND mode = 'RowExclusiveLock' AND granted

@@ -51,7 +51,7 @@ def add_events(payload: Payload | None, header_columns: tuple[str, ...] = ()) ->
 
 
 def header_parameter(name: str) -> str:
-    """Return the name of the parameter for a header column, which no other parameter has."""
+    """Return the name of the query parameter for a header column. It cannot clash with other parameters."""
     return f"header_{name}"
 
 
@@ -97,7 +97,7 @@ def _element(column: Column, payload: Payload | None) -> LiteralString:
 def _stored(column: Column, sql_type: LiteralString, value: LiteralString) -> LiteralString:
     """Wrap the SQL `value` so that it has the type of its column, and an unset header is not NULL.
 
-    Such a header is stored as the record has it, as '' or {}, whatever the table's default is.
+    An unset header is stored as '' or {}, as in the Kafka record, regardless of the column's default.
     """
     if column.unset == "":
         return f"coalesce({value}, '')"

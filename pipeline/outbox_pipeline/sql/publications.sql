@@ -21,7 +21,7 @@ CREATE PUBLICATION {publication} FOR TABLE {table} WITH (publish = 'insert', pub
 DROP PUBLICATION {publication}
 
 -- name: publication_find_other
--- Find a publication that names a table, apart from some of our own.
+-- Find the publications that list a table, except for our own.
 SELECT p.pubname::text
 FROM pg_publication AS p
 JOIN ({entries}) AS r ON r.prpubid = p.oid
@@ -29,8 +29,8 @@ WHERE r.prrelid = to_regclass(%(table)s) AND p.pubname <> ALL(%(own)s::text[])
 ORDER BY 1
 
 -- name: publication_find_other_pipelines
--- Find the publications that name both an outbox and its heartbeat table, each with the one of some slots that it belongs to.
--- By default both have one name; otherwise the comment that apply sets names the slot.
+-- Find the publications that list both an outbox and its heartbeat table, each with the slot in `slots` that it belongs to.
+-- By default, the publication and the slot have the same name. Otherwise the comment that apply sets identifies the slot.
 SELECT p.pubname::text, s.slot
 FROM pg_publication AS p
 JOIN unnest(%(slots)s::text[]) AS s (slot)
@@ -50,7 +50,7 @@ ALTER PUBLICATION {publication} SET (publish = {operations})
 ALTER PUBLICATION {publication} SET (publish_via_partition_root = true)
 
 -- name: read_captured_tables
--- Read what decides whether the changes of each table arrive, and whether they are in a publication.
+-- Read the properties of each table that affect change capture, and whether a publication includes it.
 -- Generated columns matter to a replica identity only from PostgreSQL 18 on, so they are not listed before that.
 SELECT
     c.oid,
@@ -103,7 +103,7 @@ ORDER BY n.nspname, c.relname
 
 -- name: read_connector_privileges
 -- Read whether a role may replicate, and which of these tables and their schemas it may not read. No row: no such role.
--- A policy that calls a function, such as current_setting, is taken to depend on the application's session unless it names the role.
+-- A policy that calls a function, such as current_setting, is assumed to depend on the application's session unless it mentions the role.
 WITH captured AS (
     SELECT c.oid, c.relnamespace, format('%%I.%%I', n.nspname, c.relname) AS quoted, quote_ident(n.nspname) AS schema
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -265,7 +265,7 @@ SELECT prpubid, prrelid FROM pg_publication_rel WHERE FALSE
 SELECT prpubid, prrelid FROM pg_publication_rel WHERE prexcept
 
 -- name: read_publication_rules
--- Read what each publication that publishes updates or deletes demands of the replica identities of its tables.
+-- Read the replica identity requirements of each publication that publishes updates or deletes.
 -- The columns of a row filter are taken from its stored form, because pg_get_expr would lock the table.
 WITH entries AS ({entries}),
 restricted AS (
@@ -308,9 +308,9 @@ ORDER BY p.pubname
 
 -- name: read_published_tables
 -- Read for each table whether a publication publishes it, under its own name or that of an ancestor. Other statements embed this one.
--- PostgreSQL answers, through the function behind pg_publication_tables. From version 16 on, that function opens and briefly locks
--- every published table. So the publication's definition answers instead while a table is locked exclusively, and in a database
--- with very many relations. It also answers for partitioned and unlogged tables, which have no changes of their own to publish.
+-- This normally uses the function behind pg_publication_tables. From version 16 on, that function opens and briefly locks every
+-- published table. So the publication's definition is evaluated instead while a table is locked exclusively, or if the database has
+-- very many relations. The definition is also used for partitioned and unlogged tables, which have no changes of their own to publish.
 SELECT
     c.oid,
     (
@@ -389,7 +389,7 @@ ORDER BY n.nspname = r.rolname DESC, n.nspname = 'public' DESC, has_schema_privi
 LIMIT 1
 
 -- name: read_wide_publications
--- Read the publications that get every new table of a schema, the commands of connected readers other than Debezium, and which of some tables do not exist yet.
+-- Read the publications that include every new table of a schema, the commands of connected readers other than Debezium, and which of the given tables do not exist yet.
 SELECT
     ARRAY(
         SELECT p.pubname::text FROM pg_publication AS p

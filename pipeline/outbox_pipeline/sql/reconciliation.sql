@@ -20,11 +20,11 @@ WHERE stored.version = %(expected)s::uuid
 RETURNING version
 
 -- name: reconcile_among
--- Select the rows with some numbers that meet a condition.
+-- Select the rows that have one of the given numbers and meet a condition.
 (({number})::bigint <@ {only}::int8multirange AND {condition})
 
 -- name: reconcile_match
--- Find the rows of a topic's records by id, key and digest (in hex). With OFFSET 0 as the fence, it makes one lookup for each.
+-- Find the rows of a topic's records by id, key and digest (in hex). If `fence` is OFFSET 0, each record gets a separate lookup.
 SELECT array_agg(o.number), array_agg(r.place - 1), array_agg(date_part('epoch', o.occurred_at))
 FROM unnest(%(ids)s::{id_type}[], string_to_array(%(keys)s::text, ','), string_to_array(%(digests)s::text, ','))
     WITH ORDINALITY AS r (id, key, digest, place)
@@ -82,7 +82,7 @@ WHERE asked
 SELECT array_agg(position) FROM {dead_letter}
 
 -- name: reconcile_read_fingerprint
--- Read a digest of the row with a number, or NULL if there is none. An id that is not a UUID can come again, so more than the id counts.
+-- Read a digest of the row with the given number, or NULL if there is none. An id that is not a UUID can be reused, so other columns are then included.
 SELECT min(encode(sha256(textsend(concat_ws(' ', id, CASE WHEN NOT %(only_id)s THEN details END))), 'hex'))
 FROM ({rows}) AS o, concat_ws(' ', key, extract(epoch FROM occurred_at), encode(content, 'hex')) AS details
 WHERE indexed_number = %(number)s::bigint
@@ -102,7 +102,7 @@ WHERE indexed_number BETWEEN %(first)s::bigint AND %(last)s::bigint
 GROUP BY 1, 2, 3, number >> 16
 
 -- name: reconcile_read_latest_others
--- Read for some keys the highest rank of the rows that have none of some ids.
+-- Read, for each of the given keys, the highest rank of any row whose id is not in the given list.
 SELECT kind, key, max(rank)
 FROM ({rows}) AS o
 WHERE key = ANY (%(keys)s::text[]) AND rank IS NOT NULL AND id NOT IN (SELECT unnest(%(ids)s::{id_type}[]))
@@ -115,14 +115,14 @@ SELECT (
 )::bigint
 
 -- name: reconcile_read_newest_of_keys
--- Read the newest row of each key that one of some rows has.
+-- Read the newest row of each aggregate that has a row with one of the given ids.
 SELECT DISTINCT ON (kind, key) id, position, kind, key
 FROM ({rows}) AS o
 WHERE rank IS NOT NULL AND (kind, key) IN (SELECT kind, key FROM ({rows}) AS given WHERE id = ANY (%(ids)s::{id_type}[]))
 ORDER BY kind, key, rank DESC
 
 -- name: reconcile_read_next
--- Read the lowest number of a row above a number.
+-- Read the lowest row number above the given number.
 SELECT min(indexed_number) FROM ({rows}) AS o WHERE indexed_number > %(after)s::bigint
 
 -- name: reconcile_read_numbers
@@ -144,7 +144,7 @@ JOIN ({rows}) AS o ON o.id = r.id
 WHERE o.rank IS NOT NULL
 
 -- name: reconcile_read_repeated_id
--- Read whether the id of one of some rows occurs more than once. An aggregate, unlike EXISTS, lets the planner use an index for those rows.
+-- Read whether the id of any of the given rows occurs more than once. An aggregate, unlike EXISTS, lets the planner use an index for those rows.
 SELECT bool_or((SELECT count(*) FROM ({rows_by_id}) AS o WHERE o.id = given.id) > 1) FROM ({some}) AS given
 
 -- name: reconcile_read_rows
@@ -159,7 +159,7 @@ ORDER BY position, occurred_at, number
 SELECT coalesce(pg_sequence_last_value(%(sequence)s::regclass), 0)
 
 -- name: reconcile_read_snapshot
--- Read the transactions that this snapshot does not see, as xmin spells them, and the files of the tables.
+-- Read the ids of the transactions that this snapshot does not see, in the format of xmin, and the tables' file numbers.
 SELECT
     pg_snapshot_xmax(s)::xid::text,
     ARRAY(SELECT pg_snapshot_xip(s)::xid)::text,
@@ -167,7 +167,7 @@ SELECT
 FROM pg_current_snapshot() AS s
 
 -- name: reconcile_read_state
--- Read the tables beside the outbox with this role's privileges, and the sequence that numbers the rows. Catalogs only.
+-- Read the auxiliary tables with this role's privileges on them, and the sequence that numbers the rows. Catalogs only.
 WITH tables AS (
     SELECT wanted.suffix, c.oid, c.relfilenode, has_schema_privilege(n.oid, 'USAGE') AS reachable
     FROM unnest(%(suffixes)s::text[], %(names)s::text[]) AS wanted (suffix, name)
@@ -253,7 +253,7 @@ SELECT
     ) AS numbering
 
 -- name: reconcile_resumed
--- Select the rows beyond a position, and those at some positions that lie within the spans.
+-- Select the rows beyond a position, and the rows at the given positions, which lie within the given spans.
 ({position} > {after} OR (({spans}) AND {position}::bigint <@ {only}::int8multirange))
 
 -- name: reconcile_rows
@@ -277,8 +277,8 @@ SELECT set_config('enable_nestloop', 'off', true)
 SELECT set_config('enable_seqscan', 'off', false)
 
 -- name: reconcile_set_session
--- Set up the reconciliation's session. A policy that hides rows must fail a query, not shorten its result.
--- A commit does not wait for a standby: after a failover, an older checkpoint is just as true.
+-- Set up the reconciliation's session. Row-level security must make a query fail instead of hiding rows.
+-- Commits do not wait for a standby, because an older checkpoint is still valid after a failover.
 SELECT
     set_config('statement_timeout', %(milliseconds)s::text, false),
     set_config('idle_in_transaction_session_timeout', '0', false),
@@ -299,7 +299,7 @@ SELECT
 )
 
 -- name: write_off_add
--- Store that some rows are given up. An id that comes again has another time.
+-- Write off the given rows. The time is stored too, because an id can be reused.
 INSERT INTO {write_off} (event_id, occurred_at, reason)
 SELECT id::text, coalesce(occurred_at, '-infinity'), %(reason)s
 FROM ({rows}) AS o
@@ -318,7 +318,7 @@ CREATE TABLE IF NOT EXISTS {table} (
 )
 
 -- name: write_off_read
--- Read which of some rows are given up, by reason, at most 65,536 in each result row.
+-- Read which of the given rows are written off, grouped by reason, at most 65,536 in each result row.
 SELECT w.reason || ' (' || w.written_off_by || ')', array_agg(o.number)
 FROM ({rows}) AS o
 JOIN {write_off} AS w ON w.event_id = o.id::text COLLATE "C" AND w.occurred_at = coalesce(o.occurred_at, '-infinity')

@@ -223,7 +223,7 @@ SELECT
     set_config('idle_in_transaction_session_timeout', %(idle_milliseconds)s, false)
 
 -- name: relay_try_maintenance_lock
--- Take the session-level advisory lock of the one process that compares and prunes for the relay, if it is free.
+-- Try to take the session-level advisory lock that lets only one process compare and prune for the relay.
 SELECT pg_try_advisory_lock(hashtext(%(lock)s || ' maintenance'), 0) AS taken
 
 -- name: relay_try_stripe_lock

@@ -195,7 +195,7 @@ FROM pg_roles AS r
 WHERE r.rolname = %(name)s
 
 -- name: read_role_reach
--- Read what a role can use besides the outbox and its heartbeat table: other roles, databases, tables and schemas.
+-- Read what a role can access besides the outbox and its heartbeat table: other roles, databases, tables and schemas.
 SELECT
     ARRAY(
         SELECT g.rolname::text FROM pg_roles AS g

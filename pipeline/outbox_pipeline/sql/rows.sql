@@ -32,17 +32,17 @@ WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid
 GROUP BY 1
 
 -- name: prefer_indexes
--- Avoid sequential scans in this transaction. Their penalty would make PostgreSQL compile the query.
+-- Avoid sequential scans in this transaction. JIT is turned off too, because the cost penalty for such scans would trigger it.
 SELECT set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true)
 
 -- name: prune_count
--- Count the rows in a range of pages that are older than a time, and those of them that may be deleted. IS TRUE keeps the planner from reading all old rows by an index, here and below.
+-- Count the rows in a range of pages that are older than a time, and how many of them may be deleted. Here and below, IS TRUE keeps the planner from reading all old rows through an index.
 SELECT count(*) AS old, count(*) FILTER (WHERE {deletable}) AS deletable
 FROM {table}
 WHERE ctid >= %(from_row)s::tid AND ctid < %(to_row)s::tid AND ({moment} < %(before)s) IS TRUE
 
 -- name: prune_count_positions
--- Count the rows that have one of some positions.
+-- Count the rows that have one of the given positions.
 SELECT count(*) FROM {table}
 WHERE {position} BETWEEN %(first)s::bigint AND %(last)s::bigint AND {position}::bigint <@ %(only)s::int8multirange
 
@@ -72,7 +72,7 @@ LOCK TABLE {partition} IN ACCESS EXCLUSIVE MODE NOWAIT
 LOCK TABLE ONLY {table} IN ACCESS EXCLUSIVE MODE
 
 -- name: prune_lock_partition
--- Keep new rows out of a partition that is about to be dropped. Readers pass: they hold the parent, which the DROP needs.
+-- Block writes to a partition that is about to be dropped. Readers are not blocked, because they hold a lock on the parent, which the DROP needs.
 LOCK TABLE {partition} IN SHARE MODE
 
 -- name: prune_read_clock
@@ -179,7 +179,7 @@ SET TRANSACTION SNAPSHOT {snapshot}
 LOCK TABLE {tables} IN ACCESS SHARE MODE
 
 -- name: snapshot_read_files
--- Read the present file of each of some tables and their partitions; 0 for a partitioned table. These functions ignore the snapshot.
+-- Read the current file number of the given tables and their partitions, or 0 for a partitioned table. These functions ignore the snapshot.
 SELECT member.relid::oid, coalesce(pg_relation_filenode(member.relid), 0)
 FROM unnest(%(tables)s::text[]) AS name,
     LATERAL (SELECT name::regclass AS relid UNION SELECT relid FROM pg_partition_tree(name::regclass)) AS member

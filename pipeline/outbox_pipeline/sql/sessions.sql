@@ -69,7 +69,7 @@ SELECT
     ) AS managed_by
 
 -- name: read_server_address
--- Read the address at which the server accepted this session (NULL on a Unix socket), its own port, and who it is.
+-- Read the address at which the server accepted this session (NULL on a Unix socket), its port, its system identifier, and whether it is a standby.
 SELECT host(inet_server_addr()), current_setting('port')::integer, system_identifier::text, pg_is_in_recovery()
 FROM pg_control_system()
 
@@ -106,7 +106,7 @@ SELECT
     pg_catalog.set_config('lock_timeout', %(lock_timeout)s, false)
 
 -- name: set_jit_off
--- Turn off JIT, for the session or the transaction. The planner overrates queries on catalogs, and compiling one takes seconds.
+-- Turn off JIT, for the session or the transaction. The planner overestimates the cost of catalog queries, and compiling one takes seconds.
 SELECT pg_catalog.set_config('jit', 'off', %(local)s)
 
 -- name: set_lock_timeout

@@ -13,7 +13,7 @@ ALTER TABLE {table} DROP CONSTRAINT IF EXISTS {check},
     ADD CONSTRAINT {check} CHECK (octet_length({column}::text) <= {limit}) NOT VALID
 
 -- name: add_header_column_beside
--- Add a header column to a table into which the relay moves rows, if there is that table.
+-- Add a header column to a table into which the relay moves rows, if that table exists.
 ALTER TABLE IF EXISTS {table} ADD COLUMN IF NOT EXISTS {column} text
 
 -- name: add_outbox_column
@@ -32,8 +32,8 @@ DO {quote} BEGIN
         RAISE 'child tables cannot share an identity column, except partitions on PostgreSQL 17 or later';
     END IF;
 
-    -- A new row is stored wherever there is room, so its location counts last: after its time, transaction and statement.
-    -- Rows that share a microsecond are of one transaction, even if savepoints have given them different xmins.
+    -- A new row is stored wherever there is room, so sort by time, transaction and statement first, and by location last.
+    -- Rows with the same microsecond belong to one transaction, even if savepoints have given them different xmins.
     CREATE TEMPORARY TABLE outboxctl_positions AS
     SELECT tableoid AS relation, ctid AS location, row_number() OVER (
         ORDER BY
@@ -139,7 +139,7 @@ CREATE SCHEMA {schema}
 DROP INDEX CONCURRENTLY {index}
 
 -- name: drop_outbox
--- Drop the outbox or a table beside it, with every row in it. Needs ownership of the table.
+-- Drop the outbox or one of its auxiliary tables, with all rows. Needs ownership of the table.
 DROP TABLE {table}
 
 -- name: empty_tables
@@ -260,7 +260,7 @@ ORDER BY 1, 2, 3
 LIMIT 1
 
 -- name: read_index_parts
--- Read a table and its partitions, parents first, each with its part of an index: the one attached, else one named like the table with a suffix.
+-- Read a table and its partitions, parents first, each with its part of an index. That is the attached index, or else one named like the table plus a suffix.
 WITH tree AS (
     SELECT relid, parentrelid, level FROM pg_partition_tree(to_regclass(%(table)s))
     UNION

@@ -2,7 +2,7 @@
 
 -- name: read_untrusted_objects
 -- Read which of these tables exist, and which tables and functions belong to an untrusted role or would run its code.
--- It follows partitions, the tables behind views and policies, domains, and the casts of types. `passive` marks what runs nothing of its owner while a table is read.
+-- The check follows partitions, the tables behind views and policies, domains, and type casts. `passive` marks objects that run none of their owner's code when a table is read.
 WITH RECURSIVE wanted AS (
     SELECT name, c.oid, c.relnamespace
     FROM pg_catalog.unnest(%(tables)s::text[]) AS name

@@ -1,4 +1,4 @@
--- What the watch samples.
+-- The queries with which the watch samples PostgreSQL.
 
 -- name: watch_data_size
 -- Add up the files of all databases, temporary ones included; NULL if the role may not measure a tablespace. Takes no lock.
@@ -176,7 +176,7 @@ SELECT jsonb_build_object(
         'wal_position', coalesce(pg_wal_lsn_diff((SELECT lsn FROM position), '0/0'), 0),
         'redo_position', pg_wal_lsn_diff((SELECT redo_lsn FROM checkpoint), '0/0'),
         'checkpoint_at', extract(epoch FROM (SELECT checkpoint_time FROM checkpoint)),
-        -- A failure from before the start says nothing: archiving may have been switched off.
+        -- Ignore failures from before the server started, because archiving may have been turned off since.
         'archive_failing', (
             SELECT coalesce(last_failed_time > greatest(last_archived_time, pg_postmaster_start_time()), FALSE)
             FROM pg_stat_archiver
