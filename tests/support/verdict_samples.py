@@ -168,7 +168,7 @@ SAMPLES: dict[str, list[Sample]] = {
     "rabbitmq_blocked": _broker_fault(
         "rabbitmq_blocked",
         "a memory or disk alarm of RabbitMQ blocks all publishers",
-        "free the resource that is short",
+        "free up memory or disk space",
     ),
     "rabbitmq_unreachable": _to_rabbitmq(
         UnreachableSource("rabbitmq", "rabbitmq:5672: connection refused", "check relay.url"), **_WAITING

@@ -186,7 +186,7 @@ def _external_failure(slot: Slot | None, definition: Definition) -> tuple[str, s
         return f"no process reads slot {name}", "see the connector's log, in the service that runs it"
     return (
         f"slot {name} is being read",
-        "check that the connector has the configuration of outboxctl render, and see its log; if PostgreSQL "
+        "check that the connector is configured as outboxctl render shows, and read its log. If PostgreSQL "
         "was restored or failed over, stop the connector and run outboxctl recover",
     )
 

@@ -331,7 +331,7 @@ class ConnectClient:
         """Return a "no such connector" error that lists the existing connectors. Sends one request."""
         existing = ", ".join(self.names()) or "none"
         return Failed(
-            f"there is no connector {name}", where=self.where, remedy=f"connectors there: {existing}"
+            f"there is no connector {name}", where=self.where, remedy=f"existing connectors: {existing}"
         )
 
     # Offsets
@@ -379,7 +379,7 @@ class ConnectClient:
             yield
         except (LookupError, TypeError, AttributeError, ValueError, OverflowError, RecursionError) as error:
             raise NotKafkaConnect(
-                f"sends {what} in a form that Kafka Connect does not use",
+                f"returned {what} in an unexpected format",
                 where=self.where,
                 remedy="check the address, and any proxy in front of the worker",
             ) from error
@@ -438,7 +438,7 @@ class ConnectClient:
 
     def _raise_if_refused(self, name: str, answer: HttpAnswer) -> None:
         if answer.status >= 400:
-            problem = f"connector {name} is refused: {_error_text(answer)}"
+            problem = f"connector {name} was rejected: {_error_text(answer)}"
             raise Failed(problem, where=self.where, remedy="nothing was changed")
 
     def _wait_until_state(self, name: str, reached: Callable[[ConnectorStatus], bool], state: str) -> None:

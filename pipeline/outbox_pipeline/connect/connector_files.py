@@ -59,7 +59,7 @@ def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[
         )
 
     if name and len(entries) > 1:
-        raise UsageError(f"NAME is for one connector, and there are {len(entries)}", remedy="leave it out")
+        raise UsageError(f"NAME needs a single connector, but {len(entries)} were found", remedy="omit NAME")
     return entries
 
 
@@ -67,7 +67,7 @@ def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
     """Return the name and the properties of the one connector in a file. Raises UsageError."""
     first, *others = _read(path, name)
     if others:
-        raise UsageError("holds several connectors", where=first.source, remedy="give the name of one")
+        raise UsageError("holds several connectors", where=first.source, remedy="specify one by name")
     return first.name, first.config
 
 
@@ -95,9 +95,11 @@ def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[Conne
 
     kinds = ", ".join(_SUFFIXES)
     if not entries:
-        raise UsageError(f"has no connector file ({kinds})", where=str(folder), remedy="name the file itself")
+        raise UsageError(
+            f"has no connector file ({kinds})", where=str(folder), remedy="specify a file instead"
+        )
     if skipped:
-        warn(f"{folder}: skipped what is not a connector file ({kinds}): {', '.join(skipped)}")
+        warn(f"{folder}: skipped entries that are not connector files ({kinds}): {', '.join(skipped)}")
     return entries
 
 
@@ -139,10 +141,11 @@ def _refuse_variables(path: Path, properties: Iterable[tuple[str, str]]) -> None
     if path != STANDARD_INPUT:
         expand = shell.command("envsubst {} < {}", names, path)
     remedy = (
-        f"expand only these, so that ${{routedByValue}} survives, and pipe the result to --file -: {expand}"
+        f"expand only these variables, so that ${{routedByValue}} is preserved, and pipe the result to "
+        f"--file -: {expand}"
     )
     if has_default:
-        remedy = f"remove what follows their colons, which envsubst does not understand; then {remedy}"
+        remedy = f"remove the parts after the colons, which envsubst does not support; then {remedy}"
     raise UsageError(f"has unexpanded variables: {names}", where=_source(path), remedy=remedy)
 
 
@@ -226,7 +229,7 @@ def _connector(document: Mapping[str, Any], source: str, name: str | None) -> Co
     config = {}
     for key, value in properties.items():
         if isinstance(value, dict | list):
-            raise UsageError(f"{key} is neither text, number nor boolean", where=source)
+            raise UsageError(f"{key} is not a string, number or boolean", where=source)
         if key != "name" and value is not None:
             config[str(key)] = str(value).lower() if isinstance(value, bool) else str(value)
     return ConnectorFile(source, chosen.strip(), config)

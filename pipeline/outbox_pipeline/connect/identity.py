@@ -40,7 +40,7 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 
 ADDRESS: Final = ("database.hostname", "database.port", "database.dbname")
 GUIDE: Final = "docs/how-to/copy-a-database.md"
-NOT_CHECKED: Final = "it was not checked whether the database is the pipeline's own or a copy"
+NOT_CHECKED: Final = "could not check whether the database is the pipeline's own or a copy"
 _LOGIN_DELAY: Final = 1  # seconds
 _POLL_SECONDS: Final = 0.05
 _DEFAULT_INTERVAL: Final = timedelta(seconds=10)
@@ -60,8 +60,8 @@ def advice(*, relayed: bool) -> str:
     """Return advice for a user whose database is not the pipeline's. The text is not a runnable command."""
     command = "relay --init" if relayed else "recover"
     return (
-        f"give a copy a pipeline of its own ({GUIDE}). Only if this database replaces the original, after a "
-        f"move, restore or major upgrade, run {command} --moved"
+        f"if this database is a copy, set up a separate pipeline for it ({GUIDE}). Only if it replaces the "
+        f"original after a move, restore or major upgrade, run {command} --moved"
     )
 
 
@@ -117,7 +117,7 @@ def refuse_other_address(conn: Connection, definition: Definition, client: Conne
             raise Refused(
                 f"{_address(wanted)} is not the database of postgres.admin, so nothing was changed",
                 where="postgres.connector",
-                remedy="let both name the same database",
+                remedy="point postgres.connector and postgres.admin at the same database",
             )
 
 
@@ -152,7 +152,7 @@ def why_connector_is_elsewhere(
         if login is LoginPlace.ELSEWHERE:
             return f"connector {name} reads another database, at {_address(live)}"
         if readdressed and origin.read(conn, shard).recorded is None and not _reads_our_slot(conn, shard):
-            return f"connector {name} is set up for {_address(live)}, and nothing shows that this is the same"
+            return f"connector {name} is set up for {_address(live)}, which may be a different database"
 
     if not _may_stream(client, shard):
         return None
@@ -164,7 +164,7 @@ def why_connector_is_elsewhere(
         return None
 
     if is_streaming and not _reads_our_slot(conn, shard):
-        return f"connector {name} is streaming, and not from slot {shard.postgres.slot} of this database"
+        return f"connector {name} is streaming, but not from slot {shard.postgres.slot} of this database"
     return None
 
 

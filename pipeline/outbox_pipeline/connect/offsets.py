@@ -346,7 +346,7 @@ def plan_reset(
     if (positions.slot is None or positions.slot.lost) and not accept_loss:
         state = "does not exist" if positions.slot is None else "is lost"
         raise Refused(
-            f"slot {positions.slot_name} {state}: without an offset the connector begins at the end of the "
+            f"slot {positions.slot_name} {state}: without an offset the connector starts at the end of the "
             "log, and rows written since the stored offset are never sent",
             remedy=f"{verdicts(positions)[0].next_step}; or accept the loss with --accept-loss",
         )

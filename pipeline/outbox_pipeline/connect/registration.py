@@ -182,11 +182,11 @@ def objections(
         reasons.append(f"point the stored offset at another source ({', '.join(keys)})")
     elif publication_of(live.config) != publication_of(wanted.config):
         reasons.append(
-            "change publication.name, which fails on or skips the WAL from before that publication"
+            "change publication.name, so WAL from before that publication would fail or be skipped"
         )
     if is_other_server:
         old, new = changes.server_of(live.config), changes.server_of(wanted.config)
-        reasons.append(f"point the stored offset at {new}, which is not shown to be the same server as {old}")
+        reasons.append(f"point the stored offset at {new}, which may not be the same server as {old}")
 
     # If a property made every row fail, no consumer can depend on the format that it specified.
     mended: set[str] = set()

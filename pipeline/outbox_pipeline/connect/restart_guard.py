@@ -174,7 +174,7 @@ def _protect_unknown_offset(
     if transactions:
         raise Refused(
             f"{refused}, and a transaction is still open: {transactions[0]}",
-            remedy="repeat the command when that has ended; --force skips this check",
+            remedy="retry after that transaction has finished; --force skips this check",
         )
 
 

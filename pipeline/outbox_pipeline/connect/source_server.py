@@ -171,7 +171,7 @@ def slot_doubt(positions: Positions) -> str | None:
 
     if offset is None or offset.resume_at is None:
         is_read = slot.sender is not None and slot.sender.debezium
-        return None if is_read else "no Debezium reads its slot, and there is no stored offset to compare"
+        return None if is_read else "its slot has no Debezium reader, and there is no stored offset"
 
     oldest = slot.restart_lsn or slot.confirmed_lsn or 0
     newest_stored = max(offset.resume_at, offset.lsn_commit or 0)
@@ -187,7 +187,7 @@ def _ask_connect_for_doubt(conn: Connection, connect: Connect, view: View) -> st
     ) as client:
         try:
             if rival := rival_of(connect.connector, client.stored_configs()):
-                return f"connector {rival} reads a slot and a database of the same names on another server"
+                return f"connector {rival} uses the same slot and database names on another server"
             return slot_doubt(
                 offsets.read(conn, view.config, partial(client.offsets, connect.connector), diverged=())
             )

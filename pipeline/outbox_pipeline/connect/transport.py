@@ -90,7 +90,7 @@ class ConnectIsDown(Unreachable):
     """Kafka Connect did not respond, so the connector's server and slot are unknown."""
 
     def __init__(self, cause: Unreachable) -> None:
-        slots_hint = "With a PostgreSQL login (PGHOST and so on), --slot NAME shows a slot meanwhile"
+        slots_hint = "To inspect a slot in the meantime, set PGHOST etc. and use --slot NAME"
         remedy = f"{cause.remedy}. {slots_hint}".removeprefix(". ")
         super().__init__(cause.problem, where=cause.where, remedy=remedy)
         self.cause = cause
@@ -283,17 +283,17 @@ class Transport:
             problem = f"denies access ({response.status_code})"
             remedy = "check connect.auth, or the user and password in $OUTBOX_CONNECT_URL"
             if self._session.auth is None:
-                remedy += ": neither has a login for this scheme, host and port"
+                remedy += ": neither has credentials for this scheme, host and port"
             raise rejection(problem, where=self.where, remedy=remedy)
         if 300 <= response.status_code < 400:
-            raise self._unreachable("redirects elsewhere", "give the final address")
+            raise self._unreachable("redirects to another address", "use the target of the redirect instead")
 
         if content is None:
             raise NotKafkaConnect(
-                f"its answer to {method} {path or '/'} is larger than outboxctl is prepared to read "
+                f"the response to {method} {path or '/'} exceeds outboxctl's size limit "
                 f"({MAX_ANSWER_BYTES:,} bytes, {_MAX_CONTAINERS:,} objects and arrays)",
                 where=self.where,
-                remedy="check that this is Kafka Connect's address; if it is, name a single connector",
+                remedy="check that this is Kafka Connect's address; if it is, select a single connector",
             )
         if not content:
             return HttpAnswer(response.status_code, None)
@@ -388,7 +388,9 @@ def _tls_remedy(reason: str) -> str:
         return "renew the certificate that has expired: the worker's, or one configured in connect.auth"
     if "mismatch" in reason:
         return "use a host name that is in the worker's certificate"
-    return "check connect.auth.ca_file, and connect.auth.cert_file where the server asks for one"
+    return (
+        "check connect.auth.ca_file, and connect.auth.cert_file if the server requires a client certificate"
+    )
 
 
 def _authentication(auth: ConnectAuth) -> AuthBase | None:

@@ -35,8 +35,8 @@ NEED_KAFKA: Final[Mapping[str, str]] = {
     **dict.fromkeys(("--postgres-exporter", "--heartbeat-only"), "leave it out"),
     "--topic": "name the consumer's event types with --type",
     "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
-    "write-off": "to give up rows that are refused, see outboxctl dead-letters outbox discard --help",
-    "tail": "look at the destination with its own tools",
+    "write-off": "to discard rejected rows, see outboxctl dead-letters outbox discard --help",
+    "tail": "use the destination's own tools to inspect its messages",
     "replay": "to publish dead letters again, see outboxctl dead-letters outbox retry --help",
 }
 

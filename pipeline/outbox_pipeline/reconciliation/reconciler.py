@@ -391,8 +391,8 @@ class Reconciler:
                 raise Refused(
                     f"role {rows.state.role} cannot store the checkpoint",
                     where=f"table {auxiliary_tables.name(self._definition.outbox.table, 'checkpoint')}",
-                    remedy="run outboxctl apply, use a role that may write to this table, and end any "
-                    "session that keeps it locked",
+                    remedy="run outboxctl apply, use a role that may write to this table, and terminate any "
+                    "session that has locked it",
                 )
 
     def load_checkpoint(self) -> Checkpoint | None:

@@ -39,7 +39,7 @@ OTHER_RELAY_SECONDS: Final = 4.0  # a running relay writes its batch numbers mor
 _SET_UP: Final = "run outboxctl relay --init"
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 _FROM_POLLER = (
-    "stop whatever has published them, then run outboxctl switch --to relay --published CONDITION, with a "
+    "stop the previous publisher, then run outboxctl switch --to relay --published CONDITION, with a "
     'condition such as "published_at IS NOT NULL", or false for no row (docs/how-to/replace-a-poller.md)'
 )
 
@@ -260,7 +260,7 @@ def _prove_unpublished(conn: Connection, definition: Definition, found: Publishe
     if found is None and not definition.ownership.our_table:
         had_connector = not definition.ownership.our_connector or gap_table.exists(conn, definition)
         raise Refused(
-            "has rows from before the relay, and it is not known which of them are published",
+            "has rows from before the relay was set up, and it is not known which of them were published",
             where=table,
             remedy=TO_RELAY if had_connector else _FROM_POLLER,
         )

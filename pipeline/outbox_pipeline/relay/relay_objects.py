@@ -327,8 +327,8 @@ def _plan_history(live: RelayObjects, names: RelayNames, rows: RowFormat) -> Obj
     if live.history:
         return ObjectPlan(KIND, name, State.PRESENT)
     if live.history_name_used:
-        why = "is the name of the relay's history table, but belongs to another table"
-        return blocked(KIND, name, why, "give that table another name")
+        why = "another table already has the name that the relay needs for its history table"
+        return blocked(KIND, name, why, "rename that table")
 
     places = identifiers(names, rows, DEFAULT_STRIPES)  # the table does not depend on the stripes
     ddl = tuple(
@@ -346,7 +346,7 @@ def _other_settings(
             KIND,
             name,
             f"the relay of pipeline {pipeline} publishes outbox {names.schema}.{names.outbox}",
-            "give this pipeline an outbox of its own or, if you have renamed it, its former name",
+            "use a separate outbox for this pipeline or, if you renamed the pipeline, restore its name",
         )
 
     return blocked(

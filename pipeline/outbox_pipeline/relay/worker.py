@@ -360,7 +360,7 @@ class RelayWorker:
             is_news = self._logged.get(name) != error.problem and not self.report.cut_off
             if is_news and error.fault is not Fault.ROW:
                 self._logged[name] = error.problem
-                self._warn(f"{name}: {error.problem}; its rows wait, the others are published")
+                self._warn(f"{name}: {error.problem}; its rows wait while other rows are published")
 
     def _finish_retry(self, owned: OwnedStripe, name: str, confirmed: int) -> None:
         if retry := owned.retries.pop(name).confirmed(confirmed, time.monotonic()):

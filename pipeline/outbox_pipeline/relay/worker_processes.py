@@ -137,7 +137,7 @@ class _WorkerProcesses:
         if ended.code > 0 and ended.place not in self.started:
             self._fail(
                 Failed(
-                    f"a worker process cannot start (exit {ended.code}, its reason is above)",
+                    f"a worker process cannot start (exit {ended.code}, see the error above)",
                     remedy="if your own program calls relay.run with workers, put that call under the guard "
                     '`if __name__ == "__main__":`',
                 )

@@ -220,7 +220,7 @@ def test_what_is_not_there_says_what_is(pipeline: Pipeline) -> None:
         ran = pipeline.outboxctl(*verb, "nobody")
         assert ran.code == 1, (verb, ran.text)
         assert "there is no connector nobody" in ran.err, (verb, ran.text)
-        assert "connectors there:" in ran.err
+        assert "existing connectors:" in ran.err
 
 
 def test_every_command_speaks_json(pipeline: Pipeline) -> None:
@@ -261,7 +261,7 @@ def test_an_unreachable_connect_is_one_line_without_credentials(pipeline: Pipeli
         ("[]", "is not a JSON object"),
         ('{"connector.class": "x"}', "the connector has no name"),
         ('{"name": "x", "config": {}}', "connector.class is missing"),
-        ('{"name": "x", "config": {"connector.class": "x", "a": []}}', "a is neither text"),
+        ('{"name": "x", "config": {"connector.class": "x", "a": []}}', "a is not a string"),
     ],
 )
 def test_a_file_that_is_no_connector(

@@ -86,4 +86,4 @@ def test_a_skipped_check_against_a_copy_is_a_warning(untouched: Pipeline) -> Non
     pipeline = untouched.changed(postgres={"admin": "port=1"}, connect={"connector": name})
     answer = pipeline.run("connectors", "stop")
     assert answer.code == 0
-    assert "warning: it was not checked whether the database is the pipeline's own or a copy" in answer.err
+    assert "warning: could not check whether the database is the pipeline's own or a copy" in answer.err

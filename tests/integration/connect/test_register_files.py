@@ -140,7 +140,7 @@ def test_each_risk_has_its_own_option(
     update = (*REGISTER, *save(existing.name, config), "--dry-run")
 
     refusal = existing.run(*update, "--force", exits=ExitCode.REFUSED).err.splitlines()[0]
-    assert "not shown to be the same server" in refusal
+    assert "may not be the same server" in refusal
     assert "--accept-change" in refusal
     assert "--force" in existing.run(*update, "--accept-change", exits=ExitCode.REFUSED).err
     existing.run(*update, "--accept-change", "--force", exits=ExitCode.CRITICAL)

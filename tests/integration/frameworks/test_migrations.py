@@ -94,7 +94,7 @@ def test_apply_adds_no_table_to_those_of_the_application(
                 if s.kind == "table"
             )
             assert table.state is State.BLOCKED
-            assert f"migrations run as {site.writer}, write that role into outbox.owner" in table.remedy
+            assert f"migrations run as {site.writer}, set outbox.owner to that role" in table.remedy
             site = Site(site.database, {**site.document, "outbox": {"owner": site.writer}})
         done = provision.apply_postgres(Pipeline(conn, site.definition))
         auxiliary.add_gaps(Pipeline(conn, site.definition))

@@ -214,7 +214,7 @@ def test_a_physical_copy_is_refused_until_it_replaces_the_original(production: P
         with repeating(production.changed(watch=every_second), "watch", "--heartbeat-only"):
             without_api = copy.changed(connect={"managed_by": "external"}, watch=every_second)
             until(lambda: production.sql("SELECT 1 FROM outbox_heartbeat"), "the first heartbeat")
-            refuses(without_api, ("destroy", "--dry-run"), REPLAY, because="is streaming, and not from slot")
+            refuses(without_api, ("destroy", "--dry-run"), REPLAY, because="is streaming, but not from slot")
             says_other_database(without_api)
         assert not set(waiting) & set(on_kafka(production))
 

@@ -241,7 +241,7 @@ def test_a_topic_with_fewer_partitions_needs_a_word(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     wider = pipeline.changed(kafka={"defaults": {"partitions": 4}})
     answer = wider.run("plan")
-    assert "has 2 partitions, the definition asks for 4" in answer.out
+    assert "has 2 partitions, but the definition specifies 4" in answer.out
     assert wider.run("apply", "--no-wait").code == 1
     assert wider.run("apply", "--no-wait", "--add-partitions").code == 0
     assert wider.plan() == {}
@@ -255,7 +255,7 @@ def test_a_topic_is_never_narrowed(pipeline: Pipeline) -> None:
     shorter = pipeline.changed(kafka={"defaults": {"config": {**config, "retention.ms": "60000"}}})
     answer = shorter.run("apply", "--no-wait")
     assert answer.code == 1
-    assert "retention.ms is 600000, and changing it to 60000 could delete or refuse events" in answer.err
+    assert "retention.ms is 600000, and changing it to 60000 could delete or reject events" in answer.err
     longer = pipeline.changed(kafka={"defaults": {"config": {**config, "retention.ms": "-1"}}})
     assert longer.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.kafka.topic_of("order")

@@ -310,7 +310,7 @@ def test_a_slot_in_use_is_not_waited_for_to_become_a_failover_slot(
     monkeypatch.setattr(time_limits, "SLOT_RELEASE", 0.5)
     with reading(place, make_conninfo(place.database.conninfo, user=user, password=PASSWORD)):
         apply(place)
-        assert "no failover slot" in planned(place, "slot").warnings[0]
+        assert "not a failover slot" in planned(place, "slot").warnings[0]
         with pytest.raises(Failed, match="cannot become a failover slot"):
             slots.set_failover(place.definition)  # as if the reader had come after the plan
 

@@ -123,7 +123,7 @@ def refused(pipeline: Pipeline, blocked: str, *, every_command: bool) -> None:
         assert answer.code == ExitCode.REFUSED, f"{command}: {answer.code} {answer.out} {answer.err}"
         assert pipeline.site.writer in answer.err
         assert "which is not trusted" in answer.err
-        assert "write that role into outbox.owner" in answer.err
+        assert "set outbox.owner to that role" in answer.err
         assert answer.err.count("\n") == 1, answer.err
     if every_command:
         pipeline.run("status", "--interval", "0.2", "--no-history")

@@ -41,7 +41,7 @@ def test_an_outage_is_reported_once_for_all_stripes_and_so_is_its_end(
         until(lambda: "events are not verified" in log.read_text(), "the report of the comparison")
 
     relayed.await_left(0)
-    until(lambda: "answers again" in log.read_text(), "the report of its end")
+    until(lambda: "is reachable again" in log.read_text(), "the report of its end")
     until(lambda: "verified again" in log.read_text(), "the next comparison")
     assert relayed.ledger().clean
 

@@ -46,7 +46,7 @@ def test_another_pipeline_on_the_same_outbox(relayed: Relayed) -> None:
     relayed.path.write_text(json.dumps(document))
     code, line = refusal(relayed, "--until-empty")
     assert code == ExitCode.REFUSED
-    assert "an outbox of its own" in line
+    assert "use a separate outbox" in line
 
 
 def test_another_number_of_stripes(relayed: Relayed) -> None:
@@ -151,5 +151,5 @@ def test_the_application_s_own_table_is_not_taken_for_the_history(new_relayed: N
         relayed.path.write_text(relayed.path.read_text().replace('"deleted"', '"kept"'))
         for option in ("--init", "--until-empty"):
             code, line = refusal(relayed, option)
-            assert (code, "give that table another name" in line) == (ExitCode.FAILED, True), line
+            assert (code, "rename that table" in line) == (ExitCode.FAILED, True), line
         assert len(conn.execute("TABLE outbox_history").description or ()) == 1

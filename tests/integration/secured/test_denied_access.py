@@ -295,7 +295,7 @@ def test_a_running_relay_names_a_revoked_password(relayed_shop: SecuredShop) -> 
             until(is_named, "the reason", pause_seconds=5)
 
         until(lambda: not shop.sql("TABLE outbox"), "the delivery of the waiting events")
-        until(lambda: "answers again" in log.read_text(), "the end of the outage")
+        until(lambda: "is reachable again" in log.read_text(), "the end of the outage")
         assert process.poll() is None
 
     [line] = lines_of_the_workers()

@@ -98,7 +98,7 @@ def test_a_login_for_a_server_is_its_only_candidate() -> None:
 
 @pytest.mark.parametrize("value", ["user=boss password=secret", "secret"])
 def test_a_login_for_a_server_must_name_its_host(value: str) -> None:
-    with pytest.raises(UsageError, match="names a server") as refusal:
+    with pytest.raises(UsageError, match="with a host or service") as refusal:
         logins.for_server(view(hostname="db"), {"OUTBOX_PG_ADMIN_DB_5432": value})
     assert "secret" not in str(refusal.value)
 

@@ -65,7 +65,7 @@ def test_partitions_are_added_and_never_taken_away(stack: Stack, pipeline_name: 
     state = topics.inspect(broker, [pipeline_name])[pipeline_name]
     assert state is not None
     assert state.partitions == 6
-    with pytest.raises(Failed, match="never fewer"):
+    with pytest.raises(Failed, match="can only be increased"):
         topics.add_partitions(broker, {pipeline_name: 3})
 
 

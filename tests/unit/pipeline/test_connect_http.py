@@ -341,7 +341,7 @@ def test_a_refused_configuration_is_one_line(serve: Serve) -> None:
     body = json.dumps({"error_code": 400, "message": message})
     with client(serve((400, "application/json", body)).url) as connect, pytest.raises(Failed) as caught:
         connect.put_config("shop", {})
-    assert caught.value.problem == "connector shop is refused: A is wrong; B is wrong"
+    assert caught.value.problem == "connector shop was rejected: A is wrong; B is wrong"
 
 
 def test_credentials_in_netrc_are_not_sent(

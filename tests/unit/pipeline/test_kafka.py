@@ -102,5 +102,5 @@ def test_a_missing_right_is_access_denied(code: int) -> None:
 
 @pytest.mark.parametrize("module", ["os:system", "unittest.__main__", "", "no_such_module", "os"])
 def test_oauth_cb_names_a_module_with_a_function_of_that_name(module: str) -> None:
-    with pytest.raises(DefinitionError, match="has a function oauth_cb"):
+    with pytest.raises(DefinitionError, match="defines the function oauth_cb"):
         kafka.open_administrator(replace(reached_by(), client={"oauth_cb": module}))

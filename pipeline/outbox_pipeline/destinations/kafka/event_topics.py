@@ -78,7 +78,7 @@ def plan(
             return blocked(
                 KIND,
                 spec.name,
-                f"has {live.partitions} partitions, the definition asks for {spec.partitions}, and adding "
+                f"has {live.partitions} partitions, but the definition specifies {spec.partitions}. Adding "
                 "partitions moves keys to other partitions",
                 f"stop the writers, wait until consumers have caught up and run {add}, or write "
                 f"{live.partitions} in the definition",
@@ -95,7 +95,7 @@ def plan(
         return blocked(
             KIND,
             spec.name,
-            f"{first.field} is {first.have}, and changing it to {first.want} could delete or refuse events",
+            f"{first.field} is {first.have}, and changing it to {first.want} could delete or reject events",
             f"{alter}, or write {first.have} in the definition",
             changes=changes,
         )
@@ -197,7 +197,7 @@ def _narrows(change: FieldChange, live: TopicState) -> bool:
 def _warnings(live: TopicState, spec: TopicSpec) -> Iterator[str]:
     if live.replication_factor < spec.replication_factor:
         yield (
-            f"{spec.name} has {live.replication_factor} replicas, the definition asks for "
+            f"{spec.name} has {live.replication_factor} replicas, but the definition specifies "
             f"{spec.replication_factor}: add replicas with kafka-reassign-partitions.sh"
         )
     if live.leaderless:
@@ -351,8 +351,8 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
         return
     cause = f"min.insync.replicas requires every replica of {_listed(strict)}: one failed broker stops writes"
     step = (
-        "set min.insync.replicas to 2 in the definition and run outboxctl apply; only a topic that the "
-        "definition does not list needs kafka-configs.sh"
+        "set min.insync.replicas to 2 in the definition and run outboxctl apply. For a topic that is "
+        "not in the definition, use kafka-configs.sh"
     )
     if any(topic.replication_factor == 2 for topic in strict):  # a lower value would risk acknowledged events
         step = f"{_ADD_REPLICAS} until there are three, with min.insync.replicas=2"

@@ -136,5 +136,5 @@ class OutageMonitor:
             if error is not None and error.remedy != self._outage:
                 self._on_progress(f"warning: {error}; the rows wait in the outbox")
             elif error is None and self.is_cut_off():
-                self._on_progress(f"{place(self._kafka)}: answers again")
+                self._on_progress(f"{place(self._kafka)}: is reachable again")
             self._outage = error.remedy if error else None

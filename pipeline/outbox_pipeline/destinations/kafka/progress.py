@@ -37,7 +37,7 @@ class ProgressWriter:
             if not is_logged and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 is_logged = True
                 problem = "Kafka denies WRITE, so a relay on a copy of this database would not be stopped"
-                on_progress(f"warning: topic {topic}: {problem}; grant this operation")
+                on_progress(f"warning: topic {topic}: {problem}; grant WRITE on this topic")
 
         config = {**CLIENT_DEFAULTS, **client_settings(definition.kafka)}
         for alias in ("queue.buffering.max.ms", "delivery.timeout.ms"):

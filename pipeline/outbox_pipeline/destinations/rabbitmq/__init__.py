@@ -34,7 +34,7 @@ class RabbitMQDestination(Destination):
 
     unsupported: ClassVar[Mapping[str, str]] = {
         **NEED_KAFKA,
-        "write-off": "to give up rows that RabbitMQ refuses, "
+        "write-off": "to discard rows that RabbitMQ rejects, "
         "see outboxctl dead-letters outbox discard --help",
         "tail": "look at a queue in RabbitMQ's management UI",
     }
@@ -85,7 +85,9 @@ class RabbitMQDestination(Destination):
 
     def names(self) -> DestinationNames:
         behind = "RabbitMQ does not confirm events as fast as they are written"
-        step = "look at the relay's log for a full queue (nack) or another error; without one, add a worker"
+        step = (
+            "check the relay's log for a full queue (nack) or other errors; if there are none, add a worker"
+        )
         parts = (("exchange", self._broker.exchange),)
         return DestinationNames(RabbitMQ.name, (RabbitMQ.name,), "queue", parts, (behind, NextStep(step)))
 

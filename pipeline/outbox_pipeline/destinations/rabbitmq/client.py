@@ -104,7 +104,7 @@ def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -
             "permission)"
         )
         return AccessDenied(cause.reply_text, where=where, remedy=remedy)
-    return Unreachable(f"closed the channel: {cause.reply_text}", where=where, remedy="look at its log")
+    return Unreachable(f"closed the channel: {cause.reply_text}", where=where, remedy="see RabbitMQ's log")
 
 
 def _root_cause(error: BaseException) -> BaseException:
@@ -132,7 +132,7 @@ _ALARM: Final = Finding(
     Severity.WARNING,
     "a memory or disk alarm of RabbitMQ blocks all publishers",
     NextStep(
-        "free the resource that is short; the relay resumes once the alarm clears",
+        "free up memory or disk space; the relay resumes once the alarm clears",
         ("rabbitmq-diagnostics alarms",),
     ),
 )
@@ -331,7 +331,7 @@ def plan_removal(broker: RabbitMQ) -> Removal:
         return removal_of(KIND, broker.exchange, exists=False)
 
     if difference is None:
-        return removal_of(KIND, broker.exchange, True, "this user lacks the permission configure on it")
+        return removal_of(KIND, broker.exchange, True, "this user lacks the configure permission on it")
     as_declared = broker.declare and not difference
     return removal_of(KIND, broker.exchange, True, "" if as_declared else "apply did not create it")
 
@@ -440,8 +440,7 @@ def _unbound(broker: RabbitMQ, queues: Sequence[BoundQueue]) -> Iterator[Finding
         yield Finding(
             "events_unroutable",
             Severity.CRITICAL,
-            f"queue {unbound[0]} is not bound to exchange {broker.exchange}: "
-            "it misses the events that are published now",
+            f"queue {unbound[0]} is not bound to exchange {broker.exchange}: it is not receiving new events",
             NextStep("bind the queue, or remove it from relay.queues"),
             evidence={"unbound": unbound},
         )

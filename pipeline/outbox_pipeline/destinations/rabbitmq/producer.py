@@ -268,12 +268,12 @@ class ConfirmingConnection:
     def _on_blocked(self, _: object, frame: Any) -> None:
         self._blocked = True
         self._on_progress(
-            f"{self._broker}: blocks publishers: {frame.method.reason}; rows wait until the alarm ends"
+            f"{self._broker}: blocks publishers: {frame.method.reason}; rows wait until the alarm clears"
         )
 
     def _on_unblocked(self, _: object, __: object) -> None:
         self._blocked = False
-        self._on_progress(f"{self._broker}: the alarm has ended")
+        self._on_progress(f"{self._broker}: the alarm has cleared")
 
     def _fail_overdue(self) -> None:
         now, limit = time.monotonic(), time_limits.RABBITMQ_CONFIRM

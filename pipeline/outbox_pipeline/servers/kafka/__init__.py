@@ -193,8 +193,8 @@ def refused_settings(error: Exception) -> DefinitionError | Unreachable:
     if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:
         return unreachable("Kafka", [error.args[0]])  # oauth_cb gave no token
     cause = error.args[0].str() if isinstance(error, KafkaException) else str(error)
-    remedy = "correct it there, or in the file that $OUTBOX_KAFKA_CONFIG names"
-    return DefinitionError(f"librdkafka refuses kafka.client: {cause}", remedy=remedy)
+    remedy = "correct the setting in kafka.client, or in the file given by $OUTBOX_KAFKA_CONFIG"
+    return DefinitionError(f"librdkafka rejects kafka.client: {cause}", remedy=remedy)
 
 
 def new_client(kind: Callable[[dict[str, Any]], Result], settings: Mapping[str, Any]) -> Result:
@@ -253,7 +253,7 @@ def client_settings(kafka: Kafka) -> dict[str, Any]:
 
 def _import_token_function(module: str) -> object:
     where = "kafka.client oauth_cb"
-    remedy = "name a top-level module on PYTHONPATH that has a function oauth_cb"
+    remedy = "specify a top-level module on PYTHONPATH that defines the function oauth_cb"
     if not module.isidentifier():
         raise DefinitionError("is not the name of a module", where=where, remedy=remedy)
     try:

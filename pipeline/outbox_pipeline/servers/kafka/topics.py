@@ -38,7 +38,7 @@ _UNKNOWN = KafkaError.UNKNOWN_TOPIC_OR_PART
 
 _REMEDIES = {
     KafkaError.INVALID_REPLICATION_FACTOR: "lower replication_factor to the number of running brokers",
-    KafkaError.INVALID_PARTITIONS: "a topic can only get more partitions, never fewer",
+    KafkaError.INVALID_PARTITIONS: "the number of partitions of a topic can only be increased",
     KafkaError.INVALID_CONFIG: "correct the topic's config in the definition",
     KafkaError.POLICY_VIOLATION: "ask the cluster's operators what their policy for topics allows",
     KafkaError.TOPIC_EXCEPTION: "use letters, digits, '.', '_' and '-' only, at most 249 characters",
@@ -74,7 +74,7 @@ class TopicNames:
             return f"{topic[: record.MAX_TOPIC]!r} is not a legal name for a topic"
         taken = self._names.setdefault(record.collision_key(topic), topic)
         if taken != topic:
-            return f"topic {topic} collides with topic {taken}: Kafka takes '.' for '_'"
+            return f"topic {topic} collides with topic {taken}: Kafka treats '.' and '_' as the same"
         return None
 
 

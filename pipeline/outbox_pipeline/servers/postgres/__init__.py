@@ -253,9 +253,9 @@ def failure(error: psycopg.Error) -> OutboxError:
         return Failed(problem, where="PostgreSQL", remedy="run outboxctl plan to see what is missing")
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         return AccessDenied(
-            problem, where="PostgreSQL", remedy="use a role with this right in postgres.admin or PGUSER"
+            problem, where="PostgreSQL", remedy="set postgres.admin or PGUSER to a role with this privilege"
         )
-    return Failed(problem, where="PostgreSQL", remedy="--debug shows where it came from")
+    return Failed(problem, where="PostgreSQL", remedy="run the command with --debug to see a traceback")
 
 
 def _resolve_settings(
@@ -272,7 +272,7 @@ def _resolve_settings(
     """
     # libpq truncates a string at its first NUL, and takes the missing parameters from the environment.
     if "\0" in conninfo.value + application_name + (dbname or ""):
-        raise DefinitionError("the login or the name of the database contains a NUL", remedy="remove it")
+        raise DefinitionError("the connection string or database name contains a NUL", remedy="remove it")
 
     try:
         parsed = libpq.conninfo_to_dict(conninfo.value)

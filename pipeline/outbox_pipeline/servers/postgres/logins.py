@@ -147,7 +147,7 @@ def variable(view: View) -> str:
 
 def remedy(view: View) -> str:
     """Return advice on how to configure credentials for a connector's server."""
-    return f"set {variable(view)} to host=… port=… user=… password=… of a role with pg_monitor on its server"
+    return f"set {variable(view)} to host=… port=… user=… password=… for a pg_monitor role on that server"
 
 
 def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
@@ -174,7 +174,7 @@ def _named_login(name: str, given: str) -> Login:
         settings = {}
     if not any(settings.get(key) for key in ("host", "hostaddr", "service")):
         raise UsageError(
-            f"{name} is not a connection string that names a server",
+            f"{name} is not a connection string with a host or service",
             remedy="write host=… port=… user=…, service=… or postgresql://user@host:port",
         )
     return Login(Secret(given), LoginSource.FOR_SERVER)

@@ -31,7 +31,7 @@ class TransactionStaysOpen(Failed):
         super().__init__(
             f"gave up waiting for {transaction}",
             where=where,
-            remedy="end that transaction, then run this command again",
+            remedy="commit or roll back that transaction, then run this command again",
         )
 
 
@@ -76,7 +76,7 @@ def wait(
         awaited = {key for writer in writers for key in writer.keys}
         if not announced and time.monotonic() - began >= QUIET_SECONDS:
             on_progress(
-                f"waiting for transactions that were open: {len(writers)}, the oldest is {writers[0]}"
+                f"waiting for open transactions to finish: {len(writers)} left, the oldest is {writers[0]}"
             )
             announced = True
 

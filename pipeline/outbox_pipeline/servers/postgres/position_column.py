@@ -77,7 +77,7 @@ def find_obstacle(conn: Connection, table: TableName) -> Obstacle | None:
 
     if found.has_children and not (found.partitioned and server_major(conn) >= 17):
         why = "child tables cannot share the identity column of outbox.add_position"
-        remedy = "add a column that one sequence fills yourself, and name it in outbox.columns.position"
+        remedy = "add a column filled from a single sequence, and set outbox.columns.position to it"
         return Obstacle(f"{why}, except partitions on PostgreSQL 17 or later", remedy, lacks_right=False)
     if not found.may_create_temporary:
         why = f"outbox.add_position needs a temporary table, which {rights.role} may not create"

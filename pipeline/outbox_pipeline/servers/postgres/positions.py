@@ -25,7 +25,7 @@ PLUGIN = "pgoutput"
 RECOVER = "outboxctl recover"
 APPLY = "outboxctl apply"
 RECOVERY = NextStep(
-    "publish the missing events from the table; with --dry-run, recover only says what it would do",
+    "publish the missing events from the table; add --dry-run to preview the recovery",
     (RECOVER,),
 )
 SET_UP = NextStep("create what is missing", (APPLY,))
@@ -246,7 +246,7 @@ def _findings(state: SlotAndOffset) -> Iterator[Finding]:
 def _missing(state: SlotAndOffset) -> Finding:
     has_offset = state.offset is not None
     if has_offset and state.mismatch_strategy not in FOLLOW_THE_SLOT:
-        effect = "but an offset is stored: the connector fails at its start with 'no longer available'"
+        effect = "but an offset is stored: the connector fails on startup with 'no longer available'"
     else:
         effect = (
             "so the connector creates it at the end of the log, and rows committed before that are never sent"
@@ -317,9 +317,9 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
         )
         return
 
-    step = NextStep("end that session", (end_session(holder),))
+    step = NextStep("terminate that session", (end_session(holder),))
     if unknown or holder.debezium or holder.started_at is None:
-        step = NextStep("find out who runs it, and stop it there", (show_session,))
+        step = NextStep("identify the client, and stop it where it runs", (show_session,))
     yield Finding(PositionCode.SLOT_TAKEN, Severity.CRITICAL, f"slot {name} is held by {holder}", step)
 
 
@@ -347,7 +347,7 @@ def _offset(state: SlotAndOffset, slot: Slot | None) -> Iterator[Finding]:
             yield Finding(
                 PositionCode.OFFSET_UNREADABLE,
                 Severity.CRITICAL,
-                "the stored offset holds no numeric WAL position: the task fails at its start",
+                "the stored offset holds no numeric WAL position: the task fails on startup",
                 RECOVERY,
             )
         return
@@ -398,7 +398,7 @@ def _behind(stored: int, slot: Slot) -> Iterator[Finding]:
             PositionCode.OFFSET_BEHIND_SLOT,
             Severity.CRITICAL,
             f"the slot keeps WAL starting at {lsn.text(slot.restart_lsn)}, but the stored offset is older: "
-            "the slot was recreated, and the connector fails at its start with 'no longer available'",
+            "the slot was recreated, and the connector fails on startup with 'no longer available'",
             RECOVERY,
         )
 

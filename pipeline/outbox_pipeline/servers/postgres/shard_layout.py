@@ -125,7 +125,7 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
 
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
-        cause = f"a reshard to {live} is running or was interrupted, and new events wait until it ends"
+        cause = f"a reshard to {live} is running or was interrupted, and new events wait until it is done"
         step = NextStep(
             "finish it, unless it is still running", (shell.command("outboxctl reshard {}", live),)
         )

@@ -196,8 +196,8 @@ class CommandTarget:
             return _without_outbox(step, {command.split()[1] for command in step.commands})
         file, adopt = self.adoption()
         advice = (
-            f"the repair needs a definition file, which adopt writes without changing any server: review "
-            f"{file}, then ask for the status with -f instead of --connector"
+            f"the repair needs a definition file, which adopt writes without changing any server. Review "
+            f"{file}, then run status with -f instead of --connector"
         )
         if commands and step.advice:  # these commands do change something, and need their explanation
             advice = f"{step.advice}. The rest of {advice}"
@@ -243,8 +243,8 @@ def _without_outbox(step: NextStep, commands: set[str]) -> NextStep:
         return NEW_SNAPSHOT
     if "audit" in commands:
         return NextStep(
-            f"find out who changed offset or slot. If changes were skipped, {NEW_SNAPSHOT.advice}"
+            f"find out who changed the offset or the slot. If changes were skipped, {NEW_SNAPSHOT.advice}"
         )
     if "connectors" in commands:
         return NextStep(step.advice)
-    return NextStep("correct this where the connector and its database are set up")
+    return NextStep("correct this in the configuration of the connector or its database")

@@ -137,7 +137,9 @@ def plan(live: Slot | None, definition: Definition, rights: Rights, *, too_old: 
 def _plan_failover(live: Slot) -> ObjectPlan:
     """Plan to enable failover on a slot that lacks it, such as one that an older Debezium has recreated."""
     if live.active:  # the slot is delivering and cannot be changed now; this must not block a recovery
-        warning = f"slot {live.name} is no failover slot, and cannot become one while in use: {_STOP_FIRST}"
+        warning = (
+            f"slot {live.name} is not a failover slot, and cannot be changed while in use: {_STOP_FIRST}"
+        )
         return ObjectPlan(KIND, live.name, State.PRESENT, warnings=(warning,))
     return ObjectPlan(
         KIND,
@@ -210,7 +212,7 @@ class SlotInUse(Refused):
     """A command needs exclusive use of a slot, but another client is reading it."""
 
     def __init__(self, name: str) -> None:
-        remedy = "stop the connector, or whatever reads the slot; then run this command again"
+        remedy = "stop the connector or other client that is reading the slot, then run this command again"
         super().__init__("another client reads the slot", where=f"slot {name}", remedy=remedy)
 
 
@@ -377,8 +379,8 @@ def _plan_active(sender: Sender, finding: Finding, definition: Definition) -> Ob
         KIND,
         name,
         f"is in use by {user}{application}, pid {sender.pid}, not by {definition.postgres.connector.user}",
-        f"{finding.next_step}; if it is the connector, write its role into "
-        "postgres.connector.user, otherwise choose another postgres.slot",
+        f"{finding.next_step}; if it is the connector, set postgres.connector.user "
+        "to its role, and otherwise choose another postgres.slot",
         changes=[FieldChange("active for", user, definition.postgres.connector.user)],
     )
 

@@ -70,7 +70,7 @@ class ExportedSnapshot:
                 raise TableRewritten(
                     "was rewritten or lost a partition while it was read",
                     where=f"table {' or '.join(self.tables)}".replace('"', ""),
-                    remedy="run the command again when the maintenance of the table has ended",
+                    remedy="run the command again after the table maintenance has finished",
                 )
             yield
 

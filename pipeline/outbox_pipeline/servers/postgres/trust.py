@@ -68,7 +68,7 @@ class Untrusted:
     @property
     def remedy_in_outbox(self) -> str:
         """The remedy for one of the outbox's objects, whose owner the definition can declare trusted."""
-        return f"{self.remedy}; if your migrations run as {self.owner}, write that role into outbox.owner"
+        return f"{self.remedy}; if your migrations run as {self.owner}, set outbox.owner to that role"
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ def check(document: object, expected: int, where: str) -> None:
         raise UnknownFormat(
             f"it has format {number}, but this release reads only format {expected}",
             where=where,
-            remedy="use the release that wrote it, or delete it to give up what it records",
+            remedy="use the release that wrote it, or delete it to discard its contents",
         )
 
 

@@ -61,7 +61,7 @@ class Gap:
 
     def __str__(self) -> str:
         seen = self.seen_at and f" (seen {datetime.fromtimestamp(self.seen_at, UTC):%Y-%m-%d %H:%M:%S} UTC)"
-        effect = "" if ExpiredRecords.of(self) else ": events of that time may not be in any topic"
+        effect = "" if ExpiredRecords.of(self) else ": events from that time may not be in any topic"
         return f"{self.cause}{seen or ''}{effect}"
 
     def document(self) -> dict[str, Any]:
@@ -252,5 +252,5 @@ def _execute(
             conn.execute("SET LOCAL lock_timeout = '10s'")
             return conn.execute(query, parameters)
     except psycopg.errors.LockNotAvailable:
-        where, remedy = f"table {definition.outbox.table}_gap", "end that session; pg_locks names it"
-        raise Failed("another session keeps it locked", where=where, remedy=remedy) from None
+        where, remedy = f"table {definition.outbox.table}_gap", "terminate that session (see pg_locks)"
+        raise Failed("is locked by another session", where=where, remedy=remedy) from None

@@ -92,7 +92,8 @@ def record_if_missing(conn: Connection, definition: Definition, on_progress: OnP
     except psycopg.errors.InsufficientPrivilege:
         table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
         on_progress(
-            f"warning: a dump of this database cannot be told from it until the owner of {table} runs this"
+            "warning: copies of this database cannot be detected, because its identity could not be "
+            f"recorded; run this command again as the owner of {table}"
         )
 
 

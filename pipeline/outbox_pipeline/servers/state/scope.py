@@ -54,7 +54,7 @@ def parse(text: str) -> tuple[ScopePart, ...]:
         match = _PART.fullmatch(word)
         if match is None:
             remedy = "copy the whole command that outboxctl status prints"
-            raise UsageError("is not the scope of a write-off", where="--scope", remedy=remedy)
+            raise UsageError("is not a valid write-off scope", where="--scope", remedy=remedy)
         parts.append(ScopePart(LossKind(match[1]), int(match[2]), match[3]))
     return tuple(parts)
 
