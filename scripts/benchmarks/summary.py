@@ -122,7 +122,7 @@ def full_table(figures: Figures) -> str:
             cells.append((row.label, f"**{_median(own)}**{'' if own.warm else ' (cold)'}", beside, ratios))
         else:
             cells.append((row.label, NOT_MEASURED, "<br>".join(row.references), ""))
-    return table(("work", "ours", "beside", "ours / that"), cells)
+    return table(("work", "ours", "compared with", "ratio"), cells)
 
 
 def main_table(figures: Figures) -> str:
