@@ -267,11 +267,9 @@ def forget_skipped_types(
     app: Application,
     conn: psycopg.Connection[Any],
     groups: Sequence[StoredGroup],
-    handlers: Sequence[StoredGroup],
-    among: Collection[TopicAndType] | None = None,
+    applied: Collection[TopicAndType],
 ) -> None:
-    """Forget that `groups` have skipped the types that `handlers` were applying from all their topics."""
-    applied = {pair for group in handlers for pair in group.current_events if among is None or pair in among}
+    """Forget that `groups` have skipped a type, if the other name has applied it from all their topics."""
     for group in groups:
         types = {kind for _, kind in applied if all((topic, kind) in applied for topic in group.starts)}
         values = {"consumer": group.consumer, "types": [stored_name(kind.encode()) for kind in types]}
@@ -378,8 +376,9 @@ def _prepare_merge(
     receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
 ) -> None:
     """Remove what either name has recorded about the events for which the other one is responsible."""
-    forget_skipped_types(receiver, conn, own, plan.former_groups)
-    forget_skipped_types(receiver, conn, plan.former_groups, own)
+    kept = {pair for group in own for pair in group.current_events}
+    forget_skipped_types(receiver, conn, own, plan.taken_over)
+    forget_skipped_types(receiver, conn, plan.former_groups, kept)
 
     events = {*plan.taken_over, *plan.common}
     values = {

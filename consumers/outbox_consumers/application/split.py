@@ -93,7 +93,7 @@ def split(app: Application, conn: psycopg.Connection[Any], plan: SplitPlan) -> N
         positions = find_positions(
             receiver, conn, plan.former_groups, own, plan.taken_over, from_start=plan.offsets_from is None
         )
-        rename.forget_skipped_types(app, conn, own, plan.former_groups, among=plan.taken_over)
+        rename.forget_skipped_types(app, conn, own, plan.taken_over)
         _record_split(receiver, conn, plan)
 
         # An event may have a row under both names. Only that of the former name is kept.

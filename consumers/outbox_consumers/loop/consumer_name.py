@@ -205,7 +205,7 @@ class ConsumerName:
             raise RenamedConsumer(
                 f"{self.name} handles {describe_events(shared)} for the first time, "
                 f"like {', '.join(alike)}, and could apply these events twice",
-                remedy=self._describe_choices(alike, sorted(undeclared)),
+                remedy=self._describe_choices(alike, sorted(undeclared), groups),
             )
 
         cautions = (self._find_caution(name, shared, groups) for name, shared in overlaps.items())
@@ -341,22 +341,35 @@ class ConsumerName:
         lists = [read_list() for read_list in CONSUMER_LISTS]
         return [other for listed in lists if self.name in {one.name for one in listed} for other in listed]
 
-    def _describe_choices(self, closest: Sequence[str], others: Sequence[str]) -> str:
+    def _describe_choices(
+        self, closest: Sequence[str], others: Sequence[str], groups: Sequence[StoredGroup]
+    ) -> str:
+        """Return the three ways to relate two consumers. The command is the one that fits the code best."""
         other = closest[0] if len(closest) == 1 else "one of them"
-        choices = [f"if it replaces {other}, stop both and run `{self._rename_command(closest)}`"]
-        if not self.sends_webhooks:
-            choices.append(f"if {other} keeps other handlers, add --split to that command")
+        theirs = [group for group in groups if group.consumer in closest]
+        can_split = not self.sends_webhooks and not any(group.sends_webhooks for group in theirs)
+        if can_split and self._lacks_handlers_of(theirs):
+            split = self._rename_command(closest, split=True)
+            choices = [f"if these handlers were moved from {other}, stop both and run `{split}`"]
+            choices.append(f"if it replaces {other} altogether, leave out --split")
+        else:
+            choices = [f"if it replaces {other}, stop both and run `{self._rename_command(closest)}`"]
+            if can_split:
+                choices.append(f"if {other} keeps running, add --split to that command")
 
         variable = (self.reference() or "app").rpartition(":")[2]
         declaration = f"{variable}.distinct_from({', '.join(map(repr, others))})"
         choices.append(f"if both are meant to apply these events, add {declaration} to its code")
         return "; ".join(choices)
 
+    def _lacks_handlers_of(self, groups: Iterable[StoredGroup]) -> bool:
+        return any(not self.handled.includes(*pair) for group in groups for pair in group.current_events)
+
     def _take_over_command(self, other: str, groups: Sequence[StoredGroup]) -> str:
         """Return the command that gives this code its events, with --split if `other` has to continue."""
         theirs = [group for group in groups if group.consumer == other]
         continues = (
-            any(not self.handled.includes(*pair) for group in theirs for pair in group.current_events)
+            self._lacks_handlers_of(theirs)
             or any(self.name + MERGED_SUFFIX in group.former_names for group in theirs)
             or common_events(self._own(groups), theirs)
         )

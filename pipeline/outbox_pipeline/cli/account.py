@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import struct
+import sys
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import redirect_stdout
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Final
@@ -22,6 +24,7 @@ from outbox_consumers.application.account import (
     InboxEntry,
     StoredConsumer,
 )
+from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import retention
 from outbox_consumers.loop.consumer_name import StoredGroup, read_groups
@@ -67,6 +70,20 @@ class AuditedInbox:
         if consumer.reference is None and self.groups:  # no application, so use the types in the inbox
             stored = _with_stored_types(consumer.subscription, self.groups)
             self.subscription = replace(stored, ignored=stored.ignored - stored.types)
+
+    def find_refusal(self) -> str | None:
+        """Return why the application's code would not start, for example after a handler was moved to it."""
+        name, reference = self._consumer.consumer_name, self._consumer.reference
+        if name is None:
+            return None
+
+        name = replace(name, table=self._consumer.table, reference=lambda: reference)
+        try:
+            with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
+                name.examine(self._conn, ())
+        except RenamedConsumer as refusal:
+            return str(refusal)
+        return None
 
     def delivery_of(self, message: Message, outbox_id: bytes) -> Delivery:
         """Read a record as the consumer does. Raises Failed if the consumer's decoder fails."""

@@ -38,7 +38,7 @@ _ADVICE: Final = {
         "earlier events had the same ids, so the inbox treats these events as duplicates. See "
         "docs/reference/event-identity.md"
     ),
-    StateReason.RECORD_EXPIRED: "publish the events again with outboxctl replay --id ID",
+    StateReason.RECORD_EXPIRED: "publish the events again with outboxctl replay --id ID --reason TEXT",
     StateReason.TOO_OLD: (
         "the ids of these events may have expired from the inbox, or Kafka may have deleted the events "
         "before the consumer first started. Exclude the events with --since, "
@@ -55,6 +55,7 @@ class Repairs:
     groups: Sequence[StoredGroup]
     now: datetime
     reference: str | None = None
+    refusal: str | None = None  # why the consumer's code would not start
 
     def of_account(self, account: Account) -> Iterator[Finding]:
         """Yield a finding for each halted group, and for each reason why audited events were not applied."""
@@ -108,6 +109,8 @@ class Repairs:
                 yield Finding("commits_lost", Severity.CRITICAL, cause, NextStep(advice, (rewind,)))
 
     def _step_for(self, reason: StateReason, account: Account) -> NextStep:
+        if self.refusal and reason not in (StateReason.DEAD_LETTER, StateReason.PARKED):
+            return NextStep(as_invoked(f"first resolve why this code would not start: {self.refusal}"))
         if reason is StateReason.NOT_READ_YET and not self.groups:
             return NextStep(self._unless_renamed("start the consumer"))
         if reason is StateReason.TOPIC_NOT_READ:
@@ -119,7 +122,8 @@ class Repairs:
         if reason is StateReason.NOT_IN_THE_INBOX and not (self.groups or self.reference):
             return NextStep(
                 f"{_MAY_BE_BEHIND}. If it has caught up and should handle these events, publish them again, "
-                "for example with outboxctl replay --id ID"
+                "for example with outboxctl replay --id ID --reason TEXT. If this is the name of a task that "
+                "a handler sends, that would not send the task again: see docs/how-to/celery.md"
             )
 
         since = rewind_time(account.earliest[reason], self.now)

@@ -126,12 +126,14 @@ def audit_(
         report = compare(delivered)
         account = delivered.await_account(settle)
         ids = _read_listed_ids(pipeline, account)
+        refusal = inbox.find_refusal()
 
     if consumer.reference:
         options = consumer_database.application_options(consumer.reference, table=of_inbox["inbox_table"])
     else:
         options = consumer_database.inbox_options(consumer.dsn.value, consumer.table, consumer.given_dsn)
-    findings = list(Repairs(options, inbox.groups, datetime.now(UTC), consumer.reference).of_account(account))
+    repairs = Repairs(options, inbox.groups, datetime.now(UTC), consumer.reference, refusal)
+    findings = list(repairs.of_account(account))
     document = {
         "applied": account.count(EventState.APPLIED),
         "account": _account_document(consumer, account, ids, findings),

@@ -22,6 +22,7 @@ from outbox_consumers import RecordLayout, application, sql
 from outbox_consumers.application.topics import group_of, receiver_of
 from outbox_consumers.inbox import schema
 from outbox_consumers.inbox.claims import DEFAULT_TABLE, inbox_incomplete, inbox_missing
+from outbox_consumers.loop.consumer_name import ConsumerName
 from outbox_consumers.records.subscription import Interest, Subscription
 from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline.cli import project_of
@@ -239,6 +240,7 @@ class AuditedConsumer:
     reference: str | None = None  # MODULE:APP
     group: str | None = None
     jobs_name: str | None = None  # the consumer name in the job table, which differs for webhooks
+    consumer_name: ConsumerName | None = None
 
     @property
     def names(self) -> list[str]:
@@ -293,6 +295,7 @@ def _load_consumer(inbox: str) -> AuditedConsumer:
         reference=inbox,
         group=group,
         jobs_name=app._database.consumer,
+        consumer_name=None if receiver is None else receiver._consumer_name(app.table),
     )
 
 

@@ -78,8 +78,8 @@ def finish(bench: Bench, *apps: Consumer) -> None:
 
 
 def printed_split(message: str) -> str:
-    (step,) = re.findall("`(.*?)`; if shop keeps other handlers, add --split", message)
-    return f"{step} --split"
+    (step,) = re.findall("`(.*? --split)`", message)
+    return str(step)
 
 
 @contextmanager

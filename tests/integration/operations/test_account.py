@@ -270,6 +270,24 @@ def test_a_halted_consumer_is_reported_until_it_is_rewound(shop: Shop) -> None:
     assert "halted" not in shop.status(0) + shop.audit(app, 0)
 
 
+def test_an_audit_of_code_with_a_moved_handler_advises_the_move(shop: Shop) -> None:
+    shop.write("Placed", "Rated", "Paid")
+    billing, mail = shop.bench.applying(), shop.bench.app("mail")
+    billing.ignore("Rated", "Paid")
+    mail.ignore("Placed")
+    for event_type in ("Rated", "Paid"):
+        mail.handler(event_type)(write_effect)
+    with running(billing), running(mail):
+        until(lambda: (billing.counters.processed, mail.counters.processed) == (1, 2))
+
+    moved = shop.bench.applying()
+    moved.handler("Rated")(write_effect)
+    moved.ignore("Paid")
+    (step,) = re.findall("`(.*?)`", shop.audit(moved, 5))
+    shop.on_app(moved, step)
+    shop.audit(moved, 0)
+
+
 def test_an_audit_after_a_split_expects_each_event_at_its_half(shop: Shop) -> None:
     bench = shop.bench
     refunds = create_topic(bench.server, shop.topic_of("refund"))
