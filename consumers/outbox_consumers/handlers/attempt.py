@@ -1,10 +1,11 @@
-"""Make one attempt to handle an event. Consumers, parked events, jobs and tests all do it here.
+"""Make one attempt to handle an event. Consumers, parked events, jobs and tests all use this module.
 
     fresh context --> handler --> verify its transaction --> record that the event is done --> COMMIT
                       '--------------------------- inside the middleware ---------------------------'
 
 The handler's first statement begins the transaction. Recording that the event is done (for a consumer, its
-claim in the inbox) fails if another process was quicker, and the handler's writes are then rolled back.
+claim in the inbox) fails if another process has already done so, and the handler's writes are then rolled
+back.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ OwnWork: TypeAlias = Callable[[HandlerTransaction], Awaitable[None]]
 
 
 class Superseded(Exception):
-    """The event is no longer this process's to handle, so its attempt is rolled back."""
+    """This process is no longer responsible for the event, so the attempt is rolled back."""
 
 
 @dataclass(slots=True)
@@ -52,7 +53,7 @@ class _Arguments:
 class Attempts:
     """Makes attempts, each with its own transaction and a copy of the creator's context variables.
 
-    `schemas` says by table name where our statements find a table, whatever search_path a handler sets.
+    `schemas` maps table names to schemas, so that our statements work even if a handler changes search_path.
     """
 
     def __init__(
@@ -74,12 +75,12 @@ class Attempts:
     ) -> None:
         """Call a handler with one event, or a batch handler with several. Returns once that is committed.
 
-        `mark_done` runs after the handler, to write down that the event is done. If the handler is
+        `mark_done` runs after the handler, to record that the event is done. If the handler is
         asynchronous and `call` is not, this blocks while the attempt runs in the event loop.
 
-        Any error is raised after a rollback: NoConnection for a lost connection, after which the commit may
-        have happened, HandlerInterrupted after its time limit (LockNotAvailable if it was waiting for a lock
-        then), and HandlerCancelled if the call was cancelled.
+        Errors are raised after a rollback. A lost connection raises NoConnection, and the commit may then
+        have succeeded. Exceeding the time limit raises HandlerInterrupted, or LockNotAvailable if the handler
+        was waiting for a lock. A cancelled call raises HandlerCancelled.
         """
         arguments = _Arguments(call, route, events, mark_done)
         context = self._context.copy()
@@ -103,7 +104,7 @@ class Attempts:
                 await self.make(call, route, events, mark_done)
 
     async def _run_watched(self, arguments: _Arguments) -> None:
-        """Run the attempt where the watchdog sees it and can enforce its time limit."""
+        """Register the attempt with the watchdog, which enforces its time limit, and run it."""
         call = arguments.call
         if not call.asynchronous:
             other_connections.reset_django_queries()
@@ -124,7 +125,7 @@ class Attempts:
             self._running.discard(running)
 
     async def _run_in_middleware(self, running: RunningAttempt, arguments: _Arguments) -> None:
-        """Enter the middleware, run the transaction, and show its outcome to the middleware."""
+        """Enter the middleware, run the transaction, and report its outcome to the middleware."""
         for event in arguments.events:
             event._route = arguments.route  # a middleware reads `event.data` as the handler does
         attempt = Attempt(arguments.events)
@@ -150,7 +151,7 @@ class Attempts:
 
         Returns whether the event was skipped: by its handler, or already by a middleware.
         A skipped event is marked as done too, and what its handler wrote is committed unless the transaction
-        has failed. `settings` are PostgreSQL settings that a middleware has asked for, for this transaction.
+        has failed. `settings` are PostgreSQL settings that a middleware has requested for this transaction.
         """
         call = arguments.call
         transaction = running.transaction = self._new_transaction(call.asynchronous)
@@ -188,7 +189,7 @@ class Attempts:
 
 
 async def _enter_middleware(stack: MiddlewareStack, arguments: _Arguments) -> bool:
-    """Enter the middleware. Returns whether the handler is to be called: none of them has raised Skip."""
+    """Enter the middleware. Returns False if one of them raised Skip, so the handler must not run."""
     try:
         await stack.enter(arguments.route.middleware)
     except Skip:
@@ -204,8 +205,8 @@ async def _enter_middleware(stack: MiddlewareStack, arguments: _Arguments) -> bo
 async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) -> bool:
     """Call the handler, and return whether it raised Skip. For several events, Skip is an error.
 
-    A write of the handler on another connection of an ORM causes a warning, or an error if `transaction` and
-    that connection are both Django's.
+    If the handler writes through another ORM connection, a warning is logged. If both that connection and
+    `transaction` belong to Django, the write raises an error instead.
     """
     skipped = False
     try:
@@ -231,7 +232,7 @@ async def _call_handler(transaction: HandlerTransaction, arguments: _Arguments) 
 async def _catch_error(attempt: Awaitable[None]) -> BaseException | None:
     """Return the attempt's error instead of raising it.
 
-    A task that raises KeyboardInterrupt ends its event loop, which may be the application's.
+    A task that raises KeyboardInterrupt stops its event loop, which may be the application's.
     """
     try:
         await attempt

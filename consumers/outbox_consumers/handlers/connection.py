@@ -2,7 +2,7 @@
 
 Each attempt has a new object, which sends its statements over the libpq connection (`pgconn`) of a pooled
 one. psycopg passes all its I/O through the method `wait`. That is where the object borrows the connection and
-begins the transaction, and where it refuses a task that has outlived the handler.
+begins the transaction, and where it rejects statements from a task that has outlived the handler.
 
 A handler can bypass `wait` by using `pgconn` itself, so reading that attribute begins the transaction too.
 psycopg also reads it where it sends nothing, for example to make a cursor. Those calls set `_NOT_SENDING`.
@@ -51,7 +51,7 @@ def _set(flag: ContextVar[bool]) -> Iterator[None]:
 
 
 class ConnectionOwner(Protocol):
-    """What a handler's connection needs of its transaction."""
+    """The interface through which a handler's connection uses its transaction."""
 
     refusal: Exception | None  # once set, it fails the attempt even if the handler catches the error
     notice_handlers: list[Callable[[psycopg.errors.Diagnostic], None]]
@@ -68,31 +68,31 @@ class ConnectionOwner(Protocol):
         """
 
     def held_connection(self) -> Any:
-        """Return that connection if it has been borrowed, or else None."""
+        """Return the pooled connection if it has been borrowed, or else None."""
 
     def template(self) -> psycopg.Connection[Any]:
-        """Return that connection if it is known, or else any of the pool, without choosing it."""
+        """Return the transaction's connection, or else any pooled connection, without reserving it."""
 
     async def borrow(self) -> None:
-        """Wait until no other transaction uses that connection."""
+        """Wait until no other transaction uses the pooled connection."""
 
     async def begin(self, level: psycopg.IsolationLevel | None) -> None:
         """Borrow the connection, and begin the transaction unless it has begun."""
 
     def begin_blocking(self, level: psycopg.IsolationLevel | None) -> None:
-        """Do the same, for a caller that cannot await."""
+        """Blocking version of `begin`, for a caller that cannot await."""
 
     def take_opening(self, level: psycopg.IsolationLevel | None) -> list[str]:
         """Return the statements that `begin` would send on the borrowed connection. The caller sends them."""
 
     def inspect(self, statement: str) -> None:
-        """Take note of the handler's next statement, or refuse it."""
+        """Check the handler's next statement, and raise an error if it is not allowed."""
 
     def note_answer(self) -> None:
-        """Take note that the transaction is idle from now on."""
+        """Record that the transaction is idle from now on."""
 
     def note_cancellation(self) -> None:
-        """Take note that a task was cancelled while it waited for a statement."""
+        """Record that a task was cancelled while it waited for a statement."""
 
     def require_running(self) -> None:
         """Raise if the handler has returned."""
@@ -123,7 +123,7 @@ class SharingConnection(psycopg.BaseConnection[Any]):
 
     @pgconn.setter
     def pgconn(self, value: pq.abc.PGconn) -> None:
-        """Ignore the constructor's."""
+        """Ignore the value that psycopg's constructor assigns."""
 
     @property
     def adapters(self) -> AdaptersMap:
@@ -139,7 +139,7 @@ class AsyncOwnConnection(SharingConnection, psycopg.AsyncConnection[Any]):
 
 
 class _QuotingContext:
-    """Stands for a handler's connection in calls such as `query.as_string(conn)`, which send nothing."""
+    """A stand-in for a handler's connection in calls such as `query.as_string(conn)`, which send nothing."""
 
     def __init__(self, conn: _GuardedConnection) -> None:
         self._conn = conn
@@ -169,7 +169,7 @@ class _GuardedConnection(SharingConnection):
 
     @pgconn.setter
     def pgconn(self, value: pq.abc.PGconn) -> None:
-        """Ignore the constructor's."""
+        """Ignore the value that psycopg's constructor assigns."""
 
     @property
     def libpq(self) -> pq.abc.PGconn:
@@ -254,7 +254,7 @@ def _fits_a_pipeline(text: str, params: Any) -> bool:
 
 
 def _needs_own_pipeline(conn: _GuardedConnection) -> bool:
-    """Return whether `executemany` would start a pipeline, which psycopg would not end as `pipeline` does."""
+    """Return whether `executemany` would start a pipeline, and so must run inside our `pipeline()`."""
     return psycopg.capabilities.has_pipeline() and not conn.libpq.pipeline_status
 
 
@@ -307,7 +307,7 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
 
     @_pgconn.setter
     def _pgconn(self, value: pq.abc.PGconn) -> None:
-        """Ignore the constructor's. psycopg has no public way to change the libpq connection of a cursor."""
+        """Ignore the constructor's value. psycopg has no public API to change a cursor's connection."""
 
     def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
         return self.connection.expect_await(self._execute(query, *arguments, **options))
@@ -344,7 +344,8 @@ def _traced_async_cursor(traced: Any) -> type:
 class _TaskLock(asyncio.Lock):
     """A lock that a task may acquire again inside `reentrant`.
 
-    Elsewhere it must wait even for itself, for example until a `stream` that it has abandoned is closed.
+    Outside that block, even the task that holds the lock must wait, for example until a `stream` that it has
+    abandoned is closed.
     """
 
     _holder: object = None
@@ -381,7 +382,7 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
         self._opening = False  # `opening_pipeline` is running
 
     def _borrow(self) -> Any:
-        """Return the pooled connection. Of the handler's threads, only the first borrows one."""
+        """Return the pooled connection. If the handler has several threads, only the first borrows it."""
         if (held := self.owner.held_connection()) is not None:
             return held
         with self.lock:
@@ -469,7 +470,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         self.lock: _TaskLock = _TaskLock()
 
     def expect_await(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Note and return a call, such as that of `outbox.add_async`, which the handler has to await."""
+        """Track and return a coroutine that the handler must await, such as `outbox.add_async(...)`."""
         self.owner.coroutines.append(coroutine)
         return coroutine
 
@@ -477,7 +478,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         self.isolation_level = value
 
     async def borrow(self) -> None:
-        """Wait for whichever pooled connection is free first. Reading `pgconn` before that chooses one."""
+        """Wait for the first free pooled connection, or for the one chosen when `pgconn` was read."""
         self.owner.require_running()
         await self.owner.borrow()
 
@@ -533,7 +534,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
 
     @asynccontextmanager
     async def transaction(self, *arguments: Any, **options: Any) -> AsyncIterator[psycopg.AsyncTransaction]:
-        """Run the block in a savepoint, never in its own transaction: the attempt's begins first."""
+        """Run the block in a savepoint, after beginning the attempt's transaction if necessary."""
         with self._in_use():
             await self.ensure_begun()
             async with super().transaction(*arguments, **options) as savepoint:
@@ -560,9 +561,9 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
 async def send(pgconn: pq.abc.PGconn, statements: Script, *, asynchronous: bool) -> str:
     """Execute statements in one round trip, and return the last command tag. Raises the first error.
 
-    No statement runs after one has failed. A cancellation is raised only after the answer, so that the
-    connection remains usable. libpq's `exec` would give the last error, which hides why the server ended a
-    session.
+    No statement runs after one has failed. A cancellation is raised only after the server has responded, so
+    that the connection remains usable. libpq's `exec` is not used because it returns only the last error,
+    which hides why the server terminated a session.
     """
     texts = [statement for statement in statements if isinstance(statement, str)]
     cancellations: list[asyncio.CancelledError] = []
@@ -615,7 +616,7 @@ def _send_pipeline(pgconn: pq.abc.PGconn, statements: Script) -> None:
 
 
 def _block_until_readable(pgconn: pq.abc.PGconn) -> None:
-    """Wait here, because psycopg's `get_result` would wait with the GIL and so stop every other thread."""
+    """Wait for a result here, because psycopg's `get_result` would hold the GIL while it waits."""
     while pgconn.is_busy():
         unsent = pgconn.flush()
         if hasattr(select, "poll"):

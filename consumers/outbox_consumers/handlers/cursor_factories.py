@@ -21,7 +21,7 @@ log = logging.getLogger("outbox_consumers")
 
 
 class CursorFactories:
-    """The cursor classes that `connect` gives to the connections of a pool, and to asynchronous ones."""
+    """Finds the cursor classes that `connect` sets on synchronous and on asynchronous connections."""
 
     def __init__(self, database: Database, pool: Pool) -> None:
         self._database = database
@@ -29,7 +29,7 @@ class CursorFactories:
         self._for_tasks: Future[type | None] | None = None
 
     async def traced(self, asynchronous: bool, stopwatch: Stopwatch) -> type | None:
-        """Return the class, or None if it is psycopg's own. Call it after the pool has connected.
+        """Return the tracing cursor class, or None if there is none. The pool must have connected.
 
         The pool's connections are synchronous. If they are traced, the first task opens one more connection
         for a moment, to find the asynchronous class.

@@ -44,7 +44,7 @@ Dsn: TypeAlias = str | Secret | Callable[[], str] | None
 
 
 class ComputedDsn(Secret):
-    """A connection string that a function returns anew whenever its `value` is read."""
+    """A connection string that is obtained from a function each time `value` is read."""
 
     _function: Callable[[], str]
 
@@ -76,7 +76,7 @@ def secret_of(dsn: Dsn) -> Secret:
 def _call_for_dsn(function: Callable[[], object]) -> str:
     """Call the application's function for a connection string.
 
-    A failure counts as a failed connection, so that a running consumer waits and asks again.
+    An error is treated as a connection failure, so a running consumer waits and calls the function again.
     """
     try:
         dsn = function()
@@ -120,7 +120,7 @@ class Database:
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
         """Begin a READ COMMITTED transaction.
 
-        Behind a pooler, also set its time-outs and synchronous commit. Otherwise the session has them.
+        Behind a pooler, also set its time-outs and synchronous commit. Otherwise they are session settings.
         """
         cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
         if self.pooler:
@@ -180,7 +180,7 @@ class BookkeepingConnection:
 
     @property
     def current(self) -> psycopg.Connection[Any] | None:
-        """The last connection that was made, if any. For another thread."""
+        """The most recent connection, if any. May be read from another thread."""
         return self._conn
 
     def usable(self) -> bool:
@@ -268,7 +268,7 @@ def find_qualified_name(conn: psycopg.Connection[Any], table: str) -> str:
 def outage_as_unreachable() -> Iterator[None]:
     """Raise Unreachable in place of a transient database error, such as a connection that is lost.
 
-    A start is surrounded with this, so that its caller can tell an outage from a wrong configuration.
+    Wrap startup code in this, so that the caller can distinguish an outage from a configuration error.
     """
     try:
         yield

@@ -1,4 +1,4 @@
-"""Let an exception keep its meaning inside an ExceptionGroup, such as that of an asyncio.TaskGroup."""
+"""Find the exception that decides an attempt's outcome in an ExceptionGroup, as raised by a TaskGroup."""
 
 from __future__ import annotations
 

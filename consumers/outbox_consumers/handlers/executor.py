@@ -32,7 +32,7 @@ class HandlerCancelled(BaseException):
 
 
 class ThreadHasNoConnection(NoConnection):
-    """The server refused this thread a connection, while other threads have theirs. That is no outage."""
+    """This thread could not connect, but other threads are connected, so the database is not down."""
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -47,7 +47,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, Result]) -> Result:
 
 
 async def wait_until_done(future: Future[Any]) -> None:
-    """Wait for a future of another thread. A cancellation of this task leaves it alone."""
+    """Wait for a future of another thread. Cancelling this task does not cancel the future."""
     loop = asyncio.get_running_loop()
     done = asyncio.Event()
 
@@ -90,9 +90,9 @@ class Executor:
 
     Tasks run in `loop`, or else in an event loop that is started on a thread when it is first needed. With a
     `concurrency` of 1, a synchronous call runs inside `submit` if all earlier ones have been collected. Once
-    `cancelling()` is true, all calls are cancelled, but a synchronous handler that has begun runs on. Each
-    thread calls `on_thread_end` before it ends. A thread whose call has failed with ThreadHasNoConnection
-    leaves the next calls to the others for a while.
+    `cancelling()` is true, all calls are cancelled, but a synchronous handler that has started keeps running.
+    Each thread calls `on_thread_end` before it exits. If a call fails with ThreadHasNoConnection, its thread
+    pauses, and the other threads take the next calls.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class Executor:
     def run_in_loop(self, function: CallFunction, caller: Call | None = None) -> None:
         """Run `function` as a task, block until it has ended, and raise its error.
 
-        It is cancelled with `caller`. Without one it is the library's own work, which is never cancelled.
+        The task is cancelled when `caller` is. Internal work passes no `caller`, and is never cancelled.
         """
         call = Call(asynchronous=True)
         ended = threading.Event()
@@ -168,7 +168,7 @@ class Executor:
             raise call.error
 
     def close(self) -> None:
-        """End the threads and our own event loop. A thread that is in a handler ends when it returns."""
+        """Stop the threads and our own event loop. A busy thread exits when its handler returns."""
         end = time.monotonic() + CANCEL_SECONDS
         self._closing.set()
         for _ in self._threads:
@@ -242,9 +242,9 @@ class Executor:
 
 
 async def _run(call: Call, function: CallFunction) -> None:
-    """Run the function of a call, and store its error there.
+    """Run `function`, and store any exception in `call.error`.
 
-    It is not raised, because in a task SystemExit would end the application's loop.
+    The exception is not re-raised, because SystemExit in a task would stop the application's event loop.
     """
     call.begun = True
     try:

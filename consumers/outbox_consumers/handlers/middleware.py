@@ -1,6 +1,6 @@
 """Middleware: generator functions of the application that surround each attempt, including its commit.
 
-The outcome is decided by the attempt and only shown to them, so none of them can hide a failure.
+Middleware can observe the outcome of an attempt, but cannot hide a failure.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Attempt:
 
 
 class MiddlewareStack:
-    """The middleware of one attempt. Call `enter`, and then `leave` whatever has happened."""
+    """The middleware of one attempt. Call `enter`, and then always call `leave`."""
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
@@ -79,7 +79,8 @@ class MiddlewareStack:
     async def enter(self, chain: Sequence[Middleware]) -> None:
         """Run each middleware up to its `yield`, and raise the error of one that fails.
 
-        That fails the attempt, unless it is Skip for a single event, which is then done without its handler.
+        The error fails the attempt. The exception is Skip for a single event, which marks the event as done
+        without calling its handler.
         """
         for middleware in chain:
             running: Any = middleware(self._attempt)
@@ -97,10 +98,10 @@ class MiddlewareStack:
             self._entered.append((middleware, running))
 
     async def leave(self, error: BaseException | None, *, skipped: bool = False) -> BaseException | None:
-        """Show the outcome to each entered middleware, the last one first, and return the attempt's error.
+        """Resume each entered middleware with the outcome, in reverse order, and return the attempt's error.
 
-        That is `error`, or a Reject that a middleware has raised for it. Their other errors are logged,
-        except a KeyboardInterrupt, which is returned instead, even after a commit.
+        The result is `error`, unless a middleware replaces it by raising Reject. Other errors from middleware
+        are only logged. A KeyboardInterrupt takes precedence and is returned even after a commit.
         """
         interrupt = None
         for middleware, running in reversed(self._entered):
@@ -139,7 +140,7 @@ def is_async_middleware(middleware: Middleware) -> bool:
 
 
 def name_of(middleware: Middleware) -> str:
-    """Return what messages call a middleware."""
+    """Return the name of a middleware, for use in messages."""
     return getattr(middleware, "__name__", type(middleware).__name__)
 
 
@@ -160,7 +161,7 @@ def _outcome(error: BaseException | None, *, skipped: bool) -> Outcome:
 def _can_be_rejected(error: BaseException | None) -> bool:
     """Return whether a middleware may turn this error into a dead letter.
 
-    An outage or a deadlock is no fault of the event, whatever `except Exception` in a middleware says.
+    An outage or a deadlock is not caused by the event, so it never becomes a dead letter.
     """
     if not isinstance(error, Exception) or isinstance(error, Stopped):
         return False
@@ -168,7 +169,7 @@ def _can_be_rejected(error: BaseException | None) -> bool:
 
 
 async def _finish(running: _Running, error: BaseException | None) -> None:
-    """Run a middleware from its `yield` to its end. Raises what it raises, unless that is `error`."""
+    """Run a middleware from its `yield` to its end. Propagates any exception other than `error`."""
     traceback = None if error is None else error.__traceback__
     try:
         yielded_again = await _resume(running, error)

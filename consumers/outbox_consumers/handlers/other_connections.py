@@ -1,7 +1,7 @@
 """Notice a handler that writes outside its transaction: on a Django connection, or in a SQLAlchemy session.
 
 Such a write is repeated with every retry, or lost if nobody commits it. Neither library is imported here.
-A statement counts as a write by its text, so what a function in a SELECT writes is not noticed.
+Writes are recognised by the statement's text, so a SELECT that calls a writing function is not detected.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ log = logging.getLogger("outbox_consumers")
 # While a handler runs: its event type and its transaction.
 # A context variable follows the handler into the threads of `sync_to_async`.
 RUNNING: Final[ContextVar[tuple[str, HandlerTransaction] | None]] = ContextVar("outbox_handler", default=None)
-# No context follows a handler into a thread that it starts. So a write is suspect if it comes, while a
-# handler runs, from a thread that has never called a handler or served a request.
+# A thread that a handler starts does not inherit its context. A write during a handler is therefore suspect
+# if its thread has never called a handler or served a request.
 _running: Final[dict[HandlerTransaction, str]] = {}  # event types
 _thread: Final = threading.local()
 _watched_sessions: Final[WeakSet[Any]] = WeakSet()
@@ -63,7 +63,7 @@ def _django_connections() -> list[Any]:
 def reset_django_queries() -> None:
     """Empty the query log of this thread's Django connections, as the start of a request would.
 
-    Inside a transaction, which is that of a test, the log is left for `assertNumQueries`.
+    In a test, which has an open transaction, the log is kept for `assertNumQueries`.
     """
     connections = _django_connections()
     if connections and not any(connection.in_atomic_block for connection in connections):
@@ -125,7 +125,7 @@ def _inspect(execute: Callable[..., Any], statement: object, values: object, man
         if transaction.django_connection is not None:
             alias = transaction.django_connection.alias
             where = "another thread" if alias == connection.alias else f"the database {connection.alias!r}"
-            transaction.refusal = UsageError(  # the handler may never hear of an error in another thread
+            transaction.refusal = UsageError(  # the handler may not see an error in another thread
                 f"the handler of {event_type} writes through {where}, outside the transaction of its event",
                 remedy=f"write to {alias!r} in the handler's thread, or do it in transaction.on_commit()",
             )

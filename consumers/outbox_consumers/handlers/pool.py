@@ -1,8 +1,9 @@
 """Let many handlers share few connections: each borrows one from its first statement to its commit.
 
 This is not psycopg_pool, which has one class of pool for threads and another for the tasks of one event loop.
-A consumer can have handlers of both kinds, and `pool_size` limits them together. A task may also have to know
-its connection before it can wait for it (see `choose`), and psycopg_pool cannot be asked for a certain one.
+A consumer can have handlers of both kinds, and `pool_size` limits them together. A task may also need to
+choose its connection before it can wait for it (see `choose`), and psycopg_pool cannot hand out a specific
+connection.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class Pool:
             return next((conn for conn in self._open if conn in self._idle), self._open[0])
 
     def request(self, wanted: Connection | None = None) -> Future[Connection]:
-        """Ask for any connection, or for the `wanted` one. Pass the result to `give_back` in any case."""
+        """Request any connection, or the `wanted` one. Always pass the result to `give_back` afterwards."""
         request = _Request(Future(), wanted)
         with self._lock:
             self._requests.append(request)
@@ -73,7 +74,7 @@ class Pool:
         return request.future
 
     def give_back(self, request: Future[Connection]) -> None:
-        """End a request, granted or not. After a broken connection, the idle ones are replaced too.
+        """Release a request, granted or not. If its connection is broken, idle ones are replaced too.
 
         Call it only once for a request, and end the transaction first: nothing is rolled back here.
         """
@@ -141,7 +142,7 @@ class Pool:
             self._serve()
 
     def _note_refusal(self, error: Exception) -> None:
-        """Go on with the open connections. If there is none, fail the waiting requests with `error`."""
+        """Continue with the open connections. If there are none, fail the waiting requests with `error`."""
         with self._lock:
             self._connecting -= 1
             self._grow_at = time.monotonic() + GROW_AGAIN_SECONDS

@@ -59,7 +59,7 @@ from outbox_consumers.handlers.transaction import (
 
 log = logging.getLogger("outbox_consumers")
 
-_LOOK_SECONDS: Final = 0.01  # between two looks whether a task has left the connection
+_LOOK_SECONDS: Final = 0.01  # between checks whether a task still uses the connection
 _LEAVE_SECONDS: Final = 0.5  # for a task to leave a dead socket
 
 
@@ -85,7 +85,7 @@ def savepoints_in(conn: object) -> NewTransaction:
 
 
 class _State(Enum):
-    """How far a transaction has come. Giving the connection back returns it to the first state."""
+    """The state of a transaction. Returning the connection to the pool resets it to UNCONNECTED."""
 
     UNCONNECTED = auto()  # a task may have chosen a connection, or may be waiting for one
     BORROWED = auto()  # it has the connection to itself, and no transaction is open on it
@@ -137,9 +137,10 @@ class PsycopgTransaction(HandlerTransaction):
     # -- For the handler's connection
 
     def pooled(self) -> psycopg.Connection[Any]:
-        """Return the connection that carries the statements. A task cannot wait here, so it only chooses.
+        """Return the pooled connection on which this transaction's statements run.
 
-        A thread borrows it, and so may wait for the pool.
+        A synchronous handler borrows the connection here, and may wait for the pool. An asynchronous handler
+        cannot wait here, so the connection is only chosen.
         """
         if self._pooled is not None:
             return self._pooled
@@ -302,7 +303,7 @@ class PsycopgTransaction(HandlerTransaction):
             self._next_is_setting = False
 
     async def has_failed(self) -> bool:
-        """Return whether the transaction is aborted. Raises HandlerInterrupted if a cancellation did it.
+        """Return whether the transaction is aborted. Raises HandlerInterrupted if by a cancellation.
 
         It is called only after Skip.
         """
@@ -356,11 +357,11 @@ class PsycopgTransaction(HandlerTransaction):
         return self.pooled().closed or pgconn.pipeline_status == pq.PipelineStatus.OFF
 
     async def _close_under_task(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
-        """Cancel a task's statement, or the server would keep its locks, and then close the connection.
+        """Cancel a task's statement so that the server releases its locks, then close the connection.
 
         The request is repeated, because the server ignores one that arrives before the statement has begun.
-        The task must leave the socket before it is closed: the event loop would otherwise take the next
-        socket with that number for this one, and not watch it.
+        The task must stop waiting on the socket before it is closed. Otherwise the event loop would mistake
+        the next socket with the same file descriptor for this one, and would not watch it.
         """
         now = asyncio.get_running_loop().time
         pooled = self.pooled()
@@ -477,5 +478,5 @@ async def _complete(result: Any) -> Any:
 
 
 async def _sleep(seconds: float) -> None:
-    with suppress(asyncio.CancelledError):  # this must run to its end; the call knows that it was cancelled
+    with suppress(asyncio.CancelledError):  # cleanup must finish; the Call still records the cancellation
         await asyncio.sleep(seconds)

@@ -30,7 +30,7 @@ TRANSIENT_SQLSTATES = frozenset(
     }
 )
 TRANSIENT_CLASSES = frozenset({"08", "53", "58"})  # connection, insufficient resources, system error
-# Their errors stand for a driver's. On asyncpg, SQLAlchemy 2.0 has classes of its own below its usual ones.
+# Modules with exceptions that wrap a driver's. For asyncpg, SQLAlchemy 2.0 adds a second layer of wrappers.
 _WRAPPING_MODULES = ("django.db.utils", "sqlalchemy.dialects.postgresql.asyncpg")
 
 
@@ -81,8 +81,8 @@ TRANSIENT = RetryStrategy(linear_wait=0.2, exponential_wait=0, max_wait=5.0, jit
 def is_transient(error: BaseException, *, connected: bool = False) -> bool:
     """Return whether the error is transient: deadlock, timeout, lost connection, server restart.
 
-    `connected` says that our own connection still works. An error of the client is then the handler's own,
-    such as too many parameters or a failure of another connection.
+    Pass `connected=True` if our own connection still works. A client-side error is then attributed to the
+    handler, and is not transient. Examples are too many parameters or a failure of another connection.
     """
     if isinstance(error, ReadOnlyDatabase | NotDelivered | NoConnection):
         return True
@@ -98,7 +98,7 @@ def is_transient(error: BaseException, *, connected: bool = False) -> bool:
 
 
 def is_database_error(error: BaseException) -> bool:
-    """Return whether a driver raised the error, or an ORM in its place."""
+    """Return whether the error comes from a database driver, or is an ORM's wrapper for such an error."""
     packages = {base.__module__.partition(".")[0] for base in type(error).__mro__}
     if type(error).__module__ in _WRAPPING_MODULES or ("sqlalchemy" in packages and hasattr(error, "orig")):
         return True

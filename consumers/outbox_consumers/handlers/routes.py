@@ -30,7 +30,7 @@ Upcast: TypeAlias = Callable[[Any], Any]
 U = TypeVar("U", bound=Upcast)
 OnFailure: TypeAlias = Literal["block", "park", "dead_letter", "stop"]
 
-# For handlers whose attempts are limited, where no number is given.
+# The default number of attempts, for handlers that are not retried forever.
 DEFAULT_ATTEMPTS: Final = 5
 DEFAULT_JOB_ATTEMPTS: Final = 10
 
@@ -293,7 +293,7 @@ def _is_generator(function: object) -> bool:
 
 
 def _rejecting(reason: str) -> Route:
-    """Return a route that makes a dead letter of every event."""
+    """Return a route that turns every event into a dead letter."""
 
     def reject(conn: Connection[Any], event: Event) -> None:
         raise Reject(reason)

@@ -89,7 +89,7 @@ class Timeouts:
 
 
 def stall_limit(timeouts: Timeouts, longest: float = 300.0) -> float:
-    """Return the seconds without progress after which a process is stalled: at most a handler's limit."""
+    """Return the seconds without progress that count as a stall, capped at the handler timeout."""
     return min(longest, timeouts.handler or longest)
 
 

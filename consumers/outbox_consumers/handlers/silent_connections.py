@@ -1,7 +1,8 @@
-"""Give up database connections on which an answer will never arrive.
+"""Detect and shut down database connections that will never receive a response.
 
 TCP keepalives find a dead host, but not a proxy that acknowledges packets and no longer forwards them. A long
-wait alone proves nothing, so the server is asked on a new connection whether it still runs the statement.
+wait alone proves nothing, so a new connection is used to check whether the server is still running the
+statement.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ log = logging.getLogger("outbox_consumers")
 
 Connection: TypeAlias = psycopg.Connection[Any]
 
-SILENT_SECONDS: Final = 15.0  # of waiting for an answer, before the server is asked
+SILENT_SECONDS: Final = 15.0  # how long to wait for a response before checking on the server
 
 
 class SilentConnections:
@@ -40,9 +41,9 @@ class SilentConnections:
         self._next_question = 0.0
 
     def check(self, now: float) -> None:
-        """Note which connections wait, and ask about those that have waited for long. Does not block.
+        """Track the connections that await a response, and check any that are overdue. Does not block.
 
-        A background thread asks, and shuts down the connections that have gone silent.
+        A background thread queries the server, and shuts down the connections that have gone silent.
         """
         waiting = [conn for conn in self._connections() if conn is not None and _awaits_answer(conn)]
         self._waiting_since = {conn: self._waiting_since.get(conn, now) for conn in waiting}
@@ -54,7 +55,7 @@ class SilentConnections:
     def _give_up_if_silent(self, suspects: list[Connection]) -> None:
         """Shut down the suspects that still wait, although their session is gone or has long been idle.
 
-        Behind a pooler the sessions cannot be identified, so none is given up.
+        Behind a pooler the sessions cannot be identified, so none is shut down.
         """
         try:
             with self._database.connect_briefly() as asking:
@@ -82,6 +83,6 @@ def _awaits_answer(conn: Connection) -> bool:
 
 
 def shut_down(descriptor: int) -> None:
-    """End a connection that another thread or task uses. Its driver then finds it lost, and closes it."""
+    """Shut down a socket that another thread or task uses. The driver then closes the lost connection."""
     with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as copy:
         copy.shutdown(socket.SHUT_RDWR)

@@ -1,4 +1,4 @@
-"""The statements that surround a handler's own, and what a handler's statement does to its transaction."""
+"""The SQL that runs before and after a handler, and the classification of the handler's own statements."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ _WRITING: Final = re.compile(
 class TransactionSettings:
     """The statements that precede and follow those of a handler.
 
-    A handler may take the role of a tenant, which has no rights on the inbox. So `closing` restores the role,
-    after running the deferred triggers, which a commit would run in the tenant's.
+    A handler may switch to a tenant's role, which has no rights on the inbox, so `closing` restores the role.
+    It runs the deferred triggers first, because a normal commit would run them under the tenant's role.
     """
 
     opening: tuple[str, ...] = ()
@@ -80,12 +80,12 @@ IN_A_TEST: Final = TransactionSettings(
 
 
 def closing_in_role(role: str) -> tuple[str, ...]:
-    """Return the closing statements for a session of others, whose usual role may come from SET ROLE."""
+    """Return the closing statements for an ORM's session, which may have set its usual role with SET ROLE."""
     return _RUN_DEFERRED, f"SET LOCAL role = {quote(role)}"
 
 
 def local_settings(database: Database) -> tuple[str, ...]:
-    """Return statements that apply the consumer's settings to one transaction, on a session of others."""
+    """Return statements that apply the consumer's settings to one transaction of a shared session."""
     settings = sql.get("set_transaction") % {name: quote(value) for name, value in database.timeouts.items()}
     if database.label:
         return settings, f"SET LOCAL application_name = {quote(database.label)}"
@@ -124,7 +124,7 @@ def kind_of(text: str) -> StatementKind:
 
 
 def writes(text: str) -> bool:
-    """Return whether a statement is one that changes data. What a function does cannot be seen."""
+    """Return whether a statement changes data. Writes made inside a function are not detected."""
     return _WRITING.match(text) is not None or _WRITING.search(_NOT_CODE.sub(" ", text)) is not None
 
 

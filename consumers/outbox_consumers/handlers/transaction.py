@@ -47,19 +47,21 @@ NewTransaction: TypeAlias = Callable[[bool], "HandlerTransaction"]  # takes whet
 class FoundAsynchronous(BaseException):
     """A handler that looked synchronous has returned a coroutine, which has not begun to run.
 
-    That is no failure: the attempt is made again as a task, and so are all later ones of that handler.
+    This is not a failure. The attempt is repeated as a task, and the handler always runs as a task
+    afterwards.
     """
 
 
 class ConnectionBusy(Exception):
     """An asynchronous handler needed its libpq connection at once, and none was free.
 
-    That is no failure: the attempt is made again, and from now on that handler borrows before it is called.
+    This is not a failure. The attempt is repeated, and from then on a connection is borrowed before that
+    handler is called.
     """
 
 
 class OuterTransactionLost(TransactionEndedByHandler):
-    """A handler has ended the transaction of a test, in which its own was a savepoint."""
+    """A handler has ended the enclosing transaction of a test."""
 
     def __init__(self) -> None:
         super().__init__("a handler has ended the transaction of the test", remedy="return from it to commit")
@@ -79,7 +81,7 @@ class Stopwatch:
     def paused(self) -> Iterator[None]:
         """Stop the clock during the block.
 
-        Several tasks of a handler may wait for the same thing. The first that goes on ends the pause.
+        Several tasks of a handler may wait for the same thing. The pause ends when the first of them resumes.
         """
         self.paused_at = self.paused_at or time.monotonic()
         try:
@@ -114,7 +116,7 @@ class HandlerTransaction(ABC):
     @property
     @abstractmethod
     def guarded(self) -> bool:
-        """Whether the cursor has been declared that makes a COMMIT by the handler fail."""
+        """Whether the guard cursor, which makes a COMMIT by the handler fail, has been declared."""
 
     async def call(self, route: Route, events: Sequence[Event]) -> None:
         """Call the handler, without committing.
@@ -127,7 +129,7 @@ class HandlerTransaction(ABC):
         await self._call(route, events)
 
     def verify(self) -> None:
-        """Raise unless the transaction can go on after its handler."""
+        """Raise an error if the handler has left the transaction in a state that cannot be committed."""
         if self.refusal is not None:
             raise self.refusal
         if not self.begun:
@@ -161,7 +163,7 @@ class HandlerTransaction(ABC):
         await self._execute(statement, {"name": name, "value": value}, prepare=False)
 
     def send_with_commit(self, statement: str) -> None:
-        """Execute a statement without parameters just before the commit, at no cost of a round trip."""
+        """Execute a statement without parameters just before the commit, in the same round trip."""
         self._with_commit.append(statement)
 
     async def execute_last(self, statement: bytes, values: Values) -> None:
@@ -210,7 +212,7 @@ class HandlerTransaction(ABC):
     def ended_by_handler(self) -> TransactionEndedByHandler:
         """Fail the attempt of a handler that tried to end the transaction, and return the error.
 
-        A statement that would make it read only counts as that too; see `statements.kind_of`.
+        This also applies to a statement that would make the transaction read only. See `statements.kind_of`.
         """
         self.refusal = TransactionEndedByHandler(
             "a handler tried to end the transaction that records its event, or to make it read only",
@@ -222,17 +224,17 @@ class HandlerTransaction(ABC):
     async def has_failed(self) -> bool:
         """Return whether a database error has aborted the transaction. It is False after a `refusal`.
 
-        It is asked after Skip. If it is true, the event is marked as done in a new transaction.
+        Called after Skip. If the result is True, the event is marked as done in a new transaction.
         """
         return self.refusal is None and self.begun and self._status() == Status.INERROR
 
     def awaited_connection(self) -> psycopg.Connection[Any] | None:
-        """Return the connection of our own pool for whose answer this may wait. For another thread."""
+        """Return the pooled connection that may be awaiting a response. Called from another thread."""
         return None
 
     @abstractmethod
     def held_connection(self) -> object:
-        """Return the driver's connection that is held now, or None. For another thread."""
+        """Return the driver's connection that is currently held, or None. Called from another thread."""
 
     @abstractmethod
     async def close(self) -> None:
@@ -264,7 +266,7 @@ class HandlerTransaction(ABC):
         self._active_at = now
 
     def _swallowed(self) -> SwallowedDatabaseError:
-        """Return the error for a handler that caught a database error and went on."""
+        """Return the error for a handler that caught a database error and continued."""
         return SwallowedDatabaseError(
             "a handler caught a database error and went on, so PostgreSQL would roll everything back",
             remedy=f"let the error propagate, or wrap the statement in `{self.savepoint_advice}`",
@@ -304,13 +306,13 @@ class HandlerTransaction(ABC):
 
 
 def no_connection(error: BaseException) -> NoConnection:
-    """Return the error for a connection that is lost or cannot be had."""
+    """Return the error for a connection that was lost or could not be established."""
     cause = getattr(error, "orig", None) or error
     return NoConnection(str(cause).strip().partition("\n")[0] or type(cause).__name__)
 
 
 def used_afterwards(what: str) -> UsageError:
-    """Return the error for a task or thread that goes on using a handler's connection or session."""
+    """Return the error for using a connection or session after its handler has returned."""
     return UsageError(
         f"a handler's {what} was used after the handler had returned",
         remedy=f"let the handler wait for every task that uses its {what}",

@@ -1,9 +1,9 @@
-"""The releases of psycopg, SQLAlchemy and Django in whose transactions handlers may run.
+"""The versions of psycopg, SQLAlchemy and Django that are supported for handlers.
 
-A handler's effects happen once only if these libraries begin and end transactions as we expect. So a series
-is listed once the differential test passes on it, which `scripts/try-libraries` runs. A newer one only gets a
-warning: a refusal would stop the whole application that imports the consumer, and the server itself keeps a
-handler from committing without its claim.
+A handler's effects happen once only if these libraries begin and end transactions as we expect. A release
+series is therefore listed only after it passes the differential test in `scripts/try-libraries`. A newer
+version only causes a warning, because an error would stop the whole application that imports the consumer.
+Even then, PostgreSQL prevents a handler from committing without its claim.
 """
 
 from __future__ import annotations

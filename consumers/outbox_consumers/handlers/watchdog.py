@@ -1,14 +1,14 @@
-"""Watch a consumer or a worker from a thread of its own: enforce time limits, and notice a stall.
+"""Watch a consumer or a worker from a separate thread, to enforce time limits and detect stalls.
 
     the limit is reached --> does it wait for a lock? --> cancel it --> end its connection
 
 Events and jobs have no other time limit than this one.
-Only the time of the handler and its middleware counts. The clock stands while the attempt waits for a
+Only the time of the handler and its middleware counts. The clock is paused while the attempt waits for a
 connection. Once the commit has begun nothing interrupts it, because its outcome would then be unknown.
 
 A process is *stalled* when an event has been unfinished for too long, whatever the cause. It *hangs* when
 only a restart can help, and its health check then reports it as not alive. An outage, a lock or a failing
-handler stalls it, but is no hang.
+handler causes a stall, but not a hang.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class RunningAttempt:
     _disconnected_at: float = -math.inf
 
     def begin_commit(self) -> None:
-        """Put the attempt out of the time limit's reach. Raises if it is too late for that."""
+        """Exempt the attempt from the time limit. Raises if it has already timed out."""
         with _COMMIT_OR_TIME_OUT:
             self.require_in_time()
             self.stopwatch.began_at = time.monotonic()
@@ -83,7 +83,7 @@ class RunningAttempt:
     def end_transaction(self) -> None:
         """Note that the transaction was closed, so that the time limit leaves its connection alone.
 
-        Middleware that follows a commit has the time limit anew.
+        After a commit, the time limit starts again for the remaining middleware code.
         """
         self.transaction = None
         if self.committing:
@@ -91,7 +91,7 @@ class RunningAttempt:
             self.committing = False
 
     def require_in_time(self, error: BaseException | None = None) -> None:
-        """Raise if the time limit has been exceeded, in place of an `error` that only follows from that."""
+        """Raise the timeout error if the attempt has timed out, replacing any `error` that it caused."""
         if self.timeout is None or error is self.timeout or isinstance(error, KeyboardInterrupt):
             return
         if error is None or sqlstate_of(error) != LockNotAvailable.sqlstate:
@@ -100,8 +100,9 @@ class RunningAttempt:
     def enforce_limit(self, database: Database, now: float) -> None:
         """Take the next step against an attempt that is over its limit. Does not block.
 
-        The first step asks the server whether the handler waits for a lock. The second fails the attempt, and
-        cancels its task or statement. If it still runs, later ones end its session and its socket.
+        The first step checks whether the handler is waiting for a lock. The second fails the attempt, and
+        cancels its task or statement. If the handler keeps running, later steps terminate its session and
+        shut down its socket.
         """
         with _COMMIT_OR_TIME_OUT:
             if self.limit is None or self.committing:
@@ -130,7 +131,7 @@ class RunningAttempt:
         )
 
     def _time_out(self, database: Database, now: float, *, waits_for_lock: bool) -> None:
-        """Note the error, and cancel the handler's task. Of a thread, only the statement is cancelled."""
+        """Record the timeout, and cancel the handler's task or, on a thread, its current statement."""
         if waits_for_lock:  # as if Timeouts.lock had come first, which uses up no attempt
             self.timeout = LockNotAvailable(f"the handler still waited for a lock after {self.limit:g} s")
         else:
@@ -171,10 +172,10 @@ class RunningAttempt:
         return None if transaction is None else transaction.held_connection()
 
     def _execute_on_server(self, database: Database, name: str) -> bool:
-        """Execute a statement about the attempt's session, if it has one. Returns whether that gave true.
+        """Execute a statement about the attempt's session, if any. Returns whether the result was true.
 
-        Behind a pooler the session cannot be identified. Nothing is then cancelled or ended, and any session
-        of the database that waits for a lock may be taken for it.
+        Behind a pooler the session cannot be identified. Nothing is then cancelled or terminated, and any
+        session in the database that is waiting for a lock may be mistaken for the attempt's session.
         """
         if self._connection() is not None:
             # Any driver may raise here if the transaction has just ended.
@@ -188,7 +189,7 @@ class RunningAttempt:
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """What a consumer or a worker has to do at one moment."""
+    """A snapshot of the pending work of a consumer or a worker."""
 
     progress: int  # changes whenever something is finished
     waiting: bool  # whether progress is to be expected
@@ -238,7 +239,8 @@ class Watchdog:
     ) -> Iterator[None]:
         """Run the thread during the block. It calls both functions, which must not block.
 
-        The thread also shuts down connections that have gone silent, of `own_connections` and of our pool.
+        The thread also shuts down connections that stop responding, both in `own_connections` and in our
+        pool.
         """
         ended = threading.Event()
         silent = SilentConnections(database, lambda: [*own_connections(), *self._handler_connections()])
@@ -340,7 +342,7 @@ def _frames_of_thread(thread: int) -> list[FrameType]:
 
 
 def _frames_of_task(task: asyncio.Task[Any]) -> list[FrameType]:
-    """`Task.get_stack` has only the outermost frame of a suspended task, so follow what each one awaits."""
+    """Return all frames of a suspended task. `Task.get_stack` would return only the outermost one."""
     frames = []
     awaited: object = task.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None:

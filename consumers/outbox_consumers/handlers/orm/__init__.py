@@ -1,4 +1,4 @@
-"""Handlers in the transaction of the application's ORM. Each ORM is one module, imported when it is used.
+"""Run handlers in the transaction of the application's ORM. Each ORM's module is imported on demand.
 
 Whatever must be committed with a handler's writes runs on the ORM's connection. Everything else (offsets,
 dead letters, leases) stays on our own psycopg connection, which is made from the ORM's settings.
@@ -76,7 +76,7 @@ def dsn_of(dsn: Dsn, orm: Orm | None) -> Secret:
 
 
 def pool_size_of(pool_size: int | None, concurrency: int, orm: Orm | None) -> int:
-    """Return how many connections the handlers may hold at once. Raises UsageError if that cannot be kept."""
+    """Return how many connections the handlers may hold at once. Raises UsageError for invalid limits."""
     size = DEFAULT_POOL_SIZE if pool_size is None else pool_size
     if concurrency < 1 or size < 1:
         raise UsageError(f"concurrency={concurrency}, pool_size={size}: both must be at least 1")
@@ -102,12 +102,12 @@ def check_handler(orm: Orm | None, function: Callable[..., object]) -> None:
 def handler_transactions(
     orm: Orm | None, own: BookkeepingConnection, pool: Pool, executor: Executor
 ) -> Iterator[NewTransaction]:
-    """Yield the source of the handlers' transactions: the ORM's, after checking it, or else the pool's.
+    """Yield a factory for the handlers' transactions, which use the ORM if there is one, or else the pool.
 
-    The check runs a transaction on `own`, and waits for a connection of the ORM. An ORM's transactions hold
-    no more connections than the pool would. Their application_name is the label, if any, that `own.database`
-    has when they are made. Raises UsageError if they cannot hold the claims, and Unreachable if the ORM
-    cannot connect.
+    The ORM is checked first, which runs a transaction on `own` and waits for an ORM connection. Raises
+    UsageError if the ORM's database or isolation level is unsuitable for claims, and Unreachable if the ORM
+    cannot connect.          ORM transactions use at most `pool.size` connections. If `own.database` has a
+    label when a transaction is     created, the label becomes its application_name.
     """
     if orm is None:
         yield psycopg_transactions(own.database, pool)
@@ -129,7 +129,7 @@ def handler_transactions(
 def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> tuple[str, bool]:
     """Check the ORM's connection, and return its setting `role` and whether it may use PL/pgSQL.
 
-    That setting is "none" unless a role was set.
+    The `role` setting is "none" unless a role was set.
 
     Our connection takes an advisory lock, and the ORM's tries to take it too. Such a lock belongs to one
     database of one server, so the ORM's gets it only if it is connected elsewhere.

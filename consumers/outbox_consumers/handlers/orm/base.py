@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class Orm(Protocol):
-    """The application's `sessions`."""
+    """An adapter for the ORM object that the application passes as `sessions`."""
 
     asynchronous: bool
     connection_per_thread: bool  # so that a ConnectionLimit cannot apply
@@ -46,9 +46,9 @@ class Orm(Protocol):
         """Return the error for a handler that is asynchronous if the sessions are not, or the reverse."""
 
     def prepare_run(self, executor: Executor) -> AbstractContextManager[None]:
-        """Check the settings, and surround a run whose handlers the executor calls.
+        """Return a context manager that checks the ORM's settings and wraps a consumer or worker run.
 
-        It may close connections of the application: Django's of this thread, or an asynchronous engine's.
+        It may close this thread's Django connections, or the connections of an asynchronous engine.
         """
 
     def transaction(self, settings: TransactionSettings, limit: ConnectionLimit) -> HandlerTransaction:
@@ -58,11 +58,11 @@ class Orm(Protocol):
         """Provide transactions that are savepoints in the open transaction of a test."""
 
     def before_fork(self) -> None:
-        """Let go of the connections that a child process must not inherit."""
+        """Release the connections that a child process must not inherit."""
 
 
 def libpq_dsn(settings: Mapping[str, object]) -> str:
-    """Make a connection string of those of a driver's settings that libpq knows."""
+    """Build a connection string from a driver's settings, omitting any that libpq does not support."""
     known = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
     chosen = {
         name: ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
@@ -120,14 +120,14 @@ class OrmTransaction(HandlerTransaction):
         await self._run_io(self._commit_in_orm)
 
     def _may_commit_first(self) -> bool:
-        """Return whether COMMIT may precede the ORM's commit. Other drivers than psycopg would repeat it."""
+        """Return whether we may send COMMIT before the ORM commits. Only psycopg would not repeat it."""
         base = psycopg.AsyncConnection if self.asynchronous else psycopg.Connection
         if self._in_test or not isinstance(self._raw, base):
             return False
         return not (is_overridden(self._raw, base, "commit") or self._has_commit_hook())
 
     def _begin(self) -> None:
-        """Connect, begin and guard the transaction unless that is done. Raises if it cannot go on.
+        """Connect, and begin and guard the transaction if necessary. Raises if it cannot continue.
 
         Connecting may wait for the ORM's pool. The guard makes any commit but ours fail.
         """
@@ -150,19 +150,20 @@ class OrmTransaction(HandlerTransaction):
         return isinstance(raw, psycopg.BaseConnection) and not (raw.isolation_level or raw.read_only)
 
     def _run_script(self, statements: Script) -> None:
-        """Execute statements, unseen by the ORM."""
+        """Execute statements directly on the driver's connection, bypassing the ORM."""
         if not self._sends_by_libpq():
             self._run_script_by_cursor(cast("Sequence[str]", statements))
             return
 
-        # psycopg would send BEGIN apart, and its cursor takes longer for these statements than the server.
+        # psycopg would send BEGIN separately, and its cursor's overhead exceeds these statements' run time.
         begin = ["BEGIN"] if self._status() == Status.IDLE else []
         self._complete(send(self._raw.pgconn, [*begin, *statements], asynchronous=self.asynchronous))
 
     def _inspect(self, statement: str) -> None:
-        """Refuse a handler's statement that would end the transaction. Before any other, begin it.
+        """Check a handler's statement, and begin the transaction if necessary.
 
-        Making it read only is refused too. A refusal fails the attempt, even if the handler catches it.
+        A statement that would end the transaction or make it read only raises an error. The attempt then
+        fails, even if the handler catches the error.
         """
         if kind_of(statement) is StatementKind.REFUSED:
             raise self.ended_by_handler()
@@ -177,7 +178,7 @@ class OrmTransaction(HandlerTransaction):
         return Status.INTRANS if self._raw.is_in_transaction() else Status.IDLE
 
     async def _run_io(self, work: Callable[[], T]) -> T:
-        """Run `work` where it can use the connection. The methods below are called only there."""
+        """Run `work` in a context that allows database I/O. The methods below require that context."""
         return work()
 
     def _complete(self, coroutine: Coroutine[Any, Any, object]) -> object:
@@ -206,10 +207,10 @@ class OrmTransaction(HandlerTransaction):
 
 
 def is_overridden(instance: object, base: type, method: str) -> bool:
-    """Return whether an object has another method of that name than its base class has."""
+    """Return whether `instance` overrides the given method of `base`."""
     return getattr(getattr(instance, method), "__func__", None) is not getattr(base, method)
 
 
 def log_failed_callback() -> None:
-    """Log the current exception, which comes too late to fail its event."""
+    """Log the exception of a callback. The event is already committed, so it cannot fail any more."""
     log.exception("a callback failed after the commit of its event; it is not repeated")

@@ -1,4 +1,4 @@
-"""Limit how many connections the handlers take from a pool of the application, which has other users too."""
+"""Limit how many connections the handlers take from a pool that they share with the application."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class ConnectionLimit:
         self._grow_at = 0.0
 
     def request(self) -> Future[None]:
-        """Ask for permission to take a connection. Pass the result to `give_back` in any case."""
+        """Request permission to take a connection. Always pass the result to `give_back` afterwards."""
         request: Future[None] = Future()
         with self._lock:
             self._waiting.append(request)
@@ -37,7 +37,7 @@ class ConnectionLimit:
         return request
 
     def give_back(self, request: Future[None]) -> None:
-        """End a request, granted or not. It may be called twice."""
+        """Release a request, whether or not it was granted. Safe to call twice."""
         with self._lock:
             if request in self._granted:
                 del self._granted[request]
@@ -48,10 +48,11 @@ class ConnectionLimit:
                 request.cancel()
 
     def note_refusal(self, request: Future[None], error: Exception) -> bool:
-        """End a granted request that got no connection, and return whether to ask again.
+        """Release a granted request that failed to connect, and return whether the caller should retry.
 
-        If other handlers have connections, the server is at a limit, and for a while all share those.
-        Otherwise this is an outage, and the waiting requests fail with `error` too.
+        If other handlers have connections, the server has reached a connection limit, and all handlers
+        temporarily share the existing connections. Otherwise this is an outage, and the waiting requests fail
+        with `error` too.
         """
         with self._lock:
             if request not in self._granted:

@@ -1,6 +1,6 @@
 """Handlers inside Django's `atomic()`, on the connection of their thread.
 
-Django itself refuses `commit()` and `rollback()` there, and makes a savepoint of an inner `atomic()`.
+Inside `atomic()`, Django rejects `commit()` and `rollback()`, and a nested `atomic()` becomes a savepoint.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Django:
 
     @contextmanager
     def prepare_run(self, executor: Executor) -> Iterator[None]:
-        """Refuse a run that could not commit, and close each thread's Django connections at its end."""
+        """Check that handlers can commit, and close each thread's Django connections after the run."""
         connection = _connection(self.alias)
         if connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]:
             raise UsageError(
@@ -131,7 +131,7 @@ class DjangoTransaction(OrmTransaction):
         self._committed = False
 
     def verify(self) -> None:
-        if self.refusal is None and self.django_connection.needs_rollback:  # `atomic` would, in silence
+        if self.refusal is None and self.django_connection.needs_rollback:  # a silent rollback would follow
             raise self._swallowed()
         super().verify()
 
@@ -193,8 +193,8 @@ class DjangoTransaction(OrmTransaction):
     def _enter(self) -> None:
         """Enter the attempt's `atomic()` block unless that is done.
 
-        If there is no connection, this raises NoConnection, which counts as an outage. While other threads
-        are connected it raises ThreadHasNoConnection instead, after which only this thread pauses.
+        Raises NoConnection if it cannot connect, which is treated as an outage. If other threads are
+        connected, it raises ThreadHasNoConnection instead, and only this thread pauses.
         """
         if self._block is not None:
             return
@@ -219,7 +219,7 @@ class DjangoTransaction(OrmTransaction):
             raise refusal from error
 
         self._block = block
-        if not self._in_test:  # as the first callback, it tells the errors of the others from a failed commit
+        if not self._in_test:  # runs first, to distinguish a failed callback from a failed commit
             transaction.on_commit(self._note_commit, block.using)
 
     def _note_commit(self) -> None:
@@ -244,7 +244,7 @@ class DjangoTransaction(OrmTransaction):
             cursor.execute(";".join(statements))
 
     def _has_commit_hook(self) -> bool:
-        """A database backend of the application may override either method."""
+        """Return whether a custom database backend overrides `commit` or `_commit`."""
         connection = self.django_connection
         return any(is_overridden(connection, BaseDatabaseWrapper, name) for name in ("commit", "_commit"))
 

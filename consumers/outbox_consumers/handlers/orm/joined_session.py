@@ -4,11 +4,12 @@ The session joins that transaction with `join_transaction_mode="rollback_only"` 
 Session into an External Transaction). Its `commit` only flushes, so that listeners of `after_commit` wait for
 the real commit.
 
-The application's class comes first in the subclass, and JoinedSession stands where Session stood. So a method
-that the application overrides runs as it does in a request, and its `super()` reaches ours.
+In the subclass's method resolution order, JoinedSession comes between the application's class and Session. A
+method that the application overrides therefore runs as usual, and its `super()` call reaches JoinedSession.
 
-A listener of `after_commit` usually works off a queue in `session.info`, which other listeners empty when the
-session's transaction ends or is rolled back. That now comes first, so the queues of each `commit` are kept.
+An `after_commit` listener usually processes a queue in `session.info`, which other listeners clear when the
+session's transaction ends or is rolled back. Here that happens before `after_commit` runs, so each `commit`
+saves a copy of the queues.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _OTHER_COROUTINES: Final = ("commit", "connection", "flush", "get", "refresh", "
 
 
 class SessionOwner(Protocol):
-    """What a session needs of the transaction that it joins."""
+    """The interface through which a session uses the transaction that it joins."""
 
     coroutines: list[Coroutine[Any, Any, Any]]
     refusal: Exception | None  # fails the attempt even if the handler catches it
@@ -46,21 +47,21 @@ class SessionOwner(Protocol):
         """
 
     def note_connection(self, connection: Connection) -> None:
-        """The session has begun to use a connection. One of another engine is restricted to reading."""
+        """Called when the session starts to use a connection. Other engines are restricted to reads."""
 
     def note_session_end(self) -> None:
-        """The session's own transaction has ended, by its `commit`, `rollback` or `close`."""
+        """Called when the session's own transaction has ended through `commit`, `rollback` or `close`."""
 
     def note_close(self) -> None:
-        """The handler is about to close the session. If that has uncommitted changes, the attempt fails."""
+        """Called before the handler closes the session. Uncommitted changes make the attempt fail."""
 
 
 class JoinedSession(Session):
-    """Goes between the application's class of sessions and Session in a subclass."""
+    """A base class that is inserted between the application's session class and Session."""
 
     outbox_owner: SessionOwner
     outbox_committed = False  # the handler has called `commit`
-    outbox_names_bind = False  # `get_bind` only answers, and does not connect
+    outbox_names_bind = False  # `get_bind` returns the bind without connecting
     outbox_flushing = False  # `flush_for_commit` calls the listeners of `before_commit`
     outbox_deleted: list[object] | None = None  # objects that the real commit detaches
     _queues: dict[object, object] | None = None  # at the last `commit`, unless they were emptied since
@@ -71,7 +72,7 @@ class JoinedSession(Session):
         return transaction if nested else _Block(self, transaction)
 
     def commit(self) -> None:
-        """Flush and end the session's own transaction. That of the event stays open."""
+        """Flush and end the session's own transaction. The event's transaction stays open."""
         transaction = self.flush_for_commit()
 
         # Closing calls listeners that may empty the queues which `after_commit` will need.
@@ -84,7 +85,7 @@ class JoinedSession(Session):
             self.expire_all()
 
     def rollback(self) -> None:
-        """Undo the session's work since its last `commit`. The handler may go on, and its event succeed."""
+        """Undo the session's work since its last `commit`. The event can still succeed afterwards."""
         super().rollback()
         self._keep_emptied_queues()
 
@@ -92,18 +93,21 @@ class JoinedSession(Session):
         return {key: copy(value) for key, value in self.info.items() if isinstance(value, _QUEUES)}
 
     def awaits_after_commit(self) -> bool:
-        """Return whether listeners have yet to hear of the last `commit`, and nothing was queued since."""
+        """Return whether `after_commit` is pending for the last `commit`, and the queues are unchanged."""
         return bool(self.dispatch.after_commit) and self.is_active and self._queues == self._copy_queues()
 
     def _keep_emptied_queues(self) -> None:
-        """Save for `call_after_commit` those queues of the last `commit` that have been emptied since."""
+        """Save the queues that were cleared since the last `commit`, for `call_after_commit`."""
         queues = (self._queues or {}).items()
         if emptied := {key: queue for key, queue in queues if queue and not self.info.get(key)}:
             self._emptied += (emptied,)
             self._queues = None
 
     def call_after_commit(self, *, flushed: bool) -> None:
-        """Call the listeners, after the real commit. `flushed` says that `flush_for_commit` came last."""
+        """Call the `after_commit` listeners after the real commit.
+
+        `flushed` is true if the attempt ended with `flush_for_commit`.
+        """
         # Show the listeners the saved queues of each `commit` in turn, then put back what was queued later.
         for emptied in self._emptied:
             later = {key: self.info.pop(key) for key in emptied if key in self.info}
@@ -124,7 +128,7 @@ class JoinedSession(Session):
         while nested := self.get_nested_transaction():
             nested.commit()
         if not self.is_active:
-            self.connection()  # raises the error that tells why
+            self.connection()  # raises an error with the reason
 
         self.outbox_flushing = True
         try:
@@ -139,7 +143,7 @@ class JoinedSession(Session):
         raise InvalidRequestError("the session is never clean: does a listener of its flush add objects?")
 
     def close(self) -> None:
-        """Leave the session usable, whatever `close_resets_only` says."""
+        """Leave the session usable, regardless of `close_resets_only`."""
         self.outbox_owner.note_close()
         super().reset()
         self._keep_emptied_queues()
@@ -243,7 +247,7 @@ class _Block:
 
 @cache
 def joined_class(base: type[Session]) -> type[JoinedSession]:
-    """Derive from a class of sessions, with its methods and listeners, one that joins a transaction."""
+    """Return a subclass of a session class that joins a transaction. Methods and listeners are kept."""
 
     def get_bind(self: JoinedSession, *arguments: Any, **options: Any) -> Engine | Connection:
         bind = base.get_bind(self, *arguments, **options)  # the application chooses first
@@ -270,7 +274,7 @@ def _is_of_sqlalchemy(method: object) -> bool:
 
 @cache
 def joined_async_class(base: Any) -> Any:
-    """Derive from a class of asynchronous sessions one that tells its owner of its coroutines."""
+    """Return a subclass of an AsyncSession class that reports its coroutines to the session's owner."""
 
     def get_bind(self: Any, *arguments: Any, **options: Any) -> Any:
         self.sync_session.outbox_names_bind = True  # connecting would have to be awaited

@@ -30,7 +30,7 @@ _ASKING: Final = ContextVar("outbox_asks_for_connect_args", default=False)
 
 
 class SqlAlchemy:
-    """Makes a new session for each attempt. A scoped session stands for it while the attempt lasts."""
+    """Creates a session for each attempt. During the attempt, a scoped session refers to that session."""
 
     connection_per_thread = False
 
@@ -108,7 +108,7 @@ class SqlAlchemy:
     def prepare_run(self, executor: Executor) -> Iterator[None]:
         """Check the engine's pool, and empty it before and after a run in an event loop of our own.
 
-        An asynchronous connection works only in the loop that made it, so none may enter or leave ours.
+        An asynchronous connection works only in the loop that created it, so loops must not share any.
         """
         engine = self._engine = self.engine
         if isinstance(engine.pool, StaticPool | SingletonThreadPool):
@@ -164,7 +164,7 @@ class SqlAlchemy:
         self.engine.dispose(close=not self.asynchronous)
 
     def new_session(self) -> Any:
-        """Let the sessionmaker make a session, of a subclass that joins an event's transaction."""
+        """Create a session with the sessionmaker, using a subclass that joins an event's transaction."""
         handler_session = _joined_factory(self._maker)()
         session = handler_session.sync_session if self.asynchronous else handler_session
         if not isinstance(session, JoinedSession):
@@ -175,7 +175,7 @@ class SqlAlchemy:
 
     @contextmanager
     def scope_of(self, session: Any) -> Iterator[None]:
-        """Let the scoped session stand for `session` in this context, and in a new one of a Flask app."""
+        """Make the scoped session refer to `session` in the block. With Flask, also push an app context."""
         if self._scoped is None:
             yield
             return
@@ -242,9 +242,9 @@ def _unknown_factory() -> UsageError:
 
 
 class _Registry:
-    """Takes the place of `scoped_session.registry`, and answers with an attempt's session while that lasts.
+    """A replacement for `scoped_session.registry` that returns the attempt's session during an attempt.
 
-    It then says that it has none, so that `remove()` at the end of a Flask app's context closes nothing.
+    `has()` then returns False, so that `remove()` at the end of a Flask app context does not close it.
     """
 
     def __init__(self, usual: Any) -> None:
@@ -276,14 +276,14 @@ class _Registry:
 
 
 class _ConnectArgs(BaseException):
-    """Carries the driver's arguments out of a pool that was about to connect with them."""
+    """Raised to interrupt a pool's connection attempt and capture the arguments for the driver."""
 
 
 def _probe_connect_args(engine: Engine) -> dict[str, Any]:
     """Return the arguments with which an engine connects. Only its event `do_connect` shows them all."""
     arguments = dict(engine.dialect.create_connect_args(engine.url)[1])
 
-    # The dialect holds the listener. `contains` goes by id(), and a new engine may have that of an old one.
+    # The dialect holds the listener. `contains` goes by id(), and a new engine may reuse an old one's id.
     if not event.contains(engine.dialect, "do_connect", _show_connect_args):
         event.listen(engine.dialect, "do_connect", _show_connect_args)
 

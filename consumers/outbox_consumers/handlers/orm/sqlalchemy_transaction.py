@@ -1,8 +1,8 @@
 """The transaction of a handler that receives a SQLAlchemy session.
 
 We own the Connection and its transaction, and the session joins it. While the transaction holds nothing but
-the session's uncommitted work, `session.rollback()` is a real one and the next statement begins another.
-After `session.commit()`, or a statement of ours, the session gets a savepoint to return to.
+the session's uncommitted work, `session.rollback()` really rolls it back, and the next statement begins a new
+one. After `session.commit()`, or a statement of ours, the session gets a savepoint to return to.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _await: Final = getattr(util, "await_", None) or util.await_only
 
 
 class SessionSource(Protocol):
-    """Where the sessions of handlers come from."""
+    """A factory for the sessions that handlers receive."""
 
     asynchronous: bool
 
@@ -54,10 +54,10 @@ class SessionSource(Protocol):
         """Return a JoinedSession, or an AsyncSession around one."""
 
     def scope_of(self, session: Any) -> AbstractContextManager[None]:
-        """Surround the use of a session."""
+        """Return a context manager that must be active while `session` is in use."""
 
     def wrong_handler(self, name: str) -> UsageError:
-        """Return the error for a handler of the other kind."""
+        """Return the error for an asynchronous handler with synchronous sessions, or the reverse."""
 
 
 class SqlalchemyTransaction(OrmTransaction):
@@ -91,12 +91,12 @@ class SqlalchemyTransaction(OrmTransaction):
         self._flushed = False  # for the commit
         self._given_out = False  # a handler has had the session, which is not closed yet
         self._beginning = False  # a task is getting the connection ready
-        self._abandoned = False  # nobody knows the state of the connection
+        self._abandoned = False  # the state of the connection is unknown
 
     # -- For the session
 
     def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
-        """Return our connection, after beginning its transaction if necessary, or a foreign `bind` as is.
+        """Return our connection, with its transaction begun. Another engine's `bind` is returned as is.
 
         Beginning may wait for a connection of the engine.
         """
@@ -116,7 +116,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return connection
 
     def note_connection(self, connection: Connection) -> None:
-        """Let the session only read on another engine, such as a replica: nothing is committed there."""
+        """Make a connection to another engine, such as a replica, read only. It is never committed."""
         if connection is self._connection:
             return
         if connection.dialect.name == "postgresql":
@@ -147,9 +147,10 @@ class SqlalchemyTransaction(OrmTransaction):
         self._joined = self._wrote = False
 
     def note_close(self) -> None:
-        """Refuse what is ambiguous: close() discards changes, and returning commits them.
+        """Fail the attempt if the handler closes its session with uncommitted changes.
 
-        The session is still closed. `refusal` is raised later, and fails the attempt.
+        The intent is unclear, because close() discards changes while returning commits them. The session is
+        closed anyway, and `refusal` is raised later.
         """
         if self._running and self._has_changes():
             self.refusal = TransactionEndedByHandler(
@@ -167,7 +168,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return bind is self._source or bind is self._connection
 
     def _join(self) -> None:
-        """Begin the transaction for the session, with a savepoint if its rollback must not undo all."""
+        """Begin the transaction for the session, with a savepoint if earlier work must survive a rollback."""
         self._beginning = True
         try:
             self._begin()
@@ -176,7 +177,7 @@ class SqlalchemyTransaction(OrmTransaction):
         except Exception:
             raise  # keeps ordinary errors out of the next clause
         except BaseException:
-            # After a cancellation, nobody knows whether BEGIN and the guard have reached the server.
+            # After a cancellation, it is unknown whether BEGIN and the guard have reached the server.
             self._abandoned = True
             self.refusal = HandlerInterrupted(
                 "a handler went on after one of its statements was cancelled, which ends the transaction",
@@ -235,7 +236,7 @@ class SqlalchemyTransaction(OrmTransaction):
 
             refuse_commit_without_await(session)  # also if the handler has begun no transaction
             if session.awaits_after_commit() and not self._has_changes():
-                return False  # it has only read since, and before_commit would overwrite what it noted then
+                return False  # only reads followed; a second before_commit could overwrite its state
             if session.in_transaction() or (session.autobegin and not session.outbox_committed):
                 if self._overrides("commit"):
                     return True
@@ -258,7 +259,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return any(overrides(session_class, method) for session_class in classes)
 
     async def _call_method(self, method: str) -> None:
-        """Call a method of the session as a request does at its end."""
+        """Call a method of the handler's session, and await it if the session is asynchronous."""
         result = getattr(self._given, method)()
         if self.asynchronous:
             await result
@@ -278,7 +279,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 )
 
     def _is_aborted(self) -> bool:
-        """Return whether an error has aborted the transaction. It sends a query, as asyncpg cannot tell."""
+        """Return whether an error has aborted the transaction. With asyncpg, only a query shows that."""
         try:
             if self.begun:
                 self._run_script(["SELECT"])
@@ -292,7 +293,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return self._sessions.wrong_handler("the handler")
 
     def explain(self, error: BaseException) -> Exception | None:
-        return None if self._abandoned else super().explain(error)  # the handler's fault, and no outage
+        return None if self._abandoned else super().explain(error)  # a handler error, not an outage
 
     # -- The connection
 
@@ -392,7 +393,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 while (savepoint := self._connection.get_nested_transaction()) is not self._outermost:
                     savepoint.commit()
             self._outermost.commit()
-            # asyncpg makes a savepoint of a transaction inside another.
+            # asyncpg turns a nested transaction into a savepoint.
             if not self._in_test and self._status() != Status.IDLE:
                 raise CommitNotConfirmed("the connection is still in a transaction after its commit")
 
@@ -419,7 +420,7 @@ class SqlalchemyTransaction(OrmTransaction):
                         self._limit.give_back(self._request)
 
     def _close(self) -> None:
-        """Close the session, roll back, and give the connection back, or discard it if it is in doubt."""
+        """Close the session, roll back, and give the connection back, or discard it if it may be unusable."""
         with suppress(Exception):  # it fails if a task of the handler still uses the session
             self._session.close_for_good()
 
