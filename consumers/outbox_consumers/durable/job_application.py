@@ -59,7 +59,7 @@ class WorkerHealth:
     seconds_at_work: float  # since the oldest running handler was called; 0 if none runs
     alive: bool
     problem: str | None
-    stalled_seconds: float  # for which its work has not moved
+    stalled_seconds: float  # since the worker last made progress
 
 
 class MonitoredWorker:
@@ -177,7 +177,7 @@ class JobApplication(ABC):
             receive = partial(self._receiver._consume_alone, self._stop)
             roles["receiver"] = Role(lambda name: receive(), self.stop, self._receiver._monitored())
 
-        if self._orm is not None:  # a mistake is reported once, and not by each worker again and again
+        if self._orm is not None:  # report a configuration error once, instead of in every worker
             with (
                 outage_as_unreachable(),
                 closing(WorkerConnection(self._database)) as own,

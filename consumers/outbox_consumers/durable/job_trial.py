@@ -1,4 +1,4 @@
-"""Run, in a test, the jobs that the application has put into the queue."""
+"""Run the application's queued jobs in a test."""
 
 from __future__ import annotations
 

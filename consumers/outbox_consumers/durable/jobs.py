@@ -1,4 +1,4 @@
-"""The jobs of a DurableInbox: `Job` as the application adds it, `LeasedJob` as a worker gets it."""
+"""The jobs of a DurableInbox. The application adds a `Job`, and a worker receives a `LeasedJob`."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ from outbox_consumers.processes.fleet import EXIT_OVERDUE
 log = logging.getLogger("outbox_consumers")
 
 SLOW_JOB_SECONDS: Final = 1.0  # if no job has begun for so long, the worker's waiting jobs are released
-ABANDON_SECONDS: Final = 0.5  # for a handler that has timed out to return, before its job goes on without it
+ABANDON_SECONDS: Final = 0.5  # how long to wait for a timed-out handler before failing its job
 RETRY_SECONDS: Final = 1.0
 CHECK_SECONDS: Final = 1.0  # between checks for workers whose lease has expired
 LONGEST_DELAY: Final = 60.0  # before an abandoned job is tried again
@@ -88,14 +88,17 @@ class JobsInProgress:
         return True
 
     def end(self, attempt: JobAttempt, now: float) -> None:
-        """Note that a handler has ended, unless that is known."""
+        """Record that a handler has finished. Does nothing if that is already recorded."""
         with self._lock:
             if attempt in self._running and attempt.began_at is not None:
                 self._running.remove(attempt)
                 attempt.seconds = now - attempt.began_at
 
     def abandon(self, event: Event) -> JobAttempt | None:
-        """Return the running attempt of an event, only once. The caller must record its failure."""
+        """Mark an event's running attempt as abandoned, and return it so that the caller can fail it.
+
+        Returns None if no attempt is running, or if it is already abandoned.
+        """
         with self._lock:
             for attempt in self._running:
                 if attempt.job.event is event and not attempt.abandoned:
@@ -115,7 +118,7 @@ class JobsInProgress:
             return jobs
 
     def take_waiting(self, but: LeasedJob | None = None) -> list[LeasedJob]:
-        """Return the jobs that have not begun, and never will here. The caller must give them back."""
+        """Remove and return the jobs that have not started. The caller must release them."""
         with self._lock:
             jobs = [job for job in self._waiting.values() if job is not but]
             self._waiting = {key: job for key, job in self._waiting.items() if job is but}
@@ -126,7 +129,7 @@ class JobsInProgress:
             return list(self._running)
 
     def stalled_seconds(self, now: float) -> float:
-        """Return for how long handlers have run without another one beginning; 0 if none runs."""
+        """Return the seconds since a job was last added or started, or 0 if no handler is running."""
         return now - self._progress_at if self._running else 0.0
 
 
@@ -208,7 +211,7 @@ class LeaseRenewal:
         return max((now - (attempt.began_at or now) for attempt in self._jobs.running()), default=0.0)
 
     def wait(self, seconds: float) -> bool:
-        """Wait for a sign of new jobs, and return whether there was one."""
+        """Wait for a notification of new jobs, and return whether one arrived."""
         woken = self._woken.wait(seconds)
         if woken:
             self._woken.clear()
@@ -321,10 +324,10 @@ class LeaseRenewal:
                 self._counters.done += self._queue.finish(OwnStatements(conn), worker, handled)
 
     def _abandon_hung_handlers(self, conn: psycopg.Connection[Any]) -> None:
-        """Fail the jobs whose handlers go on although the watchdog has cancelled them.
+        """Fail the jobs whose handlers keep running after the watchdog has cancelled them.
 
         The worker records every other failure, but its thread may be the one that hangs. A thread cannot be
-        ended, so with the lease's option `kill` the process exits after the grace period.
+        killed, so with the lease's option `kill` the process exits after the grace period.
         """
         for running in self._watchdog.running.copy():
             seconds = time.monotonic() - running.timed_out_at

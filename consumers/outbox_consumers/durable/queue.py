@@ -59,8 +59,9 @@ class JobQueue(KeyQueues):
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
         """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none.
 
-        New jobs are sorted and due ones made ready first, in the same transaction. This method begins and
-        commits it, so `conn` must be in autocommit mode. Without new jobs, that takes two round trips.
+        First, new jobs are sorted into their queues and due jobs are made ready. This method runs all of that
+        in one transaction, which it begins and commits, so `conn` must be in autocommit mode. Without new
+        jobs, that takes two round trips.
         """
         cursor = execute_together(conn, ["BEGIN", self._read_new_statement(conn)])
         cursor.nextset()

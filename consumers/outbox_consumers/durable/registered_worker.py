@@ -34,11 +34,14 @@ DATABASE_ERRORS: Final = (psycopg.Error, ReadOnlyDatabase)  # the latter during 
 
 
 class WorkerConnection(BookkeepingConnection):
-    """The session on which a worker takes and ends jobs. Its first statement begins a transaction."""
+    """The session on which a worker leases and completes jobs. Its first statement begins a transaction."""
 
     @contextmanager
     def in_autocommit(self) -> Iterator[psycopg.Connection[Any]]:
-        """Let the block send BEGIN along with other statements. What it leaves open is rolled back."""
+        """Switch to autocommit, so that the block can send BEGIN together with other statements.
+
+        If the block leaves a transaction open, it is rolled back.
+        """
         conn = self.connection()
         conn.autocommit = True
         try:
@@ -93,7 +96,7 @@ class RegisteredWorker(ABC):
         self._worker_id = self._former_id = 0  # the former id is kept until it has been unregistered
         self._registered_conn: psycopg.Connection[Any] | None = None
         self._outages = 0
-        self._progress = 0  # grows when a job has ended, and when a look has shown that none is ready
+        self._progress = 0  # incremented when a job finishes, or when a poll finds no ready job
 
     def run(self, stopping: Callable[[], bool]) -> None:
         self.run_in(Host(stopping))
@@ -127,11 +130,11 @@ class RegisteredWorker(ABC):
                 self._work_once(host.stopping)
 
     def _backlog(self) -> Backlog:
-        """Jobs wait in the database, so progress is always expected. Called by the watchdog's thread."""
+        """Return the backlog for the watchdog's thread. Progress is always expected of a worker."""
         return Backlog(self._progress, waiting=True, unstarted=not self._outages)
 
     def _prepare_run(self, host: Host) -> AbstractContextManager[object]:
-        """Surround the run with whatever its handlers need."""
+        """Return a context manager that sets up the resources that the handlers need during the run."""
         return nullcontext()
 
     @abstractmethod
@@ -143,7 +146,7 @@ class RegisteredWorker(ABC):
         """Complete or release the jobs that this worker still holds."""
 
     def _on_registered(self) -> None:
-        """Follow each registration, once `renewal.label` is known."""
+        """Called after each registration, once `renewal.label` is set."""
         return
 
     def _is_registered(self) -> bool:

@@ -9,8 +9,9 @@
 The statement that marks a job as done runs in the handler's transaction, and fails unless this worker still
 holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
 
-The worker's thread takes jobs and records failures on a connection of its own. An executor makes the
-attempts, `concurrency` at once. Only the head of a key's queue can be taken, so any jobs may run together.
+The worker's thread takes jobs and records failures on a dedicated connection. An executor runs up to
+`concurrency` attempts at once. Only the first job in each key's queue can be taken, so all leased jobs can
+safely run concurrently.
 """
 
 from __future__ import annotations
@@ -66,9 +67,9 @@ from outbox_consumers.loop.embedded import Host
 log = logging.getLogger("outbox_consumers")
 
 UNKNOWN_SECONDS: Final = 30.0  # until a job without a handler becomes ready again
-PREFETCH_SECONDS: Final = 0.25  # of work that is taken in advance; more would be missed by idle workers
+PREFETCH_SECONDS: Final = 0.25  # of work to lease in advance; more would starve idle workers
 MAX_PREFETCH: Final = 200  # jobs
-GROUP_SECONDS: Final = 0.02  # for so long, jobs without writes wait to be marked as done together
+GROUP_SECONDS: Final = 0.02  # how long jobs without writes wait, to be marked as done in a batch
 
 
 class JobWorker(RegisteredWorker):
@@ -97,7 +98,7 @@ class JobWorker(RegisteredWorker):
         self._next_flush = math.inf
         self._unknown_types: set[str] = set()
 
-        self._put_off: LeasedJob | None = None  # met an outage or a lock, and no job has ended since
+        self._put_off: LeasedJob | None = None  # hit an outage or a lock; reset when any job finishes
         self._put_off_at = 0.0
 
     @contextmanager
@@ -116,7 +117,7 @@ class JobWorker(RegisteredWorker):
             self._pool.close()
 
     def _on_registered(self) -> None:
-        """Label the handlers' sessions, so that another worker can end them when this lease has expired."""
+        """Label the handlers' sessions, so that another worker can terminate them if this lease expires."""
         self._bookkeeping.database = replace(self._bookkeeping.database, label=self.renewal.label)
         if self._settings.orm is None:
             self._pool.close()
@@ -165,7 +166,7 @@ class JobWorker(RegisteredWorker):
             self._next_take = 0.0
 
     def _finish(self) -> None:
-        """Release the jobs that have not begun, and wait for the others or for their cancellation."""
+        """Release the jobs that have not started, and wait until the others finish or are cancelled."""
         self._release_waiting()
 
         # A cancelled handler may never return, so the wait is limited once all of them are cancelled.
@@ -196,7 +197,7 @@ class JobWorker(RegisteredWorker):
         if self._suspect_runs() or any(job.suspect for job in self._unsubmitted):
             return 0
 
-        # The prefetch doubles with each take, as far as the handlers get through it in PREFETCH_SECONDS.
+        # The prefetch doubles with each take, up to what the handlers can finish in PREFETCH_SECONDS.
         handled_in_time = concurrency * PREFETCH_SECONDS / max(self._job_seconds, 1e-6)
         prefetch = int(min(handled_in_time, 2 * self._prefetched + 1, MAX_PREFETCH))
         return max(0, concurrency + prefetch - self._held)
@@ -217,7 +218,7 @@ class JobWorker(RegisteredWorker):
     # -- Attempts
 
     def _submit(self) -> None:
-        """Hand jobs to the executor: twice as many as it runs, so that it need not wait for this thread."""
+        """Submit up to twice `concurrency` jobs, so that the executor does not wait for this thread."""
         concurrency = self._settings.concurrency
         room = 1 if concurrency == 1 else 2 * concurrency  # a single call runs inside `submit`
         while self._unsubmitted and len(self._submitted) < room and not self._suspect_runs():
@@ -255,11 +256,11 @@ class JobWorker(RegisteredWorker):
         self._submitted[self._executor.submit(function, asynchronous=route.asynchronous)] = attempt
 
     async def _make_attempt(self, attempts: Attempts, attempt: JobAttempt, call: Call) -> None:
-        """Runs in the executor. Does nothing if the job was released while it waited."""
+        """Make one attempt in the executor, unless the job was released while it was waiting."""
 
         async def mark_done(transaction: HandlerTransaction) -> None:
             self._jobs.end(attempt, self._now())
-            # Neither an ORM's callbacks nor middleware may hear of success before the job is done.
+            # Neither an ORM's callbacks nor middleware may be notified of success before the job is done.
             observed = self._settings.orm is not None or bool(attempt.route.middleware)
             attempt.wrote = transaction.begun or observed
             if attempt.wrote:
@@ -273,7 +274,7 @@ class JobWorker(RegisteredWorker):
             self._jobs.end(attempt, self._now())
 
     def _collect(self, timeout: float) -> None:
-        """Record the outcomes of the attempts that have ended. Raises what must end the worker."""
+        """Record the outcomes of the attempts that have ended. Raises errors that are fatal to the worker."""
         fatal: BaseException | None = None
         for call in self._executor.collect(timeout):
             attempt = self._submitted.pop(call)
