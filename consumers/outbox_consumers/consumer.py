@@ -110,9 +110,10 @@ class Consumer:
     Events are deduplicated by `name`: an event that was handled once is a duplicate for every consumer of
     that name, even in another consumer group. Run at most one process per partition.
 
-    The name therefore identifies the consumer. A consumer does not start to handle an event type from a
-    topic that another name in the inbox has handled, until `outboxctl inbox rename` or `distinct_from` says
-    how the two are related. Run that command if you rename, split or merge consumers, or move a handler.
+    The name therefore identifies the consumer. If a consumer with another name has already handled the same
+    event type from the same topic, this consumer does not start until you declare how the two are related,
+    with `outboxctl inbox rename` or `distinct_from`. Run `inbox rename` if you rename, split or merge
+    consumers, or move a handler.
 
     Connections:
 
@@ -427,7 +428,7 @@ class Consumer:
     def _consume(self, host: Host) -> None:
         """Connect, join the group, and run the loop on this thread until `host.stopping()` is true.
 
-        A group's start in topics that are new to it is stored in the database. Beside the loop, one thread
+        The group's starting position in new topics is stored in the database. In the background, one thread
         deletes expired ids from the inbox, and another enforces the handlers' time limit.
         """
         database = locate_tables(self._database)
@@ -463,7 +464,7 @@ class Consumer:
                     TopicListing(self._settings, OPEN_SECONDS).require_dead_letter_topic(topic)
                 member.open()
             except BaseException:
-                # A start that fails is no crash, so the next process must not look for its cause.
+                # A failed start is not a crash, so the next process must not search for the event at fault.
                 with suppress(psycopg.Error):
                     crashes.leave(bookkeeping.connection())
                 raise
@@ -553,7 +554,7 @@ class Consumer:
         return self._maintenance.read_window(requested)
 
     def _consumer_name(self, table: str) -> ConsumerName:
-        """Return this consumer's name in the inbox `table`, with the handlers that it has now."""
+        """Return this consumer's name in the inbox `table`, along with the events that it handles."""
         types = frozenset(route.event_type for route in self._application_routes.by_type.values())
         return ConsumerName(
             self.name,

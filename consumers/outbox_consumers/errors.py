@@ -40,7 +40,7 @@ from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable, 
 from outbox_connectors.shared.text.escaping import escape_log_record
 from outbox_connectors.shared.text.shell import log_as_invoked
 
-# Here, because whatever logs in this package imports this module. They all share one logger.
+# The filters are added here because every module that uses the package's logger imports this one.
 logging.getLogger("outbox_consumers").addFilter(log_as_invoked)
 logging.getLogger("outbox_consumers").addFilter(escape_log_record)
 
@@ -100,7 +100,7 @@ class RefusedWindow(Refused):
 
 
 class RenamedConsumer(Refused):
-    """Another name in the inbox handles the same events, so this consumer could apply them a second time."""
+    """A consumer with another name has handled the same events, so this one could apply them again."""
 
 
 class InboxUnusable(Failed):
@@ -118,7 +118,7 @@ class FencedConsumer(Failed):
 
 
 class HandlerInterrupted(Failed):
-    """A handler timed out, or ended with CancelledError, SystemExit or the like. It is a failed attempt."""
+    """A handler timed out, or raised an exception such as CancelledError or SystemExit. The attempt fails."""
 
 
 class Stopped(Failed):
@@ -146,7 +146,7 @@ class MissingTopic(Failed):
 
 
 class NoConnection(Failed):
-    """A handler's database connection is lost, or none can be had. The event is retried."""
+    """A handler's database connection was lost or could not be established. The event is retried."""
 
 
 class NotDelivered(Failed):

@@ -95,7 +95,7 @@ class Event(Generic[Data]):
     _attempt: int
     _index: int  # of its record in the RecordBatch
     _arrival: int  # once scheduled: how many records the consumer had received before
-    _previous: Message | None  # once scheduled: the record before its own in its partition
+    _previous: Message | None  # once scheduled: the previous record in its partition
     _raw_type: bytes | None  # not set for a record of our outbox's layout
     _data: Any
     _route: Any  # the handler that the consumer has chosen

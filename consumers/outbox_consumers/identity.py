@@ -141,8 +141,8 @@ def position_id(topic: str, partition: int, offset: int, topic_id: str = "") -> 
     """Derive an id from the topic, partition and offset of a record that has no id.
 
     Such an id detects a redelivery of the same record, but not an event that was published twice.
-    `topic_id` tells a recreated topic from its predecessor. It changes only the first six bytes, so that such
-    an id can be recognised without knowing it.
+    `topic_id` distinguishes a recreated topic from its predecessor. It affects only the first six bytes, so a
+    derived id can be recognised without knowing the topic id.
     """
     plain = uuid5(_POSITION_IDS, f"{topic}/{partition}/{offset}")
     return uuid5(plain, topic_id).bytes[:6] + plain.bytes[6:] if topic_id else plain.bytes

@@ -1,4 +1,4 @@
-"""The tables of an inbox as SQL for a migration, made without a server."""
+"""Generate the SQL for a migration that creates the inbox tables, without connecting to a database."""
 
 from __future__ import annotations
 

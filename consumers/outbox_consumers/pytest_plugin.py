@@ -30,7 +30,7 @@ def outbox_dsn() -> str:
 def outbox_connection(outbox_dsn: str) -> Iterator[psycopg.Connection[Any]]:
     """Provide a test with a psycopg connection whose transaction is never committed.
 
-    A missing inbox is created in that transaction. An existing one is left alone, and so is not locked.
+    A missing inbox is created in that transaction. An existing inbox is neither changed nor locked.
     """
     from outbox_consumers import testing
     from outbox_consumers.handlers.database import find_qualified_name

@@ -119,7 +119,7 @@ class RecordFields:
         return _unquoted(key) if layout.key_encoding == "connect_json" else key
 
     def _value(self) -> Any:
-        """Decode the record's value as the layout says; None for a tombstone."""
+        """Decode the record's value according to the layout; None for a tombstone."""
         value = self._message.value()
         layout = self._layout
         if value is not None and layout.decode is not None:

@@ -47,10 +47,11 @@ class Subscription:
     has_all_topics: bool = False
 
     def read(self, message: Message) -> tuple[tuple[bytes, ...], Interest, bytes | None]:
-        """Return the ids under which the inbox may have stored a record, the interest in it, and its type.
+        """Return a record's possible inbox ids, the consumer's `Interest` in it, and its event type.
 
-        There is normally one id, even for a malformed record. With `unscoped`, the hash of a non-UUID id
-        alone is a second one. A record that the consumer would not decode has no id.
+        There is normally one id, even for a malformed record. With `unscoped`, a non-UUID id also has a
+        second inbox id, which is hashed without a scope. A record that the consumer would not decode has no
+        id.
 
         If decoding fails for an external reason, such as an unreachable schema registry, that error is
         raised.

@@ -104,7 +104,7 @@ class Endpoints:
             )
 
     def _atomic(self) -> AbstractContextManager[object]:
-        """Return a transaction on an autocommit connection; any other one has the caller's transaction."""
+        """Return a new transaction in autocommit mode. Otherwise the caller's transaction is used."""
         return self._conn.transaction() if self._conn.autocommit else nullcontext()
 
     def find(self, names: Collection[str]) -> dict[str, Endpoint]:
