@@ -190,7 +190,7 @@ class Consumer:
         if isinstance(topics, str) or not topics:
             raise UsageError("topics must be a list of topic names", where=f"Consumer({name!r})")
         if batch_size < 1:
-            raise UsageError(f"batch_size={batch_size}: a batch holds at least one event")
+            raise UsageError(f"batch_size={batch_size}: must be at least 1")
 
         policies = policies or Policies()
         timeouts = timeouts or Timeouts()
@@ -291,7 +291,7 @@ class Consumer:
 
         def register(function: B) -> B:
             if max_size < 1:
-                raise UsageError(f"max_size={max_size}: a batch holds at least one event")
+                raise UsageError(f"max_size={max_size}: must be at least 1")
             check_handler(self._orm, function)
             route = Route(name, function, max_size, on_failure, version)
             self._routes.add(route, event_type)
@@ -333,7 +333,10 @@ class Consumer:
         Do not use it for handlers that were moved from the other consumer: they would apply old events again.
         """
         if not all(isinstance(name, str) for name in names):
-            raise UsageError("distinct_from takes names", remedy='write distinct_from("billing", "mail")')
+            raise UsageError(
+                "the arguments of distinct_from() must be consumer names",
+                remedy='write distinct_from("billing", "mail")',
+            )
         self._distinct_from += names
 
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:

@@ -113,7 +113,7 @@ class MonitoredWorker:
 
         for name, number, text in (
             ("healthy", float(health.healthy), "1 while the worker holds its lease and makes progress"),
-            ("stalled_seconds", health.stalled_seconds, "Seconds for which its work has not moved"),
+            ("stalled_seconds", health.stalled_seconds, "Seconds since the worker last made progress"),
             ("lease_seconds_left", health.lease_seconds_left, "Seconds until the lease expires"),
             (
                 "seconds_at_work",
@@ -255,7 +255,7 @@ class JobApplication(ABC):
     def _subscription(self) -> Subscription:
         """Return the Kafka subscription of the application. Raises UsageError if it has no topics."""
         if self._receiver is None:
-            raise UsageError(f"{self!r} has no topics", remedy="name an application that reads from Kafka")
+            raise UsageError(f"{self!r} has no topics", remedy="specify an application that reads from Kafka")
         return self._receiver._subscription()
 
     @property

@@ -66,7 +66,7 @@ class Job:
         if not isinstance(self.id, UUID | None):
             raise UsageError(f"id={self.id!r} is not a UUID", remedy="pass uuid.UUID(...)")
         if self.id is not None and not self.id.int:
-            raise UsageError("id is the nil UUID, which identifies nothing", remedy="leave it out")
+            raise UsageError("id must not be the nil UUID", remedy="pass a unique id, or omit it")
         if self.priority not in PRIORITIES:
             raise UsageError(f"priority={self.priority} is not between -32768 and 32767")
         if self.run_at is not None and self.run_at.tzinfo is None:

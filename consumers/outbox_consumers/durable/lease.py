@@ -291,7 +291,7 @@ class LeaseRenewal:
             )
 
         if rescued:
-            log.warning("%d jobs of dead workers are ready again", rescued)
+            log.warning("returned %d jobs of dead workers to the queue", rescued)
             self._counters.rescued += rescued
             self._woken.set()
 
@@ -340,7 +340,7 @@ class LeaseRenewal:
                 self._record_timeout(conn, attempt, running.timeout)
 
             if self._lease.kill and seconds > self._lease.grace:
-                log.error("the handler of %r has not returned; ending the process", running.event)
+                log.error("the handler of %r has not returned; terminating the process", running.event)
                 os._exit(EXIT_OVERDUE)
 
     def _record_timeout(self, conn: psycopg.Connection[Any], attempt: JobAttempt, error: Exception) -> None:

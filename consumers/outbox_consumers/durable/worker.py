@@ -399,7 +399,7 @@ class JobWorker(RegisteredWorker):
         except DATABASE_ERRORS as error:
             self._bookkeeping.rollback()
             self._registered_conn = None
-            log.warning("jobs stay leased until the lease expires: %s", error)
+            log.warning("could not update jobs; they stay leased until the lease expires: %s", error)
             return None
         return count
 

@@ -528,7 +528,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
                 if self.closed:  # by psycopg, which is no outage
                     self.owner.refusal = HandlerInterrupted(
                         "a statement was cancelled twice, which closes its connection",
-                        remedy="limit it with asyncio.timeout or SET LOCAL statement_timeout",
+                        remedy="limit the statement with asyncio.timeout or SET LOCAL statement_timeout",
                     )
                 raise
 

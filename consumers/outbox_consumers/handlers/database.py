@@ -69,7 +69,7 @@ def secret_of(dsn: Dsn) -> Secret:
     if not callable(dsn):
         raise UsageError(f"dsn= was given a {type(dsn).__name__}", remedy="pass a string, or a function")
     if inspect.iscoroutinefunction(dsn):
-        raise UsageError("the dsn function is asynchronous", remedy="write `def`: it is called on a thread")
+        raise UsageError("the dsn function is asynchronous", remedy="define it with `def`, not `async def`")
     return ComputedDsn(partial(_call_for_dsn, dsn))
 
 
@@ -316,7 +316,7 @@ def _refuse_pooler(conn: psycopg.Connection[Any], settings: dict[str, Any]) -> N
     """
     if probe_for_shared_sessions(conn, lambda: psycopg.connect("", autocommit=True, **settings)):
         raise UndeclaredPooler(
-            "the dsn points to a pooler that gives its server sessions to other clients between transactions",
+            "the dsn points to a transaction pooler, which shares server sessions between clients",
             remedy="use Consumer(..., pooler=True), or a dsn that points directly to the server; "
             "DurableInbox always needs a direct connection",
         )
@@ -334,7 +334,7 @@ def conninfo_of(dsn: Secret) -> dict[str, Any]:
         return kept_alive(conninfo.conninfo_to_dict(dsn.value)) | {"client_encoding": "UTF8"}
     except psycopg.ProgrammingError:
         raise UsageError(
-            "the dsn is not a connection string that libpq can read",
+            "the dsn is not a valid libpq connection string",
             remedy="write host=... dbname=... user=... or postgresql://user@host:port/database",
         ) from None
 

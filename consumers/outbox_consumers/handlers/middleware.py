@@ -53,7 +53,7 @@ class Attempt:
         """
         if len(self.events) > 1:
             raise UsageError(
-                f"a middleware asks for the only event of a batch of {len(self.events)}",
+                f"a middleware read attempt.event, but the attempt is a batch of {len(self.events)} events",
                 remedy="use attempt.events",
             )
         return self.events[0]
@@ -93,7 +93,7 @@ class MiddlewareStack:
             if not yielded:
                 raise UsageError(
                     f"middleware {name_of(middleware)} has returned without `yield`",
-                    remedy="to pass over an event, raise Skip",
+                    remedy="to skip an event, raise Skip",
                 )
             self._entered.append((middleware, running))
 
@@ -115,7 +115,7 @@ class MiddlewareStack:
                     error = raised
                 else:
                     log.exception(
-                        "middleware %s failed after its attempt, whose outcome remains %r",
+                        "middleware %s failed after its attempt had finished; the outcome remains %r",
                         name_of(middleware), self._attempt.outcome,
                     )  # fmt: skip
         return interrupt or error
@@ -186,7 +186,7 @@ async def _finish(running: _Running, error: BaseException | None) -> None:
             await running.aclose()
         else:
             running.close()
-        raise UsageError("a middleware has a second `yield`", remedy="leave retries to the RetryStrategy")
+        raise UsageError("a middleware yielded twice", remedy="yield once, and use RetryStrategy for retries")
 
 
 async def _resume(running: _Running, error: BaseException | None) -> bool:

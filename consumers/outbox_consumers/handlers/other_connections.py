@@ -146,8 +146,8 @@ def _inspect(execute: Callable[..., Any], statement: object, values: object, man
 @cache
 def _warn_of_thread(event_type: str) -> None:
     log.warning(
-        "the thread %r wrote with Django while the handler of %s ran; if the handler gave it that work, "
-        "the write is outside the transaction of its event, and a retry or a crash repeats it",
+        "thread %r wrote through Django while the handler of %s was running; if it did so for the handler, "
+        "the write is outside the event's transaction and will be repeated after a retry or a crash",
         threading.current_thread().name, event_type,
     )  # fmt: skip
 
@@ -168,8 +168,8 @@ def _watch_session(session: Any, transaction: object) -> None:
     def note_write(*_: object) -> None:
         if running := RUNNING.get():
             warn_once(
-                f"the handler of {running[0]} commits a session of its own, or writes in it, outside the "
-                "transaction of its event, so the write may be repeated or lost; pass its sessionmaker or "
+                f"the handler of {running[0]} writes to or commits a separate session, outside the "
+                "event's transaction, so the write may be repeated or lost; pass your sessionmaker or "
                 "scoped session as sessions=, and use the session that the handler receives"
             )
 

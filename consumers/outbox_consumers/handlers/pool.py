@@ -148,7 +148,7 @@ class Pool:
             self._grow_at = time.monotonic() + GROW_AGAIN_SECONDS
             if self._open:
                 reason = " ".join(str(error).split())
-                log.warning("handlers go on with %d connection(s): %s", len(self._open), reason)
+                log.warning("handlers continue with fewer connections (%d open): %s", len(self._open), reason)
                 return
 
             requests = self._requests

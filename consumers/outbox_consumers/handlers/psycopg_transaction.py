@@ -343,7 +343,7 @@ class PsycopgTransaction(HandlerTransaction):
             self.refusal = UsageError(
                 "an asynchronous handler returned without awaiting one of its statements",
                 remedy="write `await conn.execute(...)`, wait for every task that uses the connection, "
-                "and give a synchronous handler no async decorator",
+                "and do not put an async decorator on a synchronous handler",
             )
 
         if in_use and self.begun:

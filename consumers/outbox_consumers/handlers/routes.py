@@ -122,7 +122,10 @@ class Routes:
         """Skip these types. Raises UsageError for one that has a handler."""
         for declared in event_types:
             if isinstance(declared, list | tuple | set):
-                raise UsageError("ignore takes no list", remedy='write ignore("OrderViewed", "CartViewed")')
+                raise UsageError(
+                    "ignore() takes separate arguments, not a list",
+                    remedy='write ignore("OrderViewed", "CartViewed")',
+                )
 
             name = type_name(declared)
             if name.encode() in self.by_type:
@@ -217,7 +220,7 @@ def type_name(declared: object) -> str:
 
     if callable(declared) and not isinstance(declared, type):
         raise UsageError(
-            f"the decorator of {getattr(declared, '__name__', 'a function')} names no event type",
+            f"the decorator of {getattr(declared, '__name__', 'a function')} is missing the event type",
             remedy='write handler("OrderPlaced") or handler(OrderPlaced), with parentheses',
         )
     raise UsageError(
@@ -236,8 +239,8 @@ def _payload_class(route: Route, declared: str | type) -> type | None:
     except NameError as error:
         if isinstance(declared, str):
             raise UsageError(
-                f"the event of the handler of {declared} has an unknown type: {error}",
-                remedy="import it at run time, at the top of the module",
+                f"the event parameter of the {declared} handler has an unknown type: {error}",
+                remedy="import the class at the top of the module, not under TYPE_CHECKING",
             ) from None
         annotated = None
 
@@ -245,7 +248,7 @@ def _payload_class(route: Route, declared: str | type) -> type | None:
     if payload_class is not None and annotated is not None and not issubclass(payload_class, annotated):
         raise UsageError(
             f"the handler of {payload_class.__name__} takes an Event[{annotated.__name__}]",
-            remedy="name the same class in both places",
+            remedy="use the same class in the decorator and in the annotation",
         )
 
     if payload_class is not None:
@@ -280,7 +283,7 @@ def _check_can_surround(middleware: Middleware, route: Route) -> None:
     if is_async_middleware(middleware) and not route.asynchronous:
         raise UsageError(
             f"middleware {name_of(middleware)} is asynchronous, but the handler of {route.event_type} is not",
-            remedy="write the middleware with `def`, which suits both kinds of handlers",
+            remedy="write the middleware with `def`, which works with both kinds of handlers",
         )
 
 

@@ -64,10 +64,10 @@ class SilentConnections:
                     values = {"pid": conn.info.backend_pid, **common}
                     answer = asking.execute(sql.get("is_session_silent"), values).fetchone()
                     if answer == (True,) and _awaits_answer(conn):
-                        log.warning("giving up a database connection that has gone silent")
+                        log.warning("closing a database connection that has gone silent")
                         shut_down(conn.fileno())
         except psycopg.Error as error:
-            log.warning("cannot check a database connection that does not answer: %s", error)
+            log.warning("cannot check an unresponsive database connection: %s", error)
 
 
 def _awaits_answer(conn: Connection) -> bool:

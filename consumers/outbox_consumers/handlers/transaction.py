@@ -64,7 +64,9 @@ class OuterTransactionLost(TransactionEndedByHandler):
     """A handler has ended the enclosing transaction of a test."""
 
     def __init__(self) -> None:
-        super().__init__("a handler has ended the transaction of the test", remedy="return from it to commit")
+        super().__init__(
+            "a handler ended the test's transaction", remedy="return from the handler instead of committing"
+        )
 
 
 class Stopwatch:
@@ -268,7 +270,7 @@ class HandlerTransaction(ABC):
     def _swallowed(self) -> SwallowedDatabaseError:
         """Return the error for a handler that caught a database error and continued."""
         return SwallowedDatabaseError(
-            "a handler caught a database error and went on, so PostgreSQL would roll everything back",
+            "a handler caught a database error and continued, but the error has aborted its transaction",
             remedy=f"let the error propagate, or wrap the statement in `{self.savepoint_advice}`",
         )
 
@@ -315,5 +317,5 @@ def used_afterwards(what: str) -> UsageError:
     """Return the error for using a connection or session after its handler has returned."""
     return UsageError(
         f"a handler's {what} was used after the handler had returned",
-        remedy=f"let the handler wait for every task that uses its {what}",
+        remedy=f"wait for every task that uses the {what} before returning from the handler",
     )

@@ -133,11 +133,13 @@ class RunningAttempt:
     def _time_out(self, database: Database, now: float, *, waits_for_lock: bool) -> None:
         """Record the timeout, and cancel the handler's task or, on a thread, its current statement."""
         if waits_for_lock:  # as if Timeouts.lock had come first, which uses up no attempt
-            self.timeout = LockNotAvailable(f"the handler still waited for a lock after {self.limit:g} s")
+            self.timeout = LockNotAvailable(
+                f"the handler was still waiting for a lock after {self.limit:g} s"
+            )
         else:
             self.timeout = TimeLimitExceeded(
                 f"the handler took longer than {self.limit:g} s; it was running {self.position()}",
-                remedy="give its calls a time-out, or raise Timeouts(handler=...) or the job's timeout=",
+                remedy="add timeouts to slow calls, or increase Timeouts(handler=...) or the job's timeout=",
             )
         self.timed_out_at = now
 
@@ -308,9 +310,9 @@ class Watchdog:
         if waited <= self._stall_limit:
             return Stall(seconds), None
         blocked = now - self._started_at > self._stall_limit
-        what = "the waiting work" if backlog.oldest is None else repr(backlog.oldest)
+        what = "pending work" if backlog.oldest is None else repr(backlog.oldest)
         cause = "the event loop or the worker is blocked" if blocked else "see the errors in the log"
-        problem = f"stalled: {what} has not been finished for {waited:.0f} s; {cause}"
+        problem = f"stalled: {what} has been unfinished for {waited:.0f} s; {cause}"
         return Stall(seconds, problem, blocked), backlog.oldest
 
     def _is_stalled(self, attempt: RunningAttempt, now: float) -> bool:

@@ -255,7 +255,7 @@ def _source(value: Any) -> Mapping[str, Any]:
     source = value.get("source") if isinstance(value, Mapping) and "op" in value else None
     if not isinstance(source, Mapping) or source.get("connector") != "postgresql":
         raise UnreadablePayload(
-            "the value is no change event of Debezium for PostgreSQL: it lacks op or source, which a "
+            "the value is not a Debezium change event from PostgreSQL: it lacks op or source, which a "
             "transformation such as ExtractNewRecordState removes"
         )
     return source

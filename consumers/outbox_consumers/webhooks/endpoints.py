@@ -94,7 +94,7 @@ class Endpoints:
         if not added and replace:
             raise UsageError(
                 f"endpoint {name} has the secret {self.get(name).secret}, which --replace does not change",
-                remedy="give that one, then change it with outboxctl webhooks rotate",
+                remedy="pass the current secret, then change it with outboxctl webhooks rotate",
             )
         if not added:
             raise UsageError(
@@ -213,5 +213,5 @@ def _check_events(events: Sequence[str]) -> None:
     for kind in events:
         if not kind or not kind.isprintable() or (kind != ALL_EVENTS and ("*" in kind or "," in kind)):
             raise UsageError(
-                f"{kind!r} is not an event type", remedy="name each type separately, or * for all"
+                f"{kind!r} is not an event type", remedy="list each type separately, or use * for all types"
             )

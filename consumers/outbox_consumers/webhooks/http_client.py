@@ -196,7 +196,9 @@ def _load_tls_context(ca_file: str | None) -> ssl.SSLContext:
         try:
             context.load_verify_locations(ca_file)
         except OSError as error:
-            raise UsageError(f"ca_file={ca_file!r}: {error.strerror}", remedy="name a PEM file") from None
+            raise UsageError(
+                f"ca_file={ca_file!r}: {error.strerror}", remedy="pass the path of a PEM file"
+            ) from None
     return context
 
 

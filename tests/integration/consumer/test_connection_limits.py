@@ -78,9 +78,9 @@ def test_the_threads_of_jobs_keep_to_pool_size(bench: Bench) -> None:
 
 
 def test_a_pool_size_that_django_cannot_keep_is_refused() -> None:
-    with pytest.raises(UsageError, match="pool_size=3 cannot be kept with concurrency=50"):
+    with pytest.raises(UsageError, match="pool_size=3 is too small for concurrency=50"):
         Consumer("billing", kafka={}, topics=["orders"], sessions=connection, concurrency=50, pool_size=3)
-    with pytest.raises(UsageError, match="pool_size=10 cannot be kept"):
+    with pytest.raises(UsageError, match="pool_size=10 is too small"):
         DurableInbox("billing", sessions=connection, concurrency=50, pool_size=10)
     DurableInbox("billing", sessions=connection, concurrency=50)
 
@@ -110,7 +110,7 @@ def test_a_role_s_limit_is_no_outage_until_no_handler_has_a_connection(
         bench.run(f"ALTER ROLE {limited_role} CONNECTION LIMIT {room}")
         bench.send_many(EVENTS, keys=EVENTS)
         until(lambda: app.counters.processed == 1 + EVENTS)
-        assert "handlers go on with" in caplog.text
+        assert "with fewer connections" in caplog.text
         assert (app.counters.transient, app.counters.failures) == (0, 0)
 
         bench.run(f"ALTER ROLE {limited_role} CONNECTION LIMIT 0")

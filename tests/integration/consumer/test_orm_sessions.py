@@ -303,7 +303,7 @@ def test_after_commit_finds_what_before_commit_has_noted_or_the_log_warns(
         app.handler("Placed")(placed)
         orm.in_a_test(lambda held: app.test([Event("Placed", {"n": n}, offset=n) for n in (0, 1)], held))
     assert sent == [1, 1]
-    assert caplog.text.count("let it append") == writes_again
+    assert caplog.text.count("before_commit listeners run twice") == writes_again
 
 
 def test_the_hooks_of_a_session_s_end_are_called_as_in_a_request(database: Database) -> None:
@@ -350,7 +350,7 @@ def test_sessions_that_would_work_outside_the_transaction_are_refused(bench: Ben
     bench.run(TABLES)
     with opened("sync psycopg", bench.dsn) as orm:
         engine = orm.sessions.kw["bind"]
-        assert "while it is made" in refusal(bench, sessionmaker(engine, class_=Eager))
+        assert "in its constructor" in refusal(bench, sessionmaker(engine, class_=Eager))
         app = app_of(bench, sessionmaker(engine, class_=Forgetful))
         app.handler("Placed")(orm.write)
         with orm.sessions() as held:
@@ -358,7 +358,7 @@ def test_sessions_that_would_work_outside_the_transaction_are_refused(bench: Ben
     assert "Forgetful.commit() left changes uncommitted" in str(error)
     with opened("async asyncpg", bench.dsn) as orm:
         orm.sessions.configure(sync_session_class=lambda **options: Session(**options))
-        assert "made by a function" in refusal(bench, orm.sessions)
+        assert "session class is a function" in refusal(bench, orm.sessions)
 
 
 @pytest.mark.parametrize("sessions", [connection, None])
@@ -416,13 +416,13 @@ def test_a_handler_that_commits_a_second_session_is_told(
         @app.handler(bench.topic)
         def placed(session: Session, event: Event) -> None:
             session.commit()
-            assert "session of its own" not in caplog.text
+            assert "a separate session" not in caplog.text
             with orm.sessions.begin() as second:
                 orm.write(second, event)
 
         orm.in_a_test(lambda held: app.test([Event(bench.topic, {"n": 1})], held))
     assert outcomes(bench) == [1]
-    assert f"{bench.topic} commits a session of its own" in caplog.text
+    assert f"{bench.topic} writes to or commits a separate session" in caplog.text
 
 
 def test_a_write_from_a_handler_s_own_thread_is_told(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
@@ -435,7 +435,7 @@ def test_a_write_from_a_handler_s_own_thread_is_told(bench: Bench, caplog: pytes
         app = app_of(bench, orm.sessions)
         app.handler(bench.topic)(lambda _, event: threads.submit(write, event).result())
         orm.in_a_test(lambda held: app.test([Event(bench.topic, {"n": 1})]))
-    assert f"wrote with Django while the handler of {bench.topic} ran" in caplog.text
+    assert f"wrote through Django while the handler of {bench.topic} was running" in caplog.text
 
 
 def test_a_plain_consumer_says_that_django_writes_elsewhere(

@@ -117,7 +117,7 @@ def test_changes_in_a_session_that_is_not_the_handler_s_are_told(
         app.handler(f"{bench.topic}.{kind}")(look_up)
         with sessions() as session:
             app.test([Event(f"{bench.topic}.{kind}", id=uuid7())], session)
-        assert (f"{kind} commits a session of its own, or writes" in caplog.text) == (kind != "Read")
+        assert (f"{kind} writes to or commits a separate session" in caplog.text) == (kind != "Read")
 
 
 @pytest.mark.parametrize("name", ["sync psycopg2", "async asyncpg"])

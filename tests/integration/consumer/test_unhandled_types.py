@@ -78,7 +78,7 @@ def test_a_decorator_without_parentheses_is_refused() -> None:
 
     decorators: list[Any] = [app.handler, app.batch_handler, DurableInbox("billing").handler]
     for decorator in decorators:
-        with pytest.raises(UsageError, match="the decorator of viewed names no event type"):
+        with pytest.raises(UsageError, match="the decorator of viewed is missing the event type"):
             decorator(viewed)
     with pytest.raises(UsageError, match="Placed has a handler and is ignored"):
         app.handler("Placed")(lambda conn, event: None)

@@ -55,7 +55,7 @@ def test_two_handlers_of_one_type() -> None:
         ({"name": ""}, "needs a name"),
         ({"topics": "orders"}, "list of topic names"),
         ({"topics": []}, "list of topic names"),
-        ({"batch_size": 0}, "at least one event"),
+        ({"batch_size": 0}, "must be at least 1"),
     ],
 )
 def test_a_consumer_with_invalid_settings_is_refused(settings: dict[str, Any], words: str) -> None:

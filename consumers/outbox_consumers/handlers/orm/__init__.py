@@ -62,7 +62,7 @@ def orm_of(sessions: object) -> Orm | None:
             orm: Orm = import_module(f"{__name__}.{package.lower()}").adapt(sessions)
             return orm
     raise UsageError(
-        f"sessions= was given a {type(sessions).__name__}, which cannot make a session for each event",
+        f"sessions= was given a {type(sessions).__name__}, which is not a supported session factory",
         remedy="pass sessionmaker(engine), async_sessionmaker(engine), a scoped_session such as "
         "Flask-SQLAlchemy's db.session, or django.db.connection",
     )
@@ -85,8 +85,8 @@ def pool_size_of(pool_size: int | None, concurrency: int, orm: Orm | None) -> in
         return min(size, concurrency)
     if pool_size is not None and pool_size < concurrency:
         raise UsageError(
-            f"pool_size={pool_size} cannot be kept with concurrency={concurrency}, "
-            "because Django gives each running handler a connection of its own",
+            f"pool_size={pool_size} is too small for concurrency={concurrency}, "
+            "because Django uses a separate connection for each running handler",
             remedy=f"write concurrency={pool_size}, or leave out pool_size",
         )
     return concurrency
@@ -157,19 +157,19 @@ def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> tuple[st
                 run_blocking(ask(Call()))
         except NoConnection as error:
             raise Unreachable(
-                f"the sessions have no database connection: {error.problem}",
+                f"the ORM cannot connect to the database: {error.problem}",
                 remedy="check the ORM's connection settings",
             ) from error
 
     ((elsewhere, name, isolation, role, may_use_plpgsql),) = rows
     if elsewhere:
         raise UsageError(
-            f"the sessions are bound to another database ({name}) than the inbox, or to another server",
-            remedy="leave out dsn=, or point it at the database of the sessions",
+            f"the ORM is connected to another database ({name}) or server, not to the inbox's database",
+            remedy="leave out dsn=, or point it at the ORM's database",
         )
     if isolation != "read committed":
         raise UsageError(
-            f"the sessions have the isolation level {isolation}, in which a claim could miss a parked event",
-            remedy="give the consumer sessions with READ COMMITTED",
+            f"the ORM uses the isolation level {isolation}, at which the consumer could miss a parked event",
+            remedy="pass sessions= that use READ COMMITTED",
         )
     return str(role), bool(may_use_plpgsql)

@@ -213,4 +213,4 @@ def is_overridden(instance: object, base: type, method: str) -> bool:
 
 def log_failed_callback() -> None:
     """Log the exception of a callback. The event is already committed, so it cannot fail any more."""
-    log.exception("a callback failed after the commit of its event; it is not repeated")
+    log.exception("a callback failed after its event was committed; the callback will not be retried")

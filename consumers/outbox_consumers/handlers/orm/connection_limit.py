@@ -68,7 +68,7 @@ class ConnectionLimit:
 
             now = time.monotonic()
             if now >= self._grow_at:
-                log.warning("handlers go on with fewer connections: %s", " ".join(str(error).split()))
+                log.warning("handlers continue with fewer connections: %s", " ".join(str(error).split()))
             self._lowered_size = max(1, len(self._granted))
             self._grow_at = now + GROW_AGAIN_SECONDS
             self._serve()

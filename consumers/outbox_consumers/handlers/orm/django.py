@@ -174,7 +174,7 @@ class DjangoTransaction(OrmTransaction):
             if connection.closed_in_transaction:
                 self.refusal = TransactionEndedByHandler(
                     "a handler closed Django's connection, which rolls its transaction back",
-                    remedy="remove close() and close_old_connections(): a lost connection is replaced",
+                    remedy="remove close() and close_old_connections(); reconnecting is automatic",
                 )
             elif not self.begun and connection.connection.info.transaction_status != Status.IDLE:
                 self._raw = connection.connection  # the handler has bypassed Django's cursor, as COPY does
@@ -200,7 +200,7 @@ class DjangoTransaction(OrmTransaction):
             return
         if self.django_connection.in_atomic_block and not self._in_test:
             raise UsageError(
-                "an attempt begins inside atomic(), where it cannot commit",
+                "a handler cannot be called inside an atomic() block, because it could not commit",
                 remedy="remove the atomic() around a middleware's `yield`",
             )
 

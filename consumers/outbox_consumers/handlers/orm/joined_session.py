@@ -140,7 +140,9 @@ class JoinedSession(Session):
             if not (self.new or self.deleted or self.dirty):
                 return transaction
             self.flush()
-        raise InvalidRequestError("the session is never clean: does a listener of its flush add objects?")
+        raise InvalidRequestError(
+            "the session still has changes after repeated flushes; does a flush listener keep adding objects?"
+        )
 
     def close(self) -> None:
         """Leave the session usable, regardless of `close_resets_only`."""
@@ -164,8 +166,8 @@ def _note_connection(session: JoinedSession, transaction: SessionTransaction, co
     if not hasattr(session, "outbox_owner"):
         connection.close()
         raise UsageError(
-            "the session runs a statement while it is made, outside the transaction of any event",
-            remedy="move the statement from __init__ to a listener of after_begin",
+            "the session ran a statement in its constructor, outside the event's transaction",
+            remedy="move the statement from __init__ to an after_begin listener",
         )
 
     if transaction.parent is None:
@@ -198,8 +200,9 @@ def _warn_of_repeated_before_commit(session: JoinedSession) -> None:
     is_repeated = session._queues is not None and session.dispatch.after_commit
     if is_repeated and any(listener not in own_listeners for listener in session.dispatch.before_commit):
         warn_once(
-            "a handler goes on after session.commit(), so before_commit runs again before after_commit has; "
-            "if a listener overwrites what it has noted, let it append instead, or commit only at the end"
+            "a handler used its session after session.commit(), so before_commit listeners run twice before "
+            "after_commit; commit only at the end of the handler, or make these listeners append to their "
+            "saved state instead of overwriting it"
         )
 
 

@@ -38,7 +38,7 @@ class SqlAlchemy:
         self._maker = getattr(sessions, "session_factory", sessions)
         if not hasattr(self._maker, "class_"):
             raise UsageError(
-                "the scoped session makes its sessions with a function",
+                "the scoped session must be created from a sessionmaker, not from a plain function",
                 remedy="write scoped_session(sessionmaker(engine))",
             )
         self.asynchronous = hasattr(self._maker.class_, "sync_session_class")
@@ -67,7 +67,7 @@ class SqlAlchemy:
             raise not_postgresql(engine.dialect.name)
         if engine.dialect.is_async != self.asynchronous:
             raise UsageError(
-                "of the engine and the sessionmaker, only one is asynchronous",
+                "the engine and the sessionmaker must both be synchronous or both be asynchronous",
                 remedy="use async_sessionmaker with create_async_engine, and sessionmaker with create_engine",
             )
         return engine
@@ -113,7 +113,7 @@ class SqlAlchemy:
         engine = self._engine = self.engine
         if isinstance(engine.pool, StaticPool | SingletonThreadPool):
             raise UsageError(
-                f"the engine has a {type(engine.pool).__name__}, which gives one connection to all its users",
+                f"the engine has a {type(engine.pool).__name__}, which shares one connection between callers",
                 remedy="leave out poolclass=",
             )
 
@@ -207,7 +207,7 @@ class SqlAlchemy:
             self._find_flask_app()
         if self._app_context is None:
             raise UsageError(
-                "db.session needs its Flask app",
+                "db.session requires a Flask application context",
                 remedy="create the consumer inside `with app.app_context():`",
             )
         return self._app_context()
@@ -236,8 +236,8 @@ def _joined_factory(factory: Any) -> Any:
 
 def _unknown_factory() -> UsageError:
     return UsageError(
-        "the sessions are made by a function that chooses their class, so they cannot join a transaction",
-        remedy="name a subclass of Session in class_= or sync_session_class=",
+        "the session class is a function, which the consumer cannot subclass to join an event's transaction",
+        remedy="pass a subclass of Session as class_= or sync_session_class=",
     )
 
 

@@ -126,9 +126,9 @@ class SqlalchemyTransaction(OrmTransaction):
     def _refuse_write(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
         if self._running and writes(statement):
             self.refusal = UsageError(
-                f"a handler's session writes to another engine ({connection.engine.url.database}) than that "
-                "of its event's transaction",
-                remedy="only read there, and write from a job or another consumer",
+                f"a handler's session writes to another engine ({connection.engine.url.database}), "
+                "outside the event's transaction",
+                remedy="use that engine only for reading, and move the write to a job or another consumer",
             )
             raise self.refusal
 
@@ -180,7 +180,7 @@ class SqlalchemyTransaction(OrmTransaction):
             # After a cancellation, it is unknown whether BEGIN and the guard have reached the server.
             self._abandoned = True
             self.refusal = HandlerInterrupted(
-                "a handler went on after one of its statements was cancelled, which ends the transaction",
+                "a handler continued after one of its statements was cancelled, which ends the transaction",
                 remedy="let the time-out propagate, or use SET LOCAL statement_timeout in a savepoint",
             )
             raise
@@ -250,7 +250,7 @@ class SqlalchemyTransaction(OrmTransaction):
             if self.refusal is None and self._has_changes():
                 raise UsageError(
                     f"{type(self._given).__name__}.commit() left changes uncommitted",
-                    remedy="let it call super().commit() after its last change",
+                    remedy="call super().commit() after the last change in that method",
                 )
         self._require_finished()
 
