@@ -106,8 +106,10 @@ def handler_transactions(
 
     The ORM is checked first, which runs a transaction on `own` and waits for an ORM connection. Raises
     UsageError if the ORM's database or isolation level is unsuitable for claims, and Unreachable if the ORM
-    cannot connect.          ORM transactions use at most `pool.size` connections. If `own.database` has a
-    label when a transaction is     created, the label becomes its application_name.
+    cannot connect.
+
+    ORM transactions use at most `pool.size` connections. If `own.database` has a label when a transaction is
+    created, the label becomes its application_name.
     """
     if orm is None:
         yield psycopg_transactions(own.database, pool)
