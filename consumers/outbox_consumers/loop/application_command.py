@@ -1,4 +1,4 @@
-"""Write the commands about MODULE:APP that a running consumer suggests."""
+"""Build the outboxctl commands that a running consumer suggests in its messages."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def reference_to(application: object) -> str | None:
 
 
 def application_argument(reference: str | None) -> str | ShellVariable:
-    """Return MODULE:APP for a command, or a variable that its reader has to set if that is not known."""
+    """Return MODULE:APP, or a shell variable for the user to set if the reference is unknown."""
     return reference or ShellVariable("APP", "the application as module:name")
 
 
 def with_django_settings(step: str) -> str:
-    """Return a command that loads the application as this process did, also in another shell."""
+    """Add this process's DJANGO_SETTINGS_MODULE to a command, so that it also works in another shell."""
     step = as_invoked(step)
     settings_module = os.environ.get("DJANGO_SETTINGS_MODULE")
     if settings_module and step.startswith("outboxctl"):

@@ -2,8 +2,8 @@
 
 The inbox records events by name, so an event that one name has applied is new to every other name. Therefore
 a consumer does not start to handle an event type from a topic that another name in the same inbox has
-handled, until somebody has said how the two are related. The table `<inbox>_group` records what each name has
-handled. Both the start and `outboxctl check` call `ConsumerName.examine`.
+handled, until the user has declared how the two are related. The table `<inbox>_group` records what each name
+has handled. `ConsumerName.examine` runs at startup and in `outboxctl check`.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from outbox_consumers.loop.handled_events import (
     pairs_include,
 )
 
-# Follows a former name that was merged into another consumer. `distinct_from` does not let such a name start
-# again, because its old code may already contain that declaration.
+# Appended to a former name that was merged into another consumer. `distinct_from` does not let such a name
+# start again, because its old code may already contain that declaration.
 MERGED_SUFFIX: Final = " (merged)"
 # Functions that return the consumers which a project lists together. The Django app adds one.
 CONSUMER_LISTS: set[Callable[[], Sequence[ConsumerName]]] = set()
@@ -51,7 +51,7 @@ class StoredGroup:
     topics: frozenset[str]  # the names and regular expressions of the last start; empty if not recorded
     handlers: frozenset[str]  # the event types of the last start
     removed_types: frozenset[str]  # had a handler at one start and none at a later one
-    awaited_types: frozenset[str]  # were taken over from another name, and no start has followed yet
+    awaited_types: frozenset[str]  # taken over from another name since the last start
     split_off: Mapping[str, frozenset[TopicAndType]]  # by the name that took them over
     sends_webhooks: bool
     distinct_from: Sequence[str]
@@ -84,9 +84,10 @@ class StoredGroup:
         return {pair for pair in handled.shared_with(self._ever_handled) if not self._has_split_off(*pair)}
 
     def settled_types(self, others: Sequence[StoredGroup]) -> set[str]:
-        """Return the event types for which it is already decided how this name and `others` are related.
+        """Return the event types for which the relationship between this name and `others` is decided.
 
-        Either both have handled the type from one topic, or this name has given its handler to the other.
+        That is the case if both have handled the type from the same topic, or if the handler was moved from
+        this name to the other.
         """
         common = {pair for other in others for pair in other.shared_with(self._ever_handled)}
         given = {pair[1] for other in others for pair in self.split_off.get(other.consumer, ())}
@@ -102,7 +103,7 @@ class StoredGroup:
         return HandledEvents(self.topics.union(self.starts), types)
 
     def _has_split_off(self, topic: str, event_type: str) -> bool:
-        """Return whether another name has taken these events over, and this one does not apply them too."""
+        """Return whether these events were moved to another name, and are no longer applied by this one."""
         still_handles = event_type in self.handlers and self.is_reader_of(topic)
         return any(
             pairs_include(part, topic, event_type) and not (still_handles and name in self.distinct_from)
@@ -129,7 +130,7 @@ def read_groups(conn: psycopg.Connection[Any], table: str) -> list[StoredGroup]:
 
 
 def encoded(names: Iterable[str]) -> list[str]:
-    """Return topics or event types as they are stored: percent-encoded, to suit any database."""
+    """Percent-encode topics or event types, so that they can be stored in any database encoding."""
     return sorted(quote(name, safe="*") for name in names)
 
 
@@ -177,10 +178,11 @@ class ConsumerName:
         return replace(self.handled, topics=self.handled.topics.union(topics))
 
     def admit(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> str | None:
-        """Call `examine` for a start that will call `record_handlers` in the same transaction.
+        """Call `examine` at startup. The caller must call `record_handlers` in the same transaction.
 
-        Of two consumers that begin to handle the same events at the same moment, the second must see the
-        first. They therefore take a lock, which lasts for the transaction. Other starts do not wait for it.
+        If two consumers start to handle the same events at the same moment, the second must see the first. A
+        consumer with new handlers or topics therefore takes a lock until the end of the transaction. Other
+        consumers do not wait for that lock.
         """
         own = self._own(self._read_groups(conn))
         if first_handled(product(self.handled.topics, self.handled.types), own):
@@ -189,7 +191,7 @@ class ConsumerName:
         return self.examine(conn, topics)
 
     def examine(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> str | None:
-        """Raise RenamedConsumer unless the consumer may start, and return a caution, if any. Writes nothing.
+        """Raise RenamedConsumer if the consumer must not start. Returns a warning or None; writes nothing.
 
         `topics` are the existing topics that it reads. Raises InboxUnusable if a table lacks a column.
         """
@@ -214,10 +216,10 @@ class ConsumerName:
     def find_overlaps(
         self, groups: Sequence[StoredGroup], topics: Collection[str]
     ) -> dict[str, set[TopicAndType]]:
-        """Return, by name, what other consumers have handled and this one handles for the first time.
+        """Return, by consumer, the events that others have handled and that are new to this consumer.
 
-        The inbox does not know which types a topic holds. A type that is settled between two names is
-        therefore left out, or each further topic would bring it up again.
+        Types in `settled_types` are left out. The inbox does not store which types a topic contains, so they
+        would otherwise be reported again for every added topic.
         """
         handled, own = self.handled_in(topics), self._own(groups)
         overlaps: dict[str, set[TopicAndType]] = {}
@@ -277,7 +279,7 @@ class ConsumerName:
         return [group for group in groups if group.consumer == self.name]
 
     def _require_awaited_handlers(self, own: Iterable[StoredGroup]) -> None:
-        """Raise RenamedConsumer for the code from before a merge or a move, which would skip the events."""
+        """Raise RenamedConsumer if this code lacks the handlers that a merge or a move has added."""
         for group in own:
             given_away = {event_type for part in group.split_off.values() for _, event_type in part}
             missing = group.awaited_types - given_away - self.handled.types
@@ -291,7 +293,7 @@ class ConsumerName:
     def _find_caution(
         self, other: str, shared: Collection[TopicAndType], groups: Sequence[StoredGroup]
     ) -> str | None:
-        """Return a warning about events that this consumer is allowed to handle, like `other`."""
+        """Return a warning, if one is needed, about events that both this consumer and `other` handle."""
         theirs = [group for group in groups if group.consumer == other]
         if self.sends_webhooks or any(group.sends_webhooks for group in theirs):
             return None
@@ -318,8 +320,8 @@ class ConsumerName:
         if not remaining:
             return {}
 
-        # Consumers that are listed together are distinct in what the code of both handles. If the other one
-        # has lost a handler that this one has, that handler was moved.
+        # Consumers that are listed together may both apply the events for which both have a handler. If the
+        # other consumer no longer has a handler that this one has, that handler was moved.
         for other in self._listed_together():
             if other.name in remaining:
                 remaining[other.name] = {
@@ -366,7 +368,7 @@ class ConsumerName:
         return any(not self.handled.includes(*pair) for group in groups for pair in group.current_events)
 
     def _take_over_command(self, other: str, groups: Sequence[StoredGroup]) -> str:
-        """Return the command that gives this code its events, with --split if `other` has to continue."""
+        """Return the command that moves the events to this consumer, with --split if `other` continues."""
         theirs = [group for group in groups if group.consumer == other]
         continues = (
             self._lacks_handlers_of(theirs)
@@ -394,14 +396,14 @@ def common_events(some: Iterable[StoredGroup], others: Sequence[StoredGroup]) ->
 
 
 def closest_names(overlaps: Mapping[str, set[TopicAndType]]) -> list[str]:
-    """Return the likely former names: all but those that share only a part of what another name shares."""
+    """Return the likely former names. A name is left out if its overlap is a strict subset of another's."""
     return sorted(
         name for name, shared in overlaps.items() if not any(shared < more for more in overlaps.values())
     )
 
 
 def _find_successor(name: str, events: TopicAndType, groups: Sequence[StoredGroup]) -> str:
-    """Return the consumer that now has some events which `name` once took over."""
+    """Follow later renames and splits to find the current owner of events that `name` took over."""
     for _ in groups:  # limits the search, because stored rows could form a cycle
         name = min((group.consumer for group in groups if name in group.former_names), default=name)
         parts = [part for group in groups if group.consumer == name for part in group.split_off.items()]

@@ -30,7 +30,7 @@ from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.records.subscription import includes_topic
 
 BATCH_SIZE: Final = 1000
-SILENCE_SECONDS: Final = 30.0  # without a record, after which reading is given up
+SILENCE_SECONDS: Final = 30.0  # reading fails if no record arrives for this long
 _POLL_SECONDS: Final = 0.05
 _READER_SETTINGS: Final = {
     "enable.auto.commit": False,
@@ -56,7 +56,7 @@ _STOP_THEM: Final = (
 
 
 class ConsumerTopics:
-    """The topics of a consumer, as they were when opened. `offsets` has those that each partition holds.
+    """A snapshot of a consumer's topics. `offsets` is the range of offsets in each partition.
 
     The client is assigned partitions and never subscribes, so the group's members do not notice it.
     """
@@ -76,7 +76,7 @@ class ConsumerTopics:
         }
 
     def read_offsets_from(self, moment: datetime) -> dict[Partition, range]:
-        """Return the offsets of each partition from its first record with that timestamp or a later one."""
+        """Return each partition's range of offsets, starting at the first record at or after `moment`."""
         starts = read_offsets_at(self.client, list(self.offsets), max(0, int(moment.timestamp() * 1000)))
         later = {}
         for partition, held in self.offsets.items():
@@ -117,7 +117,7 @@ class ConsumerTopics:
         return read_committed_offsets(self.client, [TopicPartition(*partition) for partition in self.offsets])
 
     def read_positions(self, starts: Mapping[str, Any]) -> dict[Partition, int]:
-        """Return where the group would go on reading, also if Kafka has forgotten its offsets.
+        """Return where the group would resume reading, even if its committed offsets have expired.
 
         `starts` is the column of that name in the group's row of `<inbox>_group`.
         """

@@ -1,13 +1,14 @@
-"""Turn scheduled and parked events into attempts, and act on how they end.
+"""Run the attempts of scheduled and parked events, and process their results.
 
     look into the inbox, for many events at once --new--> executor: handler, claim, COMMIT
                                                               |failed
                                                               v
                                                    retry, park, dead letter or stop
 
-Each event has its own attempt. Only a batch handler has one for several; if that fails, each is tried alone.
-A call is what the executor runs: one attempt, or those of consecutive events of a queue. All methods but
-`_make_attempts`, `_claim`, `has_unstarted_calls` and `excuse_stalled` run on the loop's thread.
+Each event has its own attempt, except that a batch handler gets several events in one. If a batch fails, its
+events are retried one by one. A call is the unit of work for the executor: one attempt, or the attempts of
+consecutive events of a queue. All methods but `_make_attempts`, `_claim`, `has_unstarted_calls` and
+`excuse_stalled` run on the loop's thread.
 """
 
 from __future__ import annotations
@@ -63,16 +64,16 @@ from outbox_consumers.processes.health import ParkedCount
 log = logging.getLogger("outbox_consumers")
 
 LOOKUP_SECONDS: Final = 1.0  # after that, an event is looked up in the inbox again
-UNPARK_SECONDS: Final = 1.0  # between two looks for parked events
+UNPARK_SECONDS: Final = 1.0  # between two checks for parked events
 # One call makes the attempts of consecutive events, so that they do not wait for the loop's thread.
 MAX_CALL_SECONDS: Final = 0.05
 MAX_CALL_EVENTS: Final = 100
-AT_ONCE: Final = 0.0  # as a time at which a queue is due
+AT_ONCE: Final = 0.0  # the due time of a queue that need not wait
 
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """When to try an event again, on the monotonic clock, and its failures so far."""
+    """The time of an event's next attempt, on the monotonic clock, and its failures so far."""
 
     due: float
     history: FailureHistory
@@ -117,7 +118,7 @@ class Outage:
 
 @dataclass(slots=True)
 class _Work:
-    """What a call is to do: consecutive events of one queue, or one batch from the heads of several."""
+    """The events of one call: consecutive events of one queue, or one batch from several queues."""
 
     events_by_queue: dict[EventQueue, list[Event]]
     attempts: list[list[Event]]  # the same events, by the transaction that handles them
@@ -126,7 +127,7 @@ class _Work:
 
 
 class Dispatcher:
-    """Keeps the executor supplied with the events of a schedule, and with parked events."""
+    """Submits scheduled and parked events to the executor."""
 
     def __init__(
         self,
@@ -160,7 +161,7 @@ class Dispatcher:
         self._work: dict[Call, _Work] = {}
         self._unparking: dict[Call, TakenEvent] = {}
         self._ended: list[Call] = []  # collected, and not yet concluded
-        self._isolated_call: Call | None = None  # may have crashed a process, so nothing runs beside it
+        self._isolated_call: Call | None = None  # may have crashed a process, so it runs alone
         self._lookups_valid_from = 0.0  # a failed attempt makes earlier lookups outdated
         self._next_unpark = 0.0
         self._next_parked_update = 0.0
@@ -169,8 +170,8 @@ class Dispatcher:
     def open(self, stopping: Callable[[], bool]) -> None:
         """Check for crashed processes and for lost commits. Waits for the database until `stopping()`.
 
-        The registrations of crashed processes are deleted, and this process then looks for the event at fault
-        (see `_start_after_crash`). Lost commits raise no error, but set `commits.loss`.
+        The registrations of crashed processes are deleted, and this process then looks for the event that
+        caused the crash (see `_start_after_crash`). Lost commits raise no error, but set `commits.loss`.
         """
         self._stopping = stopping
         while not stopping():
@@ -185,7 +186,7 @@ class Dispatcher:
     def close(self) -> None:
         """Record that this process has not crashed.
 
-        Without a connection this does nothing, and the next process that starts takes the exit for a crash.
+        Without a connection this does nothing, and the next process that starts treats the exit as a crash.
         """
         if self._bookkeeping.usable():
             for work in self._work.values():
@@ -203,30 +204,31 @@ class Dispatcher:
 
     @property
     def wants_events(self) -> bool:
-        """Whether the executor would still have room after a call for each ready queue."""
+        """Whether the executor has room for more calls than there are ready queues."""
         if self.outage.waiting():
             return False
         return self.schedule.ready + len(self._executor.calls) < self._max_calls
 
     def seconds_until_due(self, now: float, longest: float) -> float:
-        """Return the time until the next retry or look for parked events, or `longest` if that is less."""
+        """Return the seconds until the next retry or check for parked events, at most `longest`."""
         until_unpark = max(0.0, self._next_unpark - now)
         return self.schedule.seconds_until_due(now, min(longest, until_unpark))
 
     def drop(self, partitions: Collection[Partition]) -> None:
         """Forget the events of partitions that were revoked, and cancel their handlers.
 
-        This does not wait. A synchronous handler cannot be cancelled: it runs on, and may still commit.
+        This does not wait. A synchronous handler cannot be cancelled: it keeps running, and may still commit.
         """
         self.schedule.drop(partitions)
         for call in self._calls_of(partitions):
             call.cancel()
 
     def excuse_stalled(self, event: Event) -> None:
-        """Keep the restart that may follow a stalled attempt from counting as a crash of its event.
+        """Prevent a restart during a stalled attempt from being counted as a crash caused by the event.
 
-        It still counts if the event's policy ends in a dead letter, since a thread that never returns has no
-        other way to get there. Any thread may call this. It connects to the database.
+        The crash is still counted if the event's policy ends in a dead letter, because an event with a
+        handler that never returns could not become a dead letter otherwise. Any thread may call this. It
+        connects to the database.
         """
         taken = next((taken for taken in self._unparker.taken.copy() if taken.event is event), None)
         if taken is None and not self._crashes.is_counting(event):
@@ -272,7 +274,7 @@ class Dispatcher:
         return self._isolated_call in self._executor.calls
 
     def _update_parked(self) -> None:
-        """Count the parked events, and renew the leases of those that run, which may wait for the pool."""
+        """Count the parked events, and renew the leases of the running ones, which may wait for the pool."""
         began_at = time.monotonic()
         if began_at < self._next_parked_update:
             return
@@ -282,15 +284,15 @@ class Dispatcher:
             self._tables.parked.renew(statements, [taken.parked for taken in self._unparking.values()])
         self.parked_count = self._tables.parked.count(statements)
 
-        # Counting very many takes a while, so it is then done less often.
+        # Counting is slow if very many events are parked, so it is then done less often.
         pause = max(UNPARK_SECONDS, 20 * (time.monotonic() - began_at))
         self._next_parked_update = time.monotonic() + min(pause, LEASE_MARGIN_SECONDS)
 
     def _start_parked(self) -> bool:
         """Start parked events that are due. Returns True if the next free handler is reserved for one.
 
-        They get up to half of the handlers. While scheduled events are ready too, the two kinds take turns:
-        parked events start only in the even seconds of the clock.
+        Parked events get up to half of the handlers. While scheduled events are ready too, the two kinds take
+        turns: parked events start only in the even seconds of the clock.
         """
         now = time.monotonic()
         if self.schedule.ready and int(now) % 2 == 1:
@@ -332,7 +334,7 @@ class Dispatcher:
     def _take_queue(self) -> EventQueue | None:
         """Take the next queue that has an event for a handler, or return None if none is ready.
 
-        On the way, this reads the inbox, drops duplicates, and parks the events whose key has a parked one.
+        This also reads the inbox, drops duplicates, and parks events if their key already has a parked event.
         """
         while queue := self.schedule.take(time.monotonic()):
             try:
@@ -375,9 +377,9 @@ class Dispatcher:
         self.counters.duplicates += len(duplicates)
 
     def _park_waiting(self, queue: EventQueue, lookup: Lookup) -> None:
-        """Claim and park the events whose key has a parked event, which they must not overtake, and commit.
+        """Claim and park the events that must wait behind a parked event with the same key, and commit.
 
-        One whose id is in the inbox already is a duplicate, and is not parked.
+        An event that is already in the inbox is a duplicate, and is not parked.
         """
         if not lookup.waiting:
             return
@@ -400,7 +402,7 @@ class Dispatcher:
         return self._gather_batch(queue, route)
 
     def _gather_batch(self, first: EventQueue, route: Route) -> _Work:
-        """Gather events for one call of a batch handler, as long as the next queue begins with its route."""
+        """Collect a batch from the ready queues, until a queue starts with an event for another handler."""
         limit = min(route.batch_of, self._batch_size)
         events_by_queue: dict[EventQueue, list[Event]] = {}
         batch: list[Event] = []
@@ -428,7 +430,7 @@ class Dispatcher:
         """Count an attempt in the database and begin it, to find the event that crashes the process.
 
         An event that was running at an earlier crash runs alone. Returns False if it has to wait for the
-        running calls to end. After too many crashes it gets no attempt, but is committed as a dead letter.
+        running calls to end. After too many crashes, the event becomes a dead letter without another attempt.
         """
         event = queue.events[0]
         submitted = False
@@ -461,7 +463,7 @@ class Dispatcher:
         return call
 
     async def _make_attempts(self, work: _Work, call: Call) -> None:
-        """Make the attempts one after another, until one fails or the time is over. Runs in the executor."""
+        """Make the attempts in order, until one fails or MAX_CALL_SECONDS pass. Runs in the executor."""
         end = time.monotonic() + MAX_CALL_SECONDS
         for events in work.attempts:
             await self._attempts.make(call, events[0]._route, events, partial(self._claim, events))
@@ -491,11 +493,11 @@ class Dispatcher:
             self._conclude(self._ended.pop(0))
 
     def finish(self, partitions: Collection[Partition] | None, seconds: float) -> None:
-        """Give the running handlers of these partitions, or all, `seconds` to end, and then cancel them.
+        """Wait up to `seconds` for the running handlers of `partitions` (None: all), then cancel them.
 
         It then waits up to CANCEL_SECONDS more. A synchronous handler cannot be cancelled, and may outlast
-        that. Failures are left to whoever gets the events next, except that those of parked events are
-        recorded as usual.
+        that. Failures are recorded only for parked events. Other failed events are left to the next owner of
+        their partition.
         """
         calls = {*self._work, *self._unparking} if partitions is None else self._calls_of(partitions)
         for call in calls:
@@ -522,7 +524,7 @@ class Dispatcher:
         return calls
 
     def _wait_for(self, calls: set[Call], seconds: float) -> int:
-        """Wait for the withdrawn calls that have begun; the others never will. Returns how many still run."""
+        """Wait for the withdrawn calls that have already started, and return how many are still running."""
         end = time.monotonic() + seconds
         while True:
             running = [call for call in calls & self._executor.calls if call.begun or call in self._unparking]
@@ -546,7 +548,7 @@ class Dispatcher:
             raise error
 
     def _conclude_work(self, work: _Work, error: Exception | None) -> None:
-        """Finish the committed events, deal with the failed attempt if any, and offer the queues again.
+        """Mark the committed events as finished, handle a failed attempt, and reschedule the queues.
 
         Raises the attempt's error if it has to stop the consumer: Stopped or InboxUnusable.
         """
@@ -577,7 +579,7 @@ class Dispatcher:
             self._crashes.clear_attempts(self._bookkeeping.connection(), work.attempts[0])
 
     def _handle_failure(self, work: _Work, failure: Failure) -> float:
-        """Act on a failed attempt, and return the time at which its queues may go on."""
+        """Act on a failed attempt, and return the time at which its queues may continue."""
         events = work.attempts[work.committed_attempts]
         self._lookups_valid_from = time.monotonic()
 
@@ -585,14 +587,14 @@ class Dispatcher:
             self.outage.note_failure(failure.error)
         else:
             try:
-                # The claim has lost against another process, or the commit has happened after all.
+                # Another process claimed the event first, or the commit succeeded despite the error.
                 if self._tables.is_any_claimed(events):
                     return AT_ONCE
             except Exception as error:
                 self._back_off_or_raise(error)
                 return AT_ONCE
 
-        # Nothing shows which event of a batch is at fault, so the failure counts for none of them.
+        # It is not known which event of a batch caused the error, so the failure counts for none of them.
         if len(events) > 1:
             for queue, its_events in work.events_by_queue.items():
                 queue.to_isolate = len(its_events)
@@ -612,7 +614,7 @@ class Dispatcher:
     def note_undecoded(self, event: Event, error: Exception, history: FailureHistory) -> Retry:
         """Count and log the failure of a record that cannot be decoded yet. Its partition is blocked.
 
-        It is never parked or given up: its route has the policy "block", whatever the handlers have.
+        The record is never parked or made a dead letter, because its route always has the policy "block".
         """
         retry = self._apply_policy(event, Failure(FailureKind.EVENT, error), history)
         assert retry is not None
@@ -621,9 +623,9 @@ class Dispatcher:
     def _apply_policy(self, event: Event, failure: Failure, history: FailureHistory) -> Retry | None:
         """Apply the failure policy. Returns None if the event was parked or became a dead letter.
 
-        Either of these claims the event and commits, and a dead letter also waits for its copy to reach the
-        dead letter topic, if there is one. If that fails, the event is retried. Raises Stopped if the policy
-        or the limit on dead letters says so.
+        In both cases the event is claimed and committed. A dead letter is first copied to the dead letter
+        topic, if there is one. If any of that fails, the event is retried. Raises Stopped if the policy or
+        the limit on dead letters requires the consumer to stop.
         """
         policy = FailurePolicy.of_event(event._route.on_failure, self._retry)
         decision = decide(failure.kind, history, policy, datetime.now(UTC), random.random())
@@ -661,11 +663,11 @@ class Dispatcher:
         return Retry(time.monotonic() + delay, history)
 
     def _back_off_or_raise(self, error: Exception) -> None:
-        """Put off the next try after an error that is no event's fault. Raises it if that cannot help.
+        """Back off after an error that no event caused. Re-raises the error if waiting cannot help.
 
         Any transient error, even a deadlock or a lock time-out, counts as an outage here.
         """
-        # The connection that has failed may have been replaced since, so its present state says nothing.
+        # The connection that has failed may have been replaced since, so its current state is irrelevant.
         kind = classify_or_raise(error, connected=False).kind
         if isinstance(error, NotDelivered):
             self._next_unpark = time.monotonic() + UNPARK_SECONDS
@@ -682,7 +684,7 @@ def _needs_isolation(queue: EventQueue) -> bool:
 
 
 def _can_follow(first: Route, event: Event) -> bool:
-    """Return whether an event can be handled in the call that begins with an event of the route `first`."""
+    """Return whether an event can be added to a call that starts with the route `first`."""
     route: Route = event._route
     return route is first or (not route.batch_of and route.asynchronous == first.asynchronous)
 

@@ -1,9 +1,9 @@
 """Run a consumer or job workers in an asyncio application: on threads, with async handlers in its loop.
 
-The application must start and stop whether or not Kafka and PostgreSQL answer. So a thread that finds a
-server away tries again in the background, and only a wrong configuration ends it.
+The application must be able to start and stop while Kafka or PostgreSQL is unavailable. A thread that cannot
+reach a server therefore keeps retrying in the background. Only a configuration error makes its start fail.
 
-`Host` and `StopRequest` also serve runs without asyncio.
+`Host` and `StopRequest` are also used without asyncio.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from outbox_consumers.processes.health import ProcessState
 log = logging.getLogger("outbox_consumers")
 
 STOP_CHECK_SECONDS: Final = 0.1
-START_SECONDS: Final = 3.0  # for the servers to report a wrong configuration before `running` is entered
-RETRY_SECONDS: Final = 2.0  # on average, between two tries to start
+START_SECONDS: Final = 3.0  # how long `running` waits for configuration errors before its block starts
+RETRY_SECONDS: Final = 2.0  # average pause between attempts to start
 
 
 class StopRequest(threading.Event):
-    """A request to stop. It lasts until a run has ended, so it is not lost if it comes before the run."""
+    """A request to stop. It stays set until a run has ended, so a request before the run is not lost."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,13 +54,13 @@ class StopRequest(threading.Event):
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """What a consumer or worker needs of the program around it. It calls `started` once its checks passed."""
+    """The interface between a consumer or worker and its program. `started` is called after the checks."""
 
     stopping: Callable[[], bool]
     started: Callable[[], object] = bool  # the default does nothing
     loop: asyncio.AbstractEventLoop | None = None  # None: the program has no event loop
     cancelling: Callable[[], bool] | None = None  # whether handlers are to be cancelled
-    # Is told why a start is delayed. Without it, the start fails instead.
+    # Called with the error that delays the start. If this is None, the start fails instead.
     waiting: Callable[[OutboxError], None] | None = None
 
     def executor(self, concurrency: int) -> Executor:
@@ -69,14 +69,14 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class HostedPart:
-    """A function that runs in a thread until `stopping()` is true, and the state that its health shows."""
+    """A function that runs in a thread until `stopping()` is true, and its state for health checks."""
 
     run: Callable[[Host], None]
     state: ProcessState
 
 
 def may_pass(error: OutboxError) -> bool:
-    """Return whether a failed start is an outage, as opposed to a wrong configuration."""
+    """Return whether a start failed because of an outage, rather than a configuration error."""
     if isinstance(error, LoginFailed | AccessDenied):
         return False
     return isinstance(error, Unreachable | ReadOnlyDatabase | MissingTopic)
@@ -100,8 +100,8 @@ class Embedded:
     async def run(self) -> None:
         """Return when all threads have ended, or raise the first of their errors.
 
-        If this is cancelled, so are the handlers, and it still waits for the threads. A thread that has not
-        ended 30 seconds after the cancellation of the handlers is left behind, without an error.
+        If this task is cancelled, it cancels the handlers and still waits for the threads. A thread that is
+        still running 30 seconds after the handlers were cancelled is abandoned, and no error is raised.
         """
         with self._stop.run():
             threads = [
@@ -129,7 +129,7 @@ class Embedded:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run during the block. An error ends it as in an asyncio.TaskGroup, and is raised as it is."""
+        """Run in the background during the block. An error cancels the block and is re-raised unwrapped."""
         block = asyncio.current_task()
         interrupted = False
         assert block is not None
@@ -161,7 +161,7 @@ class Embedded:
             await _wait_for_end(run)
 
     def _keep_trying(self, part: HostedPart, settled: asyncio.Event) -> None:
-        """Run a part, and start it again for as long as a server or a topic is away."""
+        """Run a part, and retry while a server is unavailable or a topic is missing."""
 
         def started() -> None:
             part.state.problem = None
@@ -213,7 +213,7 @@ class Embedded:
 
 
 async def _wait_for_end(run: asyncio.Task[None]) -> None:
-    """Wait for a task and raise its error. A cancellation is passed on, and raised when it has ended."""
+    """Wait for a task and raise its error. If cancelled, cancel the task and wait for it first."""
     try:
         await asyncio.wait([run])
     except asyncio.CancelledError:
@@ -225,7 +225,7 @@ async def _wait_for_end(run: asyncio.Task[None]) -> None:
 
 
 def _start_thread(work: Callable[[], None]) -> asyncio.Future[BaseException | None]:
-    """Start a thread. The result is its error, so that an error which nobody asks for is no warning."""
+    """Start a thread. Its error is the future's result, so that asyncio does not warn if it is ignored."""
 
     def run() -> BaseException | None:
         try:

@@ -1,7 +1,7 @@
 """Turn Kafka records into events: find their type, id and handler, and report suspicious ids.
 
 In general, a malformed record raises no error here. There is one exception: if no record so far has had an
-event type, and the policy is to stop then, UntypedRecords is raised.
+event type, and the `untyped` policy is to stop, UntypedRecords is raised.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ class EventReader:
         return batch
 
     def first_undecoded(self, batch: RecordBatch) -> tuple[Event, Exception] | None:
-        """Return the first event that could not be decoded for a reason outside its record, and why."""
+        """Return the first event that failed to decode for an external reason, with its error."""
         if self._layout is None:
             return None
         for event in batch.events:
@@ -161,9 +161,9 @@ class EventReader:
             self._counters.skipped_types.note(batch.records[index], raw_type, self._routes.ignored)
 
     def accepts_stale(self, event: Event) -> bool:
-        """Apply the `stale` policy to an event that the inbox may have forgotten; return whether to keep it.
+        """Apply the `stale` policy to an event whose id may have expired. Returns whether to keep it.
 
-        "skip" takes it for a duplicate. "dead_letter" replaces its handler with one that rejects it.
+        "skip" treats the event as a duplicate. "dead_letter" replaces its handler with one that rejects it.
         """
         topic, partition, offset = event.position
         if offset > self._stale.get((topic, partition), -1):  # not again when it is looked up again
@@ -175,7 +175,7 @@ class EventReader:
         return True
 
     def _is_unhandled(self, raw_type: bytes | None) -> bool:
-        """Return whether a type is one to skip. Always False until some record has had a type."""
+        """Return whether a type is skipped for lack of a handler. False until any record has had a type."""
         return self._typed and unless_blank(raw_type) is not None and self._routes.find(raw_type) is None
 
     def _read_slow_path(self, batch: RecordBatch, index: int) -> None:
@@ -241,7 +241,7 @@ class EventReader:
         return len(self._layout.locations["type"]) == 1 or raw_type != event.position[0].encode()
 
     def _require_types(self, batch: RecordBatch) -> None:
-        """Raise UntypedRecords if no record so far has had a type, and the policy is to stop then."""
+        """Raise UntypedRecords if no record so far has had a type, and the `untyped` policy is to stop."""
         self._typed = any(event.raw_type is not None for event in batch.events)
         records = (batch.records[index] for index in batch.untyped)
         untyped = next((record for record in records if not _is_internal(record)), None)

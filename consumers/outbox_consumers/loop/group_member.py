@@ -6,8 +6,8 @@ separate thread.
 The client runs this module's callbacks inside `poll`, `consume` and `close`. The callbacks never
 raise. If a callback raised, the client would lose the records that it had already taken from its queue.
 
-Where a partition is read is decided when it is assigned (see `offsets`). To change that later, the member
-leaves the group and joins it again.
+The start offset of a partition is chosen when the partition is assigned (see `offsets`). To change it later,
+the member leaves the group and joins it again.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ OPEN_SECONDS: Final = 10.0
 COMMIT_REQUEST_SECONDS: Final = 5.0
 LEAVE_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 5.0  # after a failed request about topics or offsets
-# How often topic ids are checked. The client waits as long after a fetch from a deleted topic has failed
-# (fetch.error.backoff.ms), so that the check comes before the first record of its successor.
+# How often topic ids are checked. The client pauses for the same time after a failed fetch from a deleted
+# topic (fetch.error.backoff.ms), so the check runs before the first record of a recreated topic arrives.
 CHECK_SECONDS: Final = 0.5
 # How long a static member waits after its first assignment before it looks for partitions without an owner.
 # In an ordinary rebalance, the second round has begun by then.
@@ -64,7 +64,7 @@ def partition_of(message: Message) -> Partition:
 
 
 def _leave_group(client: Consumer) -> None:
-    """Finish a rebalance that waits for the client, and close the client.
+    """Complete any pending rebalance, and close the client.
 
     If an assignment is still waiting when the client is closed, the rebalance callback can block forever
     (librdkafka#4884). It holds the GIL meanwhile, so every thread of the application would stop. A record
@@ -96,7 +96,7 @@ class CommitWatch:
             self._waiting_since = self._clock()
 
     def committed(self) -> None:
-        """Note that no stored offset waits for a commit any more."""
+        """Note that no stored offset is waiting to be committed."""
         self._waiting_since = None
 
     def stalled(self) -> bool:
@@ -145,9 +145,9 @@ class GroupMember:
         self._was_assigned = False  # whether the present client has had an assignment
         self._check_owners_at = math.inf  # see `_finish_interrupted_rebalance`
         self._fetching = False  # stays true after an exception, which may have lost records
-        self._fatal: Failed | None = None  # met in a callback, raised by the next fetch
+        self._fatal: Failed | None = None  # set in a callback, raised by the next fetch
         self._next_check = 0.0
-        self._deleted: set[str] = set()  # at the last check; their next records may be of a successor
+        self._deleted: set[str] = set()  # topics missing at the last check; they may be recreated
         self._first_topics: list[str] = []  # checked while no partition is assigned
         self._rejoin_at = math.inf
         self._stored: dict[Partition, int] = {}  # the offset, or -1, of each partition that may be read
@@ -164,9 +164,9 @@ class GroupMember:
             raise refused_client(error, self._where) from None
 
     def open(self) -> None:
-        """Join the group. Raises Unreachable when no broker answers, Failed for a missing topic.
+        """Join the group. Raises Unreachable if no broker responds, and Failed if a topic is missing.
 
-        This also stores in the database where the group begins in topics that are new to it. Partitions are
+        This also stores the group's start offsets for new topics in the database. Partitions are
         assigned later, inside `fetch`.
         """
         self._listing = TopicListing(self._settings, OPEN_SECONDS)
@@ -183,14 +183,14 @@ class GroupMember:
 
     @property
     def reachable(self) -> bool:
-        """Whether a broker has answered one of the last two checks."""
+        """Whether a broker has responded to one of the last two checks."""
         return not self._kafka_log.in_outage
 
     def _join(self, topics: Sequence[str] | None = None) -> None:
         """Create the client and subscribe. If that fails, the client is closed and the error raised.
 
-        `topics` is given only at the first join, to read or store where the group begins in them. The
-        subscription is always that of the constructor.
+        `topics` is given only at the first join, to read or store the group's start offsets in these topics.
+        The client always subscribes to the topics that were passed to the constructor.
         """
         try:
             client = self._client = Consumer(self._settings)
@@ -219,9 +219,10 @@ class GroupMember:
         """Start a rebalance if this static member's predecessor has left partitions without an owner.
 
         A cooperative rebalance has two rounds (KIP-429). The first takes partitions from their owners, who
-        then start the second, in which these partitions are assigned. If such an owner ends between the
-        rounds and returns with its group.instance.id, the broker repeats the assignment of the first round
-        and starts no rebalance (KIP-345). With group.protocol=consumer the broker drives the rounds itself.
+        then start the second, in which these partitions are assigned. If such an owner exits between the
+        rounds and rejoins with the same group.instance.id, the broker repeats the assignment of the first
+        round and starts no rebalance (KIP-345). With group.protocol=consumer the broker drives the rounds
+        itself.
         """
         topics = {*self._first_topics, *(topic for topic, _ in self._stored)}
         try:
@@ -239,7 +240,7 @@ class GroupMember:
             self._subscribe(client)
 
     def _rejoin(self) -> None:
-        """Replace the client: it cannot seek in a partition after Kafka has refused its offset there."""
+        """Replace the client, because it cannot seek in a partition after Kafka has rejected its offset."""
         self._forget([*self._stored])
         self.close()
         self._rejoin_at = math.inf
@@ -255,7 +256,7 @@ class GroupMember:
         more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
         unread. Call it between transactions.
 
-        Besides polling, it asks Kafka about topics and offsets and may join the group again. In a rebalance
+        Besides polling, it checks topics and offsets in Kafka, and may join the group again. In a rebalance
         it uses the database and waits for `before_revoking`.
         """
         if self._fatal is not None:
@@ -294,7 +295,7 @@ class GroupMember:
         return [message for message in messages if partition_of(message) in self._stored]
 
     def _check_topics_and_offsets(self, client: Consumer) -> None:
-        """Look for recreated topics and for offsets that Kafka no longer has, and rejoin for those.
+        """Rejoin the group if a topic was recreated, or if an offset no longer exists in Kafka.
 
         For an offset that is gone, `Offsets.reset` commits the partition's first offset. If records have
         expired unread, it raises Stopped instead, unless the policy is to continue.
@@ -335,13 +336,13 @@ class GroupMember:
                 self._store((position.topic, position.partition), position.offset, position.leader_epoch)
 
     def _rejoin_for(self, partitions: list[Partition], delay: float = 0.0) -> None:
-        """Stop reading these partitions, and join the group again in `delay` seconds to position them."""
+        """Stop reading these partitions, and rejoin the group in `delay` seconds to reset their offsets."""
         if partitions:
             self._forget(partitions)
             self._rejoin_at = min(self._rejoin_at, time.monotonic() + delay)
 
     def _forget(self, partitions: list[Partition]) -> None:
-        """Drop what is known of these partitions, and list them for `take_changed_partitions`."""
+        """Discard the state of these partitions, and list them for `take_changed_partitions`."""
         self._changed.extend(partitions)
         for partition in partitions:
             for state in (self._stored, self._unstored, self._maybe_out_of_range):
@@ -350,7 +351,7 @@ class GroupMember:
     def take_changed_partitions(self) -> list[Partition]:
         """Return the partitions that were assigned, revoked or given up since the last call.
 
-        The caller must drop the records of theirs that earlier fetches returned.
+        The caller must drop any records that it fetched from these partitions earlier.
         """
         changed = self._changed
         self._changed = []
@@ -418,7 +419,7 @@ class GroupMember:
     def close(self) -> None:
         """Commit the stored offsets and leave the group. Waits up to LEAVE_SECONDS.
 
-        If a broker does not answer, closing the Kafka client can hang:
+        If a broker does not respond, closing the Kafka client can hang:
 
         - With group.protocol=consumer, for 45 seconds (librdkafka 2.16).
         - With the classic protocol, forever if an offset commit is in flight (librdkafka#3740). That happened
@@ -459,7 +460,7 @@ class GroupMember:
         return records
 
     def _handle_error(self, error: KafkaError, message: Message) -> None:
-        """Raise for a fatal error or missing rights, note a refused offset for a check, and log others."""
+        """Raise fatal and authorization errors, schedule a check for offset errors, and log the rest."""
         code = error.code()
         if code == KafkaError._FATAL or error.fatal():
             raise FencedConsumer(
@@ -481,7 +482,7 @@ class GroupMember:
             self._kafka_log.report(logging.WARNING, error.name(), f"Kafka: {error.str()}")
 
     def _denied(self, error: KafkaError, topic: str | None) -> Unreachable:
-        """Return the error for a refused access, which names the missing ACL if it can."""
+        """Return the error for denied access, including the missing ACL if it is known."""
         if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
             return missing_acl("READ", f"group {self._settings['group.id']}", self._where)
         if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
@@ -523,7 +524,7 @@ class GroupMember:
         """Begin to track the assigned partitions.
 
         A partition without a usable committed offset is positioned at the start that `decide_starts` chooses,
-        and that offset is committed. `decide_starts` asks Kafka, and records new topics in the database.
+        and that offset is committed. `decide_starts` queries Kafka, and records new topics in the database.
         """
         self._forget([(p.topic, p.partition) for p in partitions])
         starts = self._offsets.decide_starts(client, self._listing, partitions)

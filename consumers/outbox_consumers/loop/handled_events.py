@@ -20,7 +20,7 @@ TopicAndType: TypeAlias = tuple[str, str]
 
 @dataclass(frozen=True, slots=True)
 class HandledEvents:
-    """The events of some types on some topics. A topic that starts with `^` is a regular expression."""
+    """A set of event types and topics. A topic that starts with `^` is a regular expression."""
 
     topics: frozenset[str]
     types: frozenset[str]
@@ -54,7 +54,7 @@ class HandledEvents:
 
 
 def pairs_include(pairs: Iterable[TopicAndType], topic: str, event_type: str) -> bool:
-    """Return whether one of the pairs stands for these events, by name or by a regular expression."""
+    """Return whether any of the pairs matches a topic and type, by name or by a regular expression."""
     return any(HandledEvents.of(pair).includes(topic, event_type) for pair in pairs)
 
 

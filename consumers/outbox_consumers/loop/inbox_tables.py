@@ -1,4 +1,4 @@
-"""What the loop reads and writes on its own connection: lookups in the inbox, parked events, dead letters."""
+"""The loop's database operations: inbox lookups, parking events and storing dead letters."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = logging.getLogger("outbox_consumers")
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """What the inbox knew of some events. The ids are packed, as in `Event._packed_id`."""
+    """The result of looking up events in the inbox. The ids are packed, as in `Event._packed_id`."""
 
     at: float  # time.monotonic(), just before the inbox was read
     duplicates: Set[bytes]  # ids of events that are in the inbox, or stale and not accepted
@@ -34,7 +34,7 @@ class Lookup:
 class InboxTables:
     """The tables of one consumer. Each method commits what it writes, and leaves no transaction open.
 
-    `accepts_stale` is asked whether to handle a *stale* event: one that is not in the inbox, but so old that
+    `accepts_stale` decides whether to handle a *stale* event: one that is not in the inbox, but so old that
     its id may have been removed from there. To *claim* an event is to add its id to the inbox, which waits
     for any open transaction that has claimed the same id.
     """
@@ -77,7 +77,7 @@ class InboxTables:
         return bool(self.inbox.find_handled(OwnStatements(self.bookkeeping.connection()), events))
 
     def park_behind(self, events: Sequence[Event]) -> None:
-        """Claim and park events whose keys have parked events."""
+        """Claim events, and park them behind the parked events with the same key."""
         with self.bookkeeping.transaction() as transaction:
             claimed = self.inbox.claim(transaction, events)
             for event in claimed:
@@ -115,7 +115,7 @@ class InboxTables:
         self.dead_letters.note_added(event, history, error)
 
     def note_handled(self, events: Sequence[Event]) -> None:
-        """Report a committed attempt to the counters and the limit on dead letters, on its own thread."""
+        """Count a committed attempt, also for the limit on dead letters. Runs on the handler's thread."""
         count = len(events)  # not within `+=`: a call there lets threads switch, which loses counts
         self.counters.latencies.note(events, time.time())
         self.dead_letters.note_handled(count)

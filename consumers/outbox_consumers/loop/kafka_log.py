@@ -32,7 +32,7 @@ class KafkaLog:
         self._failed_checks = 0  # in a row
         self._failing_since = 0.0
         self._next_outage_report = -inf
-        self._connection_failure = ""  # the client's last one since a broker has responded
+        self._connection_failure = ""  # the latest failure since a broker last responded
 
     @property
     def in_outage(self) -> bool:
@@ -40,7 +40,7 @@ class KafkaLog:
         return self._failed_checks >= 2
 
     def log(self, level: int, template: str, facility: str, client: str, text: str) -> None:
-        """Take a line of librdkafka. confluent-kafka calls this as if it were `Logger.log`."""
+        """Log a message from librdkafka. confluent-kafka calls this as if it were `Logger.log`."""
         if facility == _CONNECTION_FAILURE:
             if error := failed_advertised_address(text, self._where):
                 text = f"{error.problem}; {error.remedy}"
@@ -59,7 +59,7 @@ class KafkaLog:
         log.log(level, "%s", message)
 
     def note_failed_check(self, reason: str) -> None:
-        """Count a request that no broker has served, and report the outage if that is due."""
+        """Count a failed broker check, and log the outage if a report is due."""
         now = self._clock()
         self._failed_checks += 1
         if self._failed_checks == 1:

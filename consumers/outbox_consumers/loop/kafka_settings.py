@@ -87,7 +87,8 @@ def checked(
 ) -> dict[str, Any]:
     """Validate the caller's Kafka properties and return them merged with the default and fixed values.
 
-    `name` is the consumer's, and the default group.id. `patterns` says that it subscribes to a topic pattern.
+    `name` is the consumer's name and the default group.id. `patterns` is true if the consumer subscribes to a
+    topic pattern.
 
     Raises RefusedSetting for a value that would lose, skip or repeat events, UsageError for one that cannot
     work.
@@ -175,7 +176,8 @@ def logging_errors(name: str, callback: Callable[..., object]) -> Callable[..., 
 def poll_budget(settings: Mapping[str, Any]) -> float:
     """Return a third of max.poll.interval.ms, in seconds.
 
-    Nothing holds a handler to it. It only limits the wait for running handlers at a stop or a revocation.
+    This is not a time limit for handlers. It only limits how long the consumer waits for running handlers
+    when it stops, or when partitions are revoked.
     """
     milliseconds = float(settings.get("max.poll.interval.ms", MAX_POLL_INTERVAL_MS))
     return milliseconds / (3 * 1000)

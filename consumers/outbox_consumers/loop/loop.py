@@ -1,9 +1,9 @@
-"""The consumer's loop: fetch records from Kafka, have their events handled, and store their offsets.
+"""The consumer's loop: fetch records from Kafka, dispatch their events, and store their offsets.
 
     fetch --> schedule --> dispatcher: look into the inbox, attempt, failure policy --> store offsets
 
-One thread runs it, and owns the Kafka client and the consumer's own connection. Events that wait for a retry
-are kept in memory, in order, and the loop keeps polling meanwhile.
+The loop runs in one thread, which owns the Kafka client and the consumer's own connection. Events that wait
+for a retry are kept in memory, in order, and the loop keeps polling meanwhile.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ REPORT_SECONDS: Final = 60.0  # between two reports of lost commits
 class Loop:
     """One run of a consumer, from joining the group to leaving it.
 
-    `batch_size` limits the records of a fetch. `poll_budget` only limits the seconds that running handlers
-    get at a stop or a revocation.
+    `batch_size` is the maximum number of records per fetch. `poll_budget` limits how many seconds the loop
+    waits for running handlers when it stops, or when partitions are revoked.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Loop:
     def run(self, stopping: Callable[[], bool]) -> None:
         """Handle records until `stopping` returns true.
 
-        Running handlers get some time to end (see `_finish`). Events that wait are dropped, and Kafka
+        Running handlers then get some time to finish (see `_finish`). Waiting events are dropped, and Kafka
         delivers them again.
         """
         self._member.before_revoking = self._finish
@@ -96,8 +96,8 @@ class Loop:
     def backlog(self) -> Backlog:
         """Describe the unfinished events. Any thread may call this.
 
-        The watchdog finds stalls with it. It names the event that has been failing longest, or else the
-        oldest.
+        The watchdog uses the result to detect stalls. It identifies the event that has been failing longest,
+        or the oldest event if none is failing.
         """
         heads = self._schedule.heads()
         progress = self._schedule.finished + self._dispatcher.counters.unparked
@@ -123,7 +123,7 @@ class Loop:
     def _wait_for_rewind(self, stopping: Callable[[], bool]) -> None:
         """Report lost commits until the process is stopped, and handle nothing.
 
-        The process stays alive, because a restart would not help. It stores the loss again and again, since
+        The process stays alive, because a restart would not help. It stores the loss repeatedly, because
         a restore that is still running may replace the table.
         """
         self._state.database = False
@@ -150,7 +150,7 @@ class Loop:
         self._state.problem = self._dispatcher.commits.loss
 
     def _poll_if_due(self) -> None:
-        """Poll Kafka as often, and for as many records, as the dispatcher's load calls for."""
+        """Poll Kafka. The interval and the number of records depend on how busy the dispatcher is."""
         now = time.monotonic()
         since_last_poll = now - self._state.polled_at
         if not self._dispatcher.wants_events:
@@ -195,7 +195,7 @@ class Loop:
         self._report_backlog(unfinished)
 
     def _read(self, messages: list[Message], history: FailureHistory = NO_FAILURES) -> None:
-        """Add records to the schedule. One that cannot be decoded yet is held, with those behind it."""
+        """Add records to the schedule. A record that cannot be decoded yet holds back its partition."""
         while messages := self._undecoded.hold_or_return(messages):
             batch = self._reader.read(messages)
             if undecoded := self._reader.first_undecoded(batch):
@@ -210,7 +210,7 @@ class Loop:
             messages = messages[len(batch.records) + 1 :]  # those after the undecoded record, if any
 
     def _add_to_schedule(self, batch: RecordBatch) -> None:
-        """Add each run of consecutive records of one partition, with its events."""
+        """Add a batch to the schedule, in groups of consecutive records from the same partition."""
         records = batch.records
         indexes = [event._index for event in batch.events]
         partitions: Any = zip(map(Message.topic, records), map(Message.partition, records), strict=True)
@@ -254,7 +254,7 @@ class Loop:
             self._member.store(finished)
 
     def _finish(self, partitions: Collection[Partition] | None = None) -> None:
-        """Let the running handlers of these partitions, or all, end, and store the offsets.
+        """Wait for the running handlers of `partitions` (None: all), and store the offsets.
 
         Asynchronous handlers that do not end in time are cancelled, and synchronous ones are left running.
         The offsets are only given to the Kafka client, which commits them later.

@@ -1,9 +1,10 @@
-"""Maintain the inbox while its consumers run: prepare the coming days, and remove the ids that have expired.
+"""Maintain the inbox while its consumers run: create daily partitions and remove expired ids.
 
-Each process does it on a thread and a connection of its own, soon after its start and then about hourly. Each
-step is a transaction with an advisory lock, so one process works at a time, also behind a pooler.
+Each process runs the maintenance on a separate thread and connection, soon after startup and then about
+hourly. Each step is a transaction with an advisory lock, so only one process works at a time, even behind a
+pooler.
 
-Expired ids are looked for in a sample of the inbox, and deleted in small batches, for which no handler waits.
+Expired ids are found by sampling the inbox. They are deleted in small batches, which do not block handlers.
 If the inbox has daily partitions, these are created and dropped instead, provided that the role owns the
 inbox and gets its lock at once.
 """
@@ -59,7 +60,7 @@ _CENTURY: Final = timedelta(days=36_500)
 
 
 class _StopRequested(Exception):
-    """The process stops, so the rest of the run is left for the next one."""
+    """The process is stopping, so the remaining maintenance is left for the next run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +84,7 @@ class InboxMaintenance:
     def read_window(self, requested: timedelta | None = None) -> timedelta | None:
         """Return how long ids must be kept, or None if forever. See `Consumer._read_id_window`.
 
-        This asks Kafka for the retention of the consumer's topics, if it has any.
+        This reads the retention of the consumer's topics from Kafka, if it has any topics.
         """
         if not self.topics:
             return self._window_of({}, requested)
@@ -114,7 +115,7 @@ class InboxMaintenance:
 
         pause = FIRST_RUN_SECONDS
         while not stopped.wait(pause):
-            # Not the shared generator: this thread would disturb whoever has seeded it.
+            # Do not use the global generator, which the application may have seeded.
             pause = PAUSE_SECONDS * random.SystemRandom().uniform(0.75, 1.25)
             try:
                 with database.connect_briefly("outbox maintenance") as conn:
@@ -126,7 +127,7 @@ class InboxMaintenance:
     def _maintain(self, steps: _Steps) -> None:
         """Create the coming days' partitions and remove expired ids, unless ids must be kept forever.
 
-        Partitions are created and dropped only if the role owns the inbox. Kafka is asked only if there may
+        Partitions are created and dropped only if the role owns the inbox. Kafka is queried only if there may
         be something to do. Raises Failed if the window cannot be verified.
         """
         conn = steps.conn
@@ -140,7 +141,7 @@ class InboxMaintenance:
         now = datetime.fromtimestamp(seconds, UTC)
         partitions = retention.read_partitions(conn, table) if owner else ()
 
-        # The shortest possible window shows, without asking Kafka, whether there can be anything to do.
+        # The shortest possible window shows, without querying Kafka, whether there can be anything to do.
         at_most = retention.plan(partitions, now, MARGIN, [self.consumer])
         days = days_to_create(at_most, partitions, now.date())
         if not (has_old_rows or days or at_most.drop):
@@ -179,9 +180,9 @@ class InboxMaintenance:
             log.info("%s: deleted %d expired ids from the inbox", self.consumer, total)
 
     def _verify_window(self, conn: psycopg.Connection[Any], table: str, now: datetime) -> timedelta | None:
-        """Return the window for all topics that any process of this name has read, not only this one.
+        """Return how long to keep ids, considering every topic that this consumer has ever read.
 
-        Raises Failed unless Kafka shows that none of them has a record from before the window.
+        Raises Failed if it cannot verify that all records in these topics are within that window.
         """
         statement = sql.of(table)["read_topics_of_consumer"]
         known = cursor_of(conn).execute(statement, {"consumer": self.consumer}).fetchall()
@@ -205,8 +206,8 @@ class InboxMaintenance:
     def _refuse_older_records(self, listing: TopicListing, names: Collection[str], moment: datetime) -> None:
         """Raise Failed if a partition begins with a record from before `moment`.
 
-        Kafka deletes a segment by its newest timestamp, and none behind one that stays. So a single record
-        with a time in the future keeps records far beyond retention.ms.
+        Kafka deletes segments in order, based on the newest timestamp in each. A single record with a future
+        timestamp can therefore keep records far longer than retention.ms.
         """
         partitions: list[tuple[str, int]] = []
         for name, (_, count) in listing.describe(names, RETENTION_SECONDS).items():

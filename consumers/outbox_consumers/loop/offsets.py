@@ -1,8 +1,8 @@
-"""Decide where a group member reads each partition, so that its offset never jumps unnoticed.
+"""Choose the start offset of each partition, so that records are never skipped unnoticed.
 
 The Kafka client never resets an offset (auto.offset.reset=error), and it does not notice that a topic was
-recreated (librdkafka#3255). Two things make up for that. Each committed offset has the id of its topic as
-metadata. The table `<inbox>_group` says where the group began, which counts if Kafka has no offset.
+recreated (librdkafka#3255). To compensate, each committed offset carries the id of its topic as metadata, and
+the table `<inbox>_group` stores the group's start offsets. These are used if Kafka has no committed offset.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ class OffsetRules:
 class Offsets:
     """The offsets of one group member. `topic_ids` is kept current with the id of each assigned topic.
 
-    That dictionary is shared with IdentityRules, which needs it to give an id to a record that has none. What
-    is stored in the database is committed at once.
+    That dictionary is shared with IdentityRules, which needs it to give an id to a record that has none.
+    Database writes are committed immediately.
     """
 
     rules: OffsetRules
@@ -63,7 +63,7 @@ class Offsets:
     _starts: dict[str, Any] = field(default_factory=dict)  # topic: [its id, the offset in each partition]
 
     def open(self, client: Consumer, listing: TopicListing, group: str, topics: Sequence[str]) -> None:
-        """Read where the group began, and store that for the topics that are new to it.
+        """Read the group's start offsets from the database, and store them for any new topics.
 
         The consumer's handlers are stored too. Raises RenamedConsumer before anything is stored.
         """
@@ -72,7 +72,7 @@ class Offsets:
         self._starts = known or {}
 
         new = listing.describe([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
-        # "latest" applies only to a new group: one that neither our table nor Kafka knows.
+        # "latest" applies only to a new group: one with no row in our table and no offsets in Kafka.
         latest = known is None and self.rules.start == "latest"
         if latest and new:
             partitions: list[TopicPartition] = []
@@ -95,8 +95,8 @@ class Offsets:
     ) -> list[TopicPartition]:
         """Return the start of each assigned partition that has no committed offset in its present topic.
 
-        This asks Kafka, updates `topic_ids`, and stores in the database where the group begins in topics that
-        are new to it. Raises KafkaException if an assigned topic does not exist.
+        This queries Kafka, updates `topic_ids`, and stores the group's start offsets for new topics in the
+        database. Raises KafkaException if an assigned topic does not exist.
         """
         topics = listing.describe({current.topic for current in assigned}, REQUEST_SECONDS)
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
@@ -130,10 +130,10 @@ class Offsets:
         return with_topic_id(topic, partition, offset, self.topic_ids.get(topic, ""), epoch)
 
     def reset(self, client: Consumer, current: TopicPartition, *, refused: bool) -> bool:
-        """Commit a partition's first offset if `current` is not in its log; return whether it was done.
+        """Reset to the partition's first offset if `current` is out of range. Returns True after a reset.
 
-        `refused` says that Kafka has refused a fetch at this offset. Raises Stopped for records that expired
-        unread, unless the rules say to continue.
+        `refused` is true if Kafka has rejected a fetch at this offset. Raises Stopped if records expired
+        before they were read, unless the policy `expired` is "continue".
         """
         low, _ = fetch_watermarks(client, current.topic, current.partition, REQUEST_SECONDS)
         name = f"{current.topic}/{current.partition}"
@@ -164,12 +164,12 @@ class Offsets:
         return True
 
     def read_loss(self) -> datetime | None:
-        """Return how far the group has to be rewound, if one of its processes has found lost commits."""
+        """Return the time to rewind the group to, if one of its processes has found lost commits."""
         seconds = self._query("read_group_loss")
         return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
 
     def store_loss(self, rewind_to: datetime) -> datetime:
-        """Store how far the group has to be rewound. Returns that time, or an earlier one that is stored."""
+        """Store the time to rewind the group to, unless an earlier one exists. Returns the stored time."""
         seconds = self._query("add_group_loss", starts=Jsonb(self._starts), rewind_to=rewind_to)
         return datetime.fromtimestamp(seconds, UTC)
 
@@ -184,7 +184,7 @@ class Offsets:
 
 
 def _read_starts(client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> dict[str, Any]:
-    """Return where a group begins in these topics: at their ends if `latest`, else at their starts."""
+    """Return a group's start offsets: the end of each partition if `latest`, otherwise its beginning."""
     starts = {}
     for name, (topic_id, count) in topics.items():
         offsets = []
@@ -204,14 +204,14 @@ def with_topic_id(
 
 
 def is_committed_in(current: TopicPartition, topic_id: str) -> bool:
-    """Return whether a group has an offset, and not one of an earlier topic with the same name."""
+    """Return whether a committed offset exists, and is not from a deleted topic of the same name."""
     metadata = current.metadata or ""
     names_a_topic = metadata.startswith(_TOPIC_ID_PREFIX)  # other tools set an offset without it
     return current.offset >= 0 and (metadata == _TOPIC_ID_PREFIX + topic_id or not names_a_topic)
 
 
 def first_offset(began: Sequence[Any], topic_id: str, partition: int) -> int:
-    """Return where a group without an offset reads. `began` is the topic's entry in `<inbox>_group`."""
+    """Return the offset to use if none is committed. `began` is the topic's entry in `<inbox>_group`."""
     first_id, starts = began
     return int(starts[partition]) if topic_id == first_id and partition < len(starts) else 0
 
@@ -219,7 +219,7 @@ def first_offset(began: Sequence[Any], topic_id: str, partition: int) -> int:
 def read_offsets_at(
     client: Consumer, partitions: Sequence[tuple[str, int]], milliseconds: int
 ) -> dict[tuple[str, int], int]:
-    """Return the offset of each partition's first record from a time on; negative if there is none."""
+    """Return the offset of each partition's first record at or after a time; negative if there is none."""
     asked = [TopicPartition(topic, partition, milliseconds) for topic, partition in partitions]
     answers = _require_success(client.offsets_for_times(asked, REQUEST_SECONDS))
     return {(answer.topic, answer.partition): answer.offset for answer in answers}
@@ -231,7 +231,7 @@ def read_committed_offsets(client: Consumer, partitions: list[TopicPartition]) -
 
 
 def commit(client: Consumer, offsets: list[TopicPartition]) -> None:
-    """Commit offsets and wait for the broker's answer. Raises KafkaException."""
+    """Commit offsets and wait for the broker's response. Raises KafkaException."""
     _require_success(client.commit(offsets=offsets, asynchronous=False))
 
 

@@ -1,7 +1,7 @@
-"""Notice that the database has lost transactions that this process committed.
+"""Detect that the database has lost transactions that this process committed.
 
-That happens in a failover to a standby that lags, and when a backup is restored. Kafka still has the offsets
-of these events, so it would never deliver them again.
+That happens in a failover to a standby that lags, and when a backup is restored. The offsets of these events
+are still committed in Kafka, so Kafka would never deliver them again.
 
 The process remembers the ids of some events that it has committed, and looks them up in the inbox every few
 seconds. An id that disappears while connection and server stay the same was deleted on purpose, for example
@@ -49,7 +49,7 @@ class CommitSpan:
 
 
 def thinned(spans: Sequence[CommitSpan], now: float) -> list[CommitSpan]:
-    """Merge the recent spans so that each lasts at most a quarter of its age, which leaves fewer than 200."""
+    """Merge recent spans so that each covers at most a quarter of its age. Fewer than 200 spans remain."""
     kept: list[CommitSpan] = []
     for span in _recent(spans, now):
         age = now - span.last
@@ -68,7 +68,7 @@ def _recent(spans: Sequence[CommitSpan], now: float) -> list[CommitSpan]:
 
 
 def find_loss(spans: Sequence[CommitSpan], missing: Set[bytes]) -> datetime | None:
-    """Return how far the group has to go back if these ids are lost; None if no span has one of them."""
+    """Return the time to rewind to if the `missing` ids were lost, or None if no span contains one."""
     last_intact = None
     for index, span in enumerate(spans):
         if span.event_id in missing:
@@ -103,17 +103,17 @@ class RecentCommits:
         self._next_look = 0.0
 
     def note(self, events: Sequence[Event]) -> None:
-        """Remember a transaction that has claimed these events and is committed. Any thread may call it."""
+        """Record a committed transaction that claimed these events. Any thread may call this."""
         now = time.monotonic()
         oldest_record = min([event.message.timestamp()[1] for event in events])
         self._noted.append(CommitSpan(now, now, events[-1]._packed_id, oldest_record))
 
     def check_for_loss(self) -> bool:
-        """Return whether commits were lost. Asks the database after a reconnect, and else every few seconds.
+        """Return whether commits were lost. Queries the database after a reconnect and every few seconds.
 
-        A loss that another process has stored counts too. A new one is only noted in `loss`, and the caller
-        must call `store_loss`. Raises psycopg.Error if the database does not answer, and RenamedConsumer if
-        the consumer was renamed or split meanwhile.
+        This includes a loss that another process has stored. A newly detected loss only sets `loss`, and the
+        caller must call `store_loss`. Raises psycopg.Error if the database does not respond, and
+        RenamedConsumer if the consumer was renamed or split meanwhile.
         """
         if self.loss is None:
             conn = self._bookkeeping.connection()
@@ -122,7 +122,7 @@ class RecentCommits:
         return self.loss is not None
 
     def store_loss(self) -> None:
-        """Store the loss, and adopt an earlier time of another process. Raises if the database refuses."""
+        """Store the loss, and use another process's rewind time if it is earlier. Raises database errors."""
         if self._rewind_to is not None:
             self._note_loss(self._offsets.store_loss(self._rewind_to))
 
@@ -133,7 +133,7 @@ class RecentCommits:
 
     def _look(self, conn: psycopg.Connection[Any]) -> None:
         """Look the remembered ids up in the inbox, and read whether another process has stored a loss."""
-        # A renaming can overlook a process that was cut off from both servers. Its ids are moved, not lost.
+        # A rename can miss a process that was disconnected from both servers. Its ids are moved, not lost.
         self._offsets.name.refuse_outdated_code(conn)
 
         now = time.monotonic()
@@ -179,7 +179,6 @@ def rewind_command(rewind_to: datetime, reference: str | None) -> str:
 
 
 def _explain(rewind_to: datetime, reference: str | None) -> str:
-    """Return the message about lost commits."""
     step = rewind_command(rewind_to, reference)
     return (
         "The database has lost transactions that this consumer committed, probably in a failover or restore. "
@@ -192,7 +191,7 @@ def _explain(rewind_to: datetime, reference: str | None) -> str:
 
 @contextmanager
 def explaining_vanished_tables() -> Iterator[None]:
-    """Surround a run that has found its tables. If they vanish, creating them anew is seldom the remedy."""
+    """If the inbox tables disappear during the block, raise an error that recommends a rewind."""
     try:
         yield
     except (InboxUnusable, psycopg.errors.UndefinedTable) as error:

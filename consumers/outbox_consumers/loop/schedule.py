@@ -1,10 +1,10 @@
-"""Decide which events may be handled next, and up to which record offsets may be stored.
+"""Decide which events may be handled next, and which offsets may be stored.
 
-- The events of one queue run one after another. A queue is a partition, or with `by_key` a key in it.
-  Events without a key then have no order.
-- Of the queues that may run, the one whose first event arrived first goes first.
-- A partition is finished up to its oldest unfinished event. Finished events after that one are forgotten: if
-  Kafka delivers them again, the inbox knows them.
+- The events of one queue run one after another. There is one queue per partition, or one per key if `by_key`
+  is set. In that case, events without a key are not ordered.
+- Among the ready queues, the one with the oldest first event runs first.
+- A partition is finished up to its oldest unfinished event. Later finished events are not tracked. If Kafka
+  delivers them again, the inbox detects them as duplicates.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from outbox_consumers.loop.inbox_tables import Lookup
 
 @dataclass(slots=True, eq=False)
 class EventQueue:
-    """Unfinished events that keep their order."""
+    """Unfinished events that must be handled in order."""
 
     partition: Partition
     key: Hashable
     events: list[Event]
     history: FailureHistory = NO_FAILURES  # of the first event
-    to_isolate: int = 0  # so many of the first events were in a batch that failed, and are tried alone
-    lookup: Lookup | None = None  # what the inbox said about all its events
+    to_isolate: int = 0  # number of leading events to try one by one, because their batch failed
+    lookup: Lookup | None = None  # the result of the inbox lookup for all its events
 
 
 @dataclass(slots=True)
@@ -82,7 +82,7 @@ class Schedule:
         return heads
 
     def held(self) -> int:
-        """Return the number of events that wait for a retry, their own or that of an earlier one."""
+        """Return the number of events that are waiting for a retry, or are queued behind such an event."""
         return sum(len(queue.events) for *_, queue in self._later)
 
     def add(
@@ -90,8 +90,8 @@ class Schedule:
     ) -> int:
         """Add the next records of a partition, and the events that were read from them.
 
-        An event's `_index` is that of its record in a batch, in which `records[0]` has `first_index`.
-        Returns how many events were left out because an unfinished one has the same id.
+        An event's `_index` is the index of its record in the batch. `first_index` is the index of
+        `records[0]`. Returns how many events were left out because an unfinished one has the same id.
         """
         progress = self._partitions.setdefault(partition, _Progress())
         new_events = []
@@ -124,7 +124,7 @@ class Schedule:
             queue.lookup = None
 
     def take(self, now: float) -> EventQueue | None:
-        """Return the ready queue whose first event is the oldest. It is out until `put_back`."""
+        """Take the ready queue with the oldest first event. It is unavailable until `put_back` is called."""
         while self._later and self._next_due() <= now:
             _, arrival, queue = heapq.heappop(self._later)
             heapq.heappush(self._ready, (arrival, queue))
@@ -157,7 +157,7 @@ class Schedule:
         self._partitions[queue.partition].size -= len(events)
 
     def put_back(self, queue: EventQueue, due: float = 0.0) -> None:
-        """Offer a queue again: at once, or at the time `due`."""
+        """Make a queue available again, either immediately or at the time `due`."""
         if queue not in self:
             return
         if not queue.events:
@@ -168,7 +168,7 @@ class Schedule:
             heapq.heappush(self._ready, (queue.events[0]._arrival, queue))
 
     def drop(self, partitions: Collection[Partition]) -> None:
-        """Forget all about these partitions. Queues of theirs that were taken are ignored from now on."""
+        """Discard the state of these partitions. Their queues that are currently taken will be ignored."""
         for partition in partitions:
             for queue in self._partitions.pop(partition, _Progress()).queues.values():
                 self._ids.difference_update(event._packed_id for event in queue.events)
@@ -176,7 +176,7 @@ class Schedule:
         self._later = sorted(entry for entry in self._later if entry[-1] in self)
 
     def advance(self) -> list[Message]:
-        """Return the record up to which a partition is finished, for those that moved since the last call."""
+        """Return the record to store as processed for each partition that advanced since the last call."""
         moved = []
         for progress in self._partitions.values():
             heads = [queue.events[0] for queue in progress.queues.values() if queue.events]

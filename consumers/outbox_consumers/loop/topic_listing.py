@@ -49,9 +49,9 @@ class TopicListing:
             raise refused_client(error, self.where) from None
 
     def wait_for_broker(self, stopping: Callable[[], bool], on_delay: Callable[[OutboxError], None]) -> None:
-        """Return once a broker has answered. `on_delay` is told as soon as a connection has failed.
+        """Wait until a broker responds. Calls `on_delay` as soon as a connection has failed.
 
-        It waits only for the two tries of `_list_topics`, and then raises its error. Raises Unreachable as
+        If both attempts of `_list_topics` fail, its error is raised. Raises Unreachable as
         soon as `stopping()` is true.
         """
         answer = background_thread.start(self._list_topics)
@@ -124,15 +124,15 @@ class TopicListing:
             raise MissingTopic(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
 
     def unreachable(self, reason: KafkaError) -> Unreachable:
-        """Build the error for a failed request. The failed connections explain one that got no response."""
+        """Build the error for a failed request. If there was no response, include the connection errors."""
         self.admin.poll(0)  # runs the error callback
         causes = self.reasons if reason.code() in _UNANSWERED else []
         return failed_connection([*causes, reason], self.where, setting=_SETTING)
 
     def _list_topics(self) -> set[str]:
-        """Ask a broker for the names of all visible topics, and set `cluster_id`.
+        """Fetch the names of all visible topics, and set `cluster_id`.
 
-        It tries twice, first briefly, and raises at once if TLS or the login is rejected.
+        Makes two attempts, the first with a short time-out. A TLS or authentication error is not retried.
         """
         for seconds in (FIRST_SECONDS, self._seconds):
             try:
@@ -150,7 +150,7 @@ class TopicListing:
         raise self.unreachable(failure)
 
     def _is_forbidden(self, name: str) -> bool:
-        """Ask a broker about a topic, and return whether it denies access."""
+        """Return whether the broker denies access to a topic."""
         answer = self.admin.describe_topics(TopicCollection([name]), request_timeout=self._seconds)[name]
         error = answer.exception()
         return error is not None and error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED

@@ -62,7 +62,7 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """Makes one attempt to handle each event, in a savepoint of the transaction that a test holds."""
+    """Makes one attempt to handle each event, in a savepoint of the test's transaction."""
 
     routes: Routes
     consumer: str
@@ -81,7 +81,7 @@ class Trial:
             return run_blocking(self._run(new_transaction, Call(), events))
 
     async def run_async(self, session: Any, events: Iterable[Event | OutboxEvent]) -> Result:
-        """Do what `run` does, with the test's AsyncSession or a scoped session that returns it."""
+        """Asynchronous version of `run`, for the test's AsyncSession or a scoped session that returns it."""
         session = session() if callable(session) else session
         if self.orm is None or not hasattr(session, "run_sync"):
             raise UsageError("test_async() needs the test's AsyncSession", remedy="otherwise call test()")
@@ -177,7 +177,7 @@ async def _read_table_schemas(transaction: HandlerTransaction) -> dict[str, str]
 
 
 def _disposition(route: Route, error: Exception) -> Disposition:
-    """Decide as for a first failure, without a limit on attempts."""
+    """Return the outcome of an event's first failure, assuming no limit on attempts."""
     kind = FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT
     policy = FailurePolicy(route.on_failure, None, RetryStrategy())
     return decide(kind, NO_FAILURES, policy, datetime.now(UTC), 0.0).disposition

@@ -1,4 +1,4 @@
-"""Records that cannot be decoded yet, for example while a schema registry is away, and those behind them."""
+"""Hold back a partition while a record cannot be decoded, for example during a schema registry outage."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class UndecodedRecords:
         self._held[partition_of(message)] = HeldRecords([message], due, history)
 
     def hold_or_return(self, messages: list[Message]) -> list[Message]:
-        """Hold the records whose partitions wait, and return the others."""
+        """Hold the records of blocked partitions, and return the others."""
         if not self._held:
             return messages
         free: list[Message] = []

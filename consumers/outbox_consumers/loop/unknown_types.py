@@ -1,8 +1,9 @@
-"""Remember the types whose events a consumer has skipped, although it does not ignore them.
+"""Record the event types that a consumer has skipped because they are neither handled nor ignored.
 
 Such an event leaves no row in the inbox, and Kafka does not deliver it again. So before its offset is stored,
-its type is written into the group's row, with the lowest timestamp of the skipped records. The entry outlasts
-restarts and a new handler. It is removed when the type is ignored, or when the group is rewound far enough.
+its type is written into the group's row, with the lowest timestamp of the skipped records. The entry remains
+after a restart, and after a handler is added. It is removed when the type is ignored, or when the group is
+rewound far enough.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
 from outbox_consumers.loop.event_reader import RecordBatch
 from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES, MAX_TYPES, OTHER_TYPES
 
-READ_SECONDS: Final = 5.0  # between two looks at what the consumer's other processes have stored
-MAX_UNSTORED_IDS: Final = 10_000  # of one type; they pile up only while the database is away
+READ_SECONDS: Final = 5.0  # between two reads of the types that other processes have stored
+MAX_UNSTORED_IDS: Final = 10_000  # of one type; they accumulate only during a database outage
 
 
 def stored_name(event_type: bytes) -> str:
-    """Return the name under which a type is stored. It is percent-encoded, to suit any database."""
+    """Return the name under which a type is stored. It is percent-encoded to fit any database encoding."""
     return quote(event_type[:MAX_NAME_BYTES])
 
 
 def rewind_time(milliseconds: int, now: datetime) -> datetime:
-    """Return the whole second to which a group must go back to read a record with this timestamp again."""
+    """Return the time, in whole seconds, to rewind to in order to reread a record with this timestamp."""
     seconds = min(max(0, milliseconds) // 1000, int(now.timestamp()))
     return datetime.fromtimestamp(seconds, UTC)
 
@@ -97,10 +98,10 @@ class UnknownTypes:
         return name
 
     def update(self) -> None:
-        """Store and commit what was noted, and remove the types that are ignored by now.
+        """Store and commit the noted types, and remove the types that are now ignored.
 
-        With nothing to store, it asks the database only every few seconds. The first call also records
-        which types are ignored. Raises psycopg.Error.
+        If there is nothing to store, this queries the database only every few seconds. The first call also
+        records which types are ignored. Raises psycopg.Error.
         """
         if not self._unstored and time.monotonic() < self._next_read:
             return
@@ -138,7 +139,7 @@ class UnknownTypes:
 def remove_rewound(
     conn: psycopg.Connection[Any], table: str, consumer: str, routes: Routes, moment: datetime
 ) -> None:
-    """Remove the types whose skipped events are all read again from `moment` on, and not skipped again."""
+    """Remove the unknown types for which a rewind to `moment` delivers all skipped events to a handler."""
     handled = {stored_name(event_type) for event_type in routes.by_type if isinstance(event_type, bytes)}
     rewound = []
     for name, milliseconds in _read(conn, table, consumer).items():

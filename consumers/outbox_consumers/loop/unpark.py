@@ -41,7 +41,7 @@ class TakenEvent:
 
     @property
     def has_new_id(self) -> bool:
-        """Whether its id could be read only now, so that the inbox has no claim for that id yet."""
+        """Whether decoding the record again produced a different id, which still has to be claimed."""
         return self.event._packed_id != self.parked.event._packed_id
 
 
@@ -62,7 +62,7 @@ class Unparker:
         """Return the next parked event that is due, if any. Pass it to `handle`, and then to `conclude`.
 
         Its lease and the count of its attempt are committed first, so an event that is never concluded counts
-        as a crash. Events that get no attempt are removed on the way (see `_prepare_or_remove`).
+        as a crash. Events that must not be attempted are removed (see `_prepare_or_remove`).
         """
         self._give_back()
         while True:
@@ -80,7 +80,7 @@ class Unparker:
                 raise
 
     def _prepare_or_remove(self, parked: ParkedEvent) -> TakenEvent | None:
-        """Return the event with its handler, or None after removing an event that gets no attempt."""
+        """Return the event and its handler, or None if it was removed as a duplicate or after crashes."""
         if problem := crashed_too_often(parked.crashes):
             attempts = parked.history.attempts + parked.crashes
             self._add_dead_letter(parked, replace(parked.history, attempts=attempts), problem)
@@ -117,7 +117,7 @@ class Unparker:
         """Postpone an event whose attempt has failed, or make it a dead letter, and commit.
 
         After a cancellation, Superseded or an outage, the event is given back instead, and the attempt does
-        not count. Of these, only the outage is raised again. So is an error that has to stop the consumer.
+        not count. Outages and errors that must stop the consumer are re-raised.
         """
         self.taken = [other for other in self.taken if other is not taken]
         if error is None:
@@ -132,10 +132,10 @@ class Unparker:
             self._give_back()
 
     def _find_route(self, parked: ParkedEvent) -> TakenEvent:
-        """Find the event's handler. If that fails, it gets one that raises the error in its attempt.
+        """Find the event's handler. If that fails, use a substitute handler that raises the error.
 
-        Reject then makes it a dead letter. A record without a type is decoded again, which may wait for a
-        schema registry.
+        If the error is Reject, the event becomes a dead letter. A record without a type is decoded again,
+        which may wait for a schema registry.
         """
         try:
             event = self._parked.ensure_identified(parked.event)
@@ -148,7 +148,7 @@ class Unparker:
         return TakenEvent(parked, event, route)
 
     def _apply_policy(self, taken: TakenEvent, error: Exception) -> None:
-        """Postpone a failed event or make it a dead letter, and commit. The error of an outage is raised."""
+        """Postpone a failed event or make it a dead letter, and commit. Re-raises outage errors."""
         parked = taken.parked
         failure = classify_attempt_or_raise(error)
         if failure.kind is FailureKind.OUTAGE:
@@ -184,7 +184,7 @@ class Unparker:
         self._tables.dead_letters.note_added(parked.event, history, error)
 
     def _give_back(self) -> None:
-        """End the attempts that have no result, so that they do not count as crashes.
+        """Release the events whose attempts had no result, so that they do not count as crashes.
 
         If the database fails, the error is raised and the rest is left for the next call.
         """
