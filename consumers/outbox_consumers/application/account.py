@@ -1,7 +1,7 @@
-"""Decide what became of each event at a consumer. `audit`, `inbox status` and `trace` all ask this module.
+"""Determine the state of each event at a consumer, for `audit`, `inbox status` and `trace`.
 
-The inbox's tables know the events that the consumer has claimed (`read_entries`, `count_entries`). Any other
-event is judged by its type, and by whether the consumer's group has passed its record (`decide`).
+The state of a claimed event is read from the inbox's tables (`read_entries`, `count_entries`). The state of
+any other event depends on its type, and on whether the consumer's group has read past its record (`decide`).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ MAX_LISTED: Final = 10_000  # ids of each state
 
 
 class EventState(StrEnum):
-    """What became of an event, in the order in which reports show the states."""
+    """The state of an event at a consumer. Reports list the states in this order."""
 
     APPLIED = "applied"  # its handler's transaction has committed, also after Skip
     PASSED_OVER = "passed_over"  # on purpose
@@ -53,15 +53,15 @@ class EventState(StrEnum):
 
 
 class StateReason(StrEnum):
-    """Why an event is in its state. If several apply, as they can with several records, the first counts."""
+    """The reason for an event's state. If its records give several reasons, the first one listed wins."""
 
-    # What the tables say; the statement `account_read` returns these values.
+    # Read from the tables. The statement `account_read` returns these values.
     DEAD_LETTER = "dead_letter"
     PARKED = "parked"
     JOB = "job"
     DISCARDED = "discarded"
     APPLIED = "applied"
-    # For events that the tables do not know.
+    # For events that are not in the tables.
     UNKNOWN_TYPE = "unknown_type"
     ID_REUSED = "id_reused"
     NOT_READ_YET = "not_read_yet"
@@ -79,7 +79,7 @@ class StateReason(StrEnum):
 
     @property
     def detail(self) -> str:
-        """The reason in words, if it says more than the state."""
+        """The reason as text, or an empty string if it is the same as the state."""
         return "" if self.value == self.state.value else self.replace("_", " ")
 
     @property
@@ -109,7 +109,7 @@ _PRECEDENCE: Final = {reason: rank for rank, reason in enumerate(StateReason)}
 
 
 class InboxEntry(NamedTuple):
-    """What the tables say of one event at one consumer. A tuple, since an audit makes millions of them."""
+    """The stored state of one event at one consumer. This is a tuple because an audit creates millions."""
 
     consumer: str
     reason: StateReason
@@ -122,7 +122,7 @@ class InboxEntry(NamedTuple):
 class Delivery(NamedTuple):
     """One record of an event. If it has expired, or was not sent through Kafka, the numbers are negative."""
 
-    inbox_ids: tuple[bytes, ...]  # the ids under which the inbox may know the event
+    inbox_ids: tuple[bytes, ...]  # the ids under which the event may be stored in the inbox
     interest: Interest
     event_type: bytes | None = None
     topic: str = ""  # empty without Kafka
@@ -133,7 +133,7 @@ class Delivery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConsumerProgress:
-    """How far a consumer has come. Read it before the entries, or an event in between would seem missing."""
+    """A consumer's position. Read it before the entries, or a just-handled event would appear missing."""
 
     # From where the group began to its committed offset. A partition is absent if that is not known.
     passed: Mapping[Partition, range] = field(default_factory=dict)
@@ -147,10 +147,10 @@ def decide(
     *,
     id_reused: bool = False,
 ) -> StateReason:
-    """Return why an event is in its state, given its records and its entries. One of them must exist.
+    """Return the reason for an event's state. At least one delivery or entry is required.
 
-    The entries go before the type, because a handler may have been removed since. `id_reused` says that an
-    earlier event had the same id, so that the entries are not those of this event.
+    Entries take precedence over the event's type, because its handler may have been removed since. If
+    `id_reused` is true, the entries belong to an earlier event with the same id, and are ignored.
     """
     if entries and not id_reused:
         reasons = [entry.reason for entry in entries]
@@ -171,7 +171,7 @@ class StoredConsumer:
 def decide_for_unclaimed(
     consumers: Iterable[StoredConsumer], deliveries: Sequence[Delivery], entries: Sequence[InboxEntry]
 ) -> dict[str, StateReason]:
-    """Return an event's reason at each consumer that reads its topic and has no entry for it."""
+    """Return the event's StateReason for each consumer that reads its topic but has not claimed it."""
     claimed_by = {entry.consumer for entry in entries}
     reasons = {}
     for consumer in consumers:
@@ -188,7 +188,7 @@ def decide_for_unclaimed(
 
 
 def most_serious(reasons: Iterable[StateReason]) -> StateReason:
-    """Return the reason that counts for an event that has these reasons at different consumers."""
+    """Return the most serious of an event's reasons at different consumers."""
     return min(reasons, key=lambda reason: (-reason.state.exit_code, _PRECEDENCE[reason]))
 
 
@@ -217,9 +217,10 @@ def _decide_unclaimed(delivery: Delivery, progress: ConsumerProgress, *, id_reus
 
 
 def _decide_expired(delivery: Delivery, progress: ConsumerProgress) -> StateReason:
-    """Judge an event that is neither in the inbox nor on Kafka any more.
+    """Determine the state of an event that is not in the inbox, and whose record has expired in Kafka.
 
-    It may have expired before the group began, and an id that is no UUIDv7 leaves the inbox without a trace.
+    The event is not necessarily missing. Its record may have expired before the group started, or its id may
+    have been pruned, which cannot be detected unless the id is a UUIDv7.
     """
     starts = {passed.start for (topic, _), passed in progress.passed.items() if topic == delivery.topic}
     if starts == {0} and UUID(bytes=delivery.inbox_ids[0]).version == 7:
@@ -229,7 +230,7 @@ def _decide_expired(delivery: Delivery, progress: ConsumerProgress) -> StateReas
 
 @dataclass(slots=True)
 class Account:
-    """The number of events with each reason, and what is needed to name and repair those without effect."""
+    """Event counts by reason, with the details needed to list and repair the events that had no effect."""
 
     counts: Counter[StateReason] = field(default_factory=Counter)
     listed: dict[EventState, list[bytes]] = field(default_factory=dict)  # ids in the outbox
@@ -248,7 +249,7 @@ class Account:
         entries: Sequence[InboxEntry],
         unclaimed: Mapping[str, StateReason],
     ) -> None:
-        """Count an event with the reason that was decided. `unclaimed` is from `decide_for_unclaimed`."""
+        """Count an event under the given reason. `unclaimed` is from `decide_for_unclaimed`."""
         self.counts[reason] += 1
         if entries:
             self.claimed_topics.add(deliveries[0].topic)
@@ -289,7 +290,7 @@ class EntryCount:
 def read_entries(
     conn: psycopg.Connection[Any], table: str, consumers: Sequence[str], ids: Iterable[bytes]
 ) -> dict[bytes, list[InboxEntry]]:
-    """Return the entries of these inbox ids, from one snapshot. Without `consumers`, those of all count."""
+    """Return the entries of these inbox ids, from one snapshot. Empty `consumers` selects all."""
     values = {
         "consumers": list(consumers) or None,
         "ids": PackedIds.of(list(ids)),

@@ -63,7 +63,7 @@ class Forecast(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """The forecast for an event of some type, and the error or the unread topic behind it, if any."""
+    """The predicted outcome for an event type. `reason` is the error or the unread topic, if any."""
 
     forecast: Forecast
     event_type: str
@@ -72,7 +72,7 @@ class Prediction:
 
 @dataclass(slots=True)
 class Rehearsal:
-    """The number of events with each prediction, and the position (topic/partition/offset) of the first."""
+    """Event counts by prediction, and the position (topic/partition/offset) of each first occurrence."""
 
     records: int = 0
     dead_letters: int = 0
@@ -92,9 +92,9 @@ def rehearse(
 ) -> Rehearsal:
     """Predict what `app` would do with its dead letters, and with the `last` records of each of its topics.
 
-    `conn` leads to the inbox; it is None if there is none yet. A record whose event is a dead letter is
-    judged only as that, and one whose event was discarded is skipped. Raises UsageError for an application
-    without handlers of its own, and the errors of `open_topics`.
+    `conn` is a connection to the inbox's database, or None if the inbox does not exist yet. A record that has
+    become a dead letter is checked only as a dead letter. Records of discarded events are skipped. Raises
+    UsageError for an application without user-defined handlers, and the errors of `open_topics`.
 
     If a handled type is not among these records, it is also looked for in the last records of the other
     topics for which `in_pipeline` is true.
@@ -130,7 +130,7 @@ def examine_name(app: Application, conn: psycopg.Connection[Any], reference: str
 
 
 def last_offsets(offsets: Mapping[Partition, range], count: int) -> dict[Partition, range]:
-    """Choose the last `count` offsets of each topic, evenly from the partitions that have enough."""
+    """Choose the last `count` offsets of each topic, spread as evenly as possible over its partitions."""
     chosen = {}
     for _, of_topic in groupby(sorted(offsets), key=lambda partition: partition[0]):
         partitions = sorted(of_topic, key=lambda partition: len(offsets[partition]))
@@ -162,7 +162,7 @@ def _rehearse_records(
 def _search_other_topics(
     receiver: Consumer, last: int, in_pipeline: Callable[[str], bool], rehearsal: Rehearsal
 ) -> None:
-    """Count the events that have a handler, if their type occurs only in topics that are not read."""
+    """Count the events of handled types that occur only in topics which the consumer does not read."""
     subscription = receiver._subscription()
     seen = {prediction.event_type for prediction in rehearsal.counts}
     unseen = {name for name in subscription.types if isinstance(name, bytes) and type_text(name) not in seen}
@@ -201,7 +201,7 @@ def _predict(app: Consumer | DurableInbox, event: Event) -> Prediction:
     route = _handler_route(app._routes, event)
     try:
         if route is None:
-            event._route.function(None, event)  # ours, not a handler: it raises what the policy asks for
+            event._route.function(None, event)  # a built-in route, which raises the policy's error
         else:
             _read_payload(route, event)
     except Skip:
@@ -269,6 +269,6 @@ def _predict_dead_letter(app: Consumer | DurableInbox, event: Event, stored_erro
 
 
 def _reason(error: Exception, event: Event) -> str:
-    """Describe an error without naming its event, so that equal reasons can be counted."""
+    """Describe an error without identifying its event, so that identical errors can be grouped."""
     text = text_of(error) if isinstance(error, Reject | Stopped) else describe(error)
     return excerpt(text.replace(f" of {event!r}", "").replace(repr(event), "the event"), _MAX_TEXT_BYTES)

@@ -32,7 +32,7 @@ def find_positions(
     *,
     from_start: bool,
 ) -> dict[Partition, int]:
-    """Return the offset in each partition from which the former name has not applied all of `events`.
+    """Return the offsets to resume from, so that none of the former name's pending `events` is missed.
 
     With `from_start`, the former name's offsets are not trusted, because it may have skipped such events.
     """
@@ -74,7 +74,8 @@ def find_unread_ids(
 ) -> list[UUID]:
     """Return the ids of the events that the consumer's groups have yet to apply, except `excluded` ones.
 
-    The former name may have applied the same events with another effect, so its ids must not count for them.
+    The former name may have applied the same events with a different handler, so its claims must not make the
+    consumer skip them.
     """
     batches = _read_events(receiver, read_lowest_positions(receiver, own))
     events = (event for batch in batches for event in batch if not _is_one_of(event, excluded))
@@ -82,15 +83,16 @@ def find_unread_ids(
 
 
 def earliest_starts(groups: Sequence[StoredGroup]) -> dict[str, Any]:
-    """Return where the first of some groups began in each topic, in the form of `StoredGroup.starts`."""
+    """Return the groups' earliest start offsets for each topic, in the form of `StoredGroup.starts`."""
     topics = {topic for group in groups for topic in group.starts}
     return {topic: min(group.starts[topic] for group in groups if topic in group.starts) for topic in topics}
 
 
 def read_lowest_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> dict[Partition, int]:
-    """Return where one name would continue, in those of the consumer's topics that the name has read.
+    """Return the offsets at which `groups` would resume, in the consumer's topics that they have read.
 
-    If the name has the consumer's group id, its other groups are earlier ones, and are left out.
+    All groups belong to one name. If one of them has the consumer's group id, the others are obsolete and are
+    ignored.
     """
     current = [group for group in groups if group.group_id == group_of(receiver)]
     positions: dict[Partition, int] = {}
@@ -111,7 +113,7 @@ def read_lowest_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> 
 
 
 def set_offsets(receiver: Consumer, positions: Mapping[Partition, int], own: Sequence[StoredGroup]) -> None:
-    """Let the consumer's group continue at `positions`, or where its `own` groups would if that is lower.
+    """Set the group's offsets to `positions`, or to the offsets of the `own` groups if those are lower.
 
     Raises Refused if the group has members.
     """

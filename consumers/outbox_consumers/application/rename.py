@@ -1,4 +1,4 @@
-"""Give a consumer everything that another name has: its former name, or a consumer that is merged into it.
+"""Rename or merge consumers, by moving the inbox rows and offsets of a former name to a new name.
 
 The inbox's tables change in one transaction, and the consumer's group gets its offsets just before the
 commit. After an interruption, everything therefore still belongs to the former name, and the renaming can be
@@ -68,7 +68,7 @@ class RenamePlan:
     rows: FormerRows
     former_groups: Sequence[StoredGroup]
     replaced_group: StoredGroup | None  # gives its offsets to the application's group, whose id is another
-    doubt: str  # why the names may belong to two different consumers; empty if nothing suggests that
+    doubt: str  # why the names may belong to two different consumers, or empty
     taken_over: Collection[TopicAndType] = ()  # handled by the former name, and now first by the new one
     left_out: Collection[TopicAndType] = ()  # handled by the former name, and not by the new one
     common: Collection[TopicAndType] = ()  # both names have been handling these
@@ -81,9 +81,9 @@ class RenamePlan:
 
 
 def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan:
-    """Plan to give `app` what `former_name` has. Changes nothing; the plan is empty if that was done before.
+    """Plan the rename of `former_name` to `app`. Changes nothing. The plan is empty if it is already done.
 
-    Raises Failed if the inbox does not know `former_name`, Refused if `app` could not run its jobs, and
+    Raises Failed if `former_name` is not in the inbox, Refused if `app` could not run its jobs, and
     InboxUnusable unless the session's role may write the rows of both names.
     """
     groups = read_all_groups(app, conn, former_name)
@@ -123,7 +123,7 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
 
 
 def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
-    """Carry out a plan and commit. It locks only rows of the two names, so other consumers go on.
+    """Carry out a plan and commit. It locks only rows of the two names, so other consumers continue.
 
     Raises Refused, and leaves the inbox as it was, if a process runs under either name.
     """
@@ -170,7 +170,7 @@ def read_all_groups(app: Application, conn: psycopg.Connection[Any], former_name
 
 
 def unknown_name(app: Application, former_name: str, groups: Sequence[StoredGroup]) -> Failed:
-    """Return the error for a former name that the inbox does not know."""
+    """Return the error for a former name that is not in the inbox."""
     others = {group.consumer for group in groups} - {app.name}
     return Failed(
         f"{app.table} has nothing under the name {former_name}",
@@ -247,7 +247,8 @@ def refuse_running(
 ) -> None:
     """Raise Refused if a process runs under either name.
 
-    Both servers are queried: PostgreSQL does not know a process behind a pooler, nor Kafka a worker for jobs.
+    Both servers are queried, because processes behind a pooler are not registered in PostgreSQL, and job
+    workers are not members of a Kafka group.
     """
     statement = sql.of(app.table)["rename_find_running"]
     running = {name for (name,) in cursor_of(conn).execute(statement, name_parameters(app, former_name))}
@@ -269,7 +270,7 @@ def forget_skipped_types(
     groups: Sequence[StoredGroup],
     applied: Collection[TopicAndType],
 ) -> None:
-    """Forget that `groups` have skipped a type, if the other name has applied it from all their topics."""
+    """Clear each unknown type of `groups` that the other name has `applied` from all of their topics."""
     for group in groups:
         types = {kind for _, kind in applied if all((topic, kind) in applied for topic in group.starts)}
         values = {"consumer": group.consumer, "types": [stored_name(kind.encode()) for kind in types]}
@@ -282,7 +283,7 @@ def record_taken_over(
     taken_over: Collection[TopicAndType],
     kept: Collection[TopicAndType] = (),
 ) -> None:
-    """Record that the consumer now handles these events. Neither they nor `kept` ones are split off."""
+    """Record the events that the consumer takes over, and remove them and `kept` from its `split_off`."""
     types = {event_type for _, event_type in taken_over} - {ALL_TYPES}
     awaited = {event_type: {"awaited": True} for event_type in encoded(types)}
     values = {"new": receiver.name, "group": group_of(receiver), "handlers": Jsonb(awaited)}
@@ -318,12 +319,12 @@ def write_split_off(
 
 
 def _has_workers(app: Application, conn: psycopg.Connection[Any]) -> bool:
-    """Return whether the table of workers concerns `app`. The role of a Consumer has no rights on it."""
+    """Return whether `app` uses the table of workers. A Consumer's role has no privileges on that table."""
     return not isinstance(app, Consumer) and not durable.missing(conn, app.table)
 
 
 def _find_replaced_group(receiver: Consumer, readers: Sequence[StoredGroup]) -> StoredGroup | None:
-    """Return the group in which the former name read the consumer's topics, unless the consumer keeps it."""
+    """Return the former name's group for the consumer's topics, or None if the group id stays the same."""
     group_ids = [group.group_id for group in readers]
     if not readers or group_of(receiver) in group_ids:
         return None
@@ -359,7 +360,7 @@ def _is_level(
     former: Sequence[StoredGroup],
     common: Collection[TopicAndType],
 ) -> bool:
-    """Return whether both names have read the topics of these events equally far, and have finished them."""
+    """Return whether both names have the same offsets for the `common` events, and none is unfinished."""
     for name in (receiver.name, former[0].consumer):
         rows = count_rows(receiver, conn, name, select_rows(conn, common, own))
         if rows.dead_letters or rows.parked or rows.jobs:

@@ -1,10 +1,10 @@
-"""Move a consumer group back to a time, and optionally let the inbox forget the events of one type.
+"""Move a consumer group back to a time, and optionally remove one type's event ids from the inbox.
 
-`plan_rewind` reads the records from that time on and looks their ids up in the inbox, which does not know
-the types of its events. `rewind` makes the change. It can be repeated after any interruption.
+`plan_rewind` reads the records from that time on and looks their ids up in the inbox, because the inbox does
+not store event types. `rewind` makes the change. It can be repeated after any interruption.
 
-An event whose key has parked events is parked behind them. So the parked events that are newer than one which
-will be handled are removed, ids included, and come from Kafka again in their proper order.
+A redelivered event would be parked behind any newer parked events with the same key. To preserve the order,
+these newer events and their ids are deleted, and are read from Kafka again too.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _IDS_PER_STATEMENT: Final = 50_000
 
 @dataclass(frozen=True, slots=True)
 class OffsetMove:
-    """Where a group stands in a partition, and where it will. `target` is never beyond `current`."""
+    """A group's current and target offset in a partition. `target` is never beyond `current`."""
 
     topic: str
     partition: int
@@ -51,7 +51,7 @@ class OffsetMove:
 
 @dataclass(frozen=True, slots=True)
 class RewindPlan:
-    """What a rewind does, and what the consumer then does with the events that have a handler."""
+    """The offset changes of a rewind, and their effect on the events that have a handler."""
 
     moment: datetime
     moves: Sequence[OffsetMove]
@@ -60,7 +60,7 @@ class RewindPlan:
     to_forget: Sequence[bytes]  # ids of known events
     waiting: int  # events of the type to forget that stay parked or queued
     to_read_again: Mapping[int, bytes]  # parked events that would overtake older ones: id by position
-    too_old: int  # events of which the inbox cannot tell whether they were applied
+    too_old: int  # events that may have been applied, but whose ids may have expired
     too_old_to_forget: int  # known events that would be stale without their ids
     inbox_since: datetime | None  # set if the inbox has removed the ids of events after `moment`
     lost_since: datetime | None  # set if the consumer has found lost commits, and waits for a rewind
@@ -178,7 +178,7 @@ def _read_loss(consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connect
 def _read_current_offsets(
     consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
 ) -> dict[Partition, int]:
-    """Return where the consumer would go on reading, also if Kafka has forgotten the group's offsets."""
+    """Return where the consumer would resume reading, even if its committed offsets have expired."""
     group = group_of(consumer)
     key = _group_key(consumer, topics)
     recorded = cursor_of(conn).execute(sql.of(consumer.table)["read_group"], key).fetchone()
@@ -232,7 +232,7 @@ def _read_waiting_rows(consumer: Consumer, conn: psycopg.Connection[Any]) -> dic
 
 
 class _EventTally:
-    """Sorts events by what the inbox knows of them. An event with several records counts once."""
+    """Classifies events by their state in the inbox. An event with several records counts once."""
 
     def __init__(
         self,
@@ -292,14 +292,15 @@ class _EventTally:
     def _add_waiting(self, event: Event, *, can_be_read_again: bool) -> None:
         """Keep a parked event or a job from being applied before an older event of its key.
 
-        A job cannot be removed, because a worker may be running it. Waiting for it restores the order only
-        if it is then forgotten too: otherwise it is like any later event that has been applied.
+        A job cannot be removed, because a worker may be running it. Waiting for the job to finish restores
+        the order only if the rewind then forgets its id too. Otherwise the job is treated like any later
+        event that has already been applied.
         """
         row = self._waiting_rows[event._packed_id]
         is_of_type = event.raw_type == self._forgotten_type
         if is_of_type:
             self._waiting_of_type.add(event._packed_id)
-        is_copy = event.position != row.record  # such as a replay makes; it says nothing about the order
+        is_copy = event.position != row.record  # for example from a replay; irrelevant to the order
         if is_copy or queue_of(event) not in self._queues_to_handle:
             return
         if row.parked and can_be_read_again:
@@ -308,9 +309,9 @@ class _EventTally:
             self.overtaking += 1
 
     def _find_forgettable(self, events: Sequence[Event]) -> set[bytes]:
-        """Return the ids of the type to forget, without those of events that were handled before the time.
+        """Return the ids of the type to forget, except for events handled before the rewind's target time.
 
-        A replay or a restarted connector gives such an event a later record.
+        Such an event can have a later record after a replay or a connector restart.
         """
         if self._forgotten_type is None:
             return set()
@@ -322,13 +323,19 @@ class _EventTally:
         return {event._packed_id for event in chosen}.difference(row[0] for row in earlier)
 
     def _may_be_renewed(self, event: Event) -> bool:
-        """Each copy renews the time of an id that is no UUIDv7, so only the event's own time tells."""
+        """Return whether an event with a non-UUIDv7 id occurred before the rewind's target time.
+
+        Duplicates update `received_at` of such an id, so only the event's own time is reliable.
+        """
         if event.id.version == 7 or event.occurred_at is None:
             return False
         return event.occurred_at.timestamp() < self._moment.timestamp()
 
     def _may_have_expired(self, event: Event) -> bool:
-        """An id that is no UUIDv7 expires without a trace, but not within MARGIN and not before older ids."""
+        """Return whether a non-UUIDv7 id may have been removed from the inbox.
+
+        That is possible only if its record is older than MARGIN, and older than all ids that are still stored.
+        """
         _, milliseconds = event.message.timestamp()
         if event.id.version == 7 or milliseconds / 1000 > (self._now - retention.MARGIN).timestamp():
             return False

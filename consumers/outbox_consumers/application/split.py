@@ -1,11 +1,12 @@
-"""Give a consumer some of the events of another one, which keeps its name and its other events.
+"""Move some event types or topics to another consumer. The original consumer keeps the rest.
 
-The inbox does not know the type of an applied event, so the consumer gets a copy of all ids, except those of
-events that it has yet to apply with the handlers that it had before. Dead letters, parked events and jobs
-move to the name that handles them. As in a renaming, the tables change in one transaction, and the group gets
-its offsets just before the commit. An interrupted split can be repeated.
+The inbox does not store the type of an applied event, so the receiving consumer gets a copy of all ids. The
+exception is events that it still has to apply with its existing handlers. Dead letters, parked events and
+jobs move to the name that handles them. As in a renaming, the tables change in one transaction, and the group
+gets its offsets just before the commit. An interrupted split can be repeated.
 
-The two cannot simply share one name, because parked events, jobs and unknown types are stored by name.
+The two consumers cannot simply share one name, because parked events, jobs and unknown types are stored by
+name.
 """
 
 from __future__ import annotations
@@ -46,10 +47,11 @@ class SplitPlan:
 
 
 def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str) -> SplitPlan | None:
-    """Plan to give `app` its part of `former_name`. Changes nothing; returns None if that was done before.
+    """Plan to split `app` off from `former_name`. Changes nothing. Returns None if it is already done.
 
-    Raises UsageError or Failed if `app` can take over nothing, Refused if it has already handled these
-    events, has the group of `former_name` or could not run its jobs, and InboxUnusable as `plan_rename` does.
+    Raises UsageError or Failed if there is nothing for `app` to take over. Raises Refused if `app` has
+    already handled these events, uses the same group as `former_name`, or could not run the jobs. Raises
+    InboxUnusable in the same cases as `plan_rename`.
     """
     receiver = _receiver_to_split(app)
     groups = rename.read_all_groups(app, conn, former_name)
@@ -145,7 +147,7 @@ def _nothing_to_take_over(name: str, former_name: str, has_handled: bool) -> Fai
 
 
 def _may_have_skipped(group: StoredGroup, events: Collection[TopicAndType]) -> bool:
-    """Return whether a group has run without one of these handlers, so that its offsets may be too far."""
+    """Return whether a group has run without one of these handlers, and so may have skipped events."""
     return any(name in group.removed_types or name.encode() in group.unknown_types for _, name in events)
 
 

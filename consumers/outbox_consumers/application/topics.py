@@ -29,7 +29,7 @@ def group_of(consumer: Consumer) -> str:
 
 
 def event_reader(consumer: Consumer, topics: ConsumerTopics) -> EventReader:
-    """Return a reader that gives records the ids and the routes that the running consumer gives them."""
+    """Return a reader that assigns the same ids and routes to records as the running consumer."""
     consumer._id_rules.topic_ids.update(topics.topic_ids)
     return EventReader(consumer._routes, consumer._id_rules, ConsumerCounters(), consumer._layout)
 

@@ -95,7 +95,7 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
     if name:
         exit_codes.append(ExitCode.CRITICAL)
 
-    if caution:  # it changes no exit code, because a second handler on purpose looks the same
+    if caution:  # does not affect the exit code, because the second handler may be intentional
         warnings.append(as_invoked(caution))
 
     document = {
@@ -141,7 +141,7 @@ def _pipeline_topics(app: Application, definition: Definition | None) -> Callabl
 def _examine_name(
     app: Application, conn: Connection, reference: str
 ) -> tuple[dict[str, Any] | None, str | None]:
-    """Return the entry about a consumer that would not start, and the warning of one that would."""
+    """Return a report entry if the consumer could not start, and otherwise any startup warning."""
     try:
         return None, examine_name(app, conn, reference)
     except RenamedConsumer as refusal:
@@ -149,7 +149,7 @@ def _examine_name(
 
 
 def _needed_rewind(app: Application, conn: Connection, reference: str) -> str | None:
-    """Return the reminder of a rewind. It changes no exit code, or CI would hold back the new handler."""
+    """Return a reminder to rewind. It does not affect the exit code, or CI would block the new handler."""
     receiver = receiver_of(app)
     if receiver is None:
         return None

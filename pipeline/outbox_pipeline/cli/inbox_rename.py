@@ -1,4 +1,4 @@
-"""`outboxctl inbox rename`: give a consumer what another name has, or a part of it."""
+"""`outboxctl inbox rename`: rename, merge or split consumers."""
 
 from __future__ import annotations
 
