@@ -11,7 +11,8 @@ that kind, the handler's `on_failure` setting and the number of attempts so far:
 - Stop: the consumer exits, and resumes at this event after a restart.
 
 An event that crashes the whole process raises no error. The module `process_crashes` finds such an event
-after the restart, and makes it a dead letter after three crashes. For a parked event, its row counts them.
+after the restart, and makes it a dead letter after three crashes. The crashes of a parked event are counted
+in its row.
 
 The module `administration` lets an operator list, discard and retry dead letters.
 """

@@ -41,7 +41,7 @@ def find(
 
 
 def cursor_after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
-    """Return the cursor for the entries after one that was listed with the cursor `before`."""
+    """Return the pagination cursor that follows `entry`. `before` is the cursor that preceded it."""
     if entry["kind"] == EVENT:
         return replace(before, letter=entry["position"])
     if entry["kind"] == PARKED:
@@ -64,7 +64,7 @@ def read_whole(
 def retry(
     conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str, rate: float = 0
 ) -> None:
-    """Retry the dead letters and dead jobs in `entries`, so that they are tried again.
+    """Queue the dead letters and dead jobs in `entries` for another attempt.
 
     Does not commit. Consumers pick up the entries about a second after the caller commits. Entries
     with the same key keep their order.

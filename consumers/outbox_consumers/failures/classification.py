@@ -35,9 +35,9 @@ class Failure:
 
 
 def classify_or_raise(error: Exception, *, connected: bool) -> Failure:
-    """Classify an error that the consumer can survive, and raise InboxUnusable and Stopped again.
+    """Classify an error. InboxUnusable and Stopped are fatal, and are re-raised.
 
-    `connected` says whether the connection from which the error may come is still usable.
+    `connected` is true if the database connection that was in use is still usable.
     """
     if isinstance(error, InboxUnusable | Stopped):
         raise error
@@ -51,8 +51,8 @@ def classify_or_raise(error: Exception, *, connected: bool) -> Failure:
 def classify_attempt_or_raise(error: Exception) -> Failure:
     """Classify the error of an attempt, which reports a lost connection as NoConnection.
 
-    If the server ended the transaction for being idle, the handler was too slow. That must not pass for an
-    outage, which would be retried forever.
+    If the server ended the transaction for being idle, the handler was too slow. That must not be classified
+    as an outage, which would be retried forever.
     """
     if isinstance(error, IdleInTransactionSessionTimeout):
         return Failure(FailureKind.EVENT, error)
@@ -70,7 +70,7 @@ class Disposition(Enum):
 
 @dataclass(frozen=True, slots=True)
 class FailurePolicy:
-    """What to do with an event that fails. `max_attempts` is None if it is never given up."""
+    """What to do with an event that fails. If `max_attempts` is None, it is retried forever."""
 
     on_failure: OnFailure
     max_attempts: int | None
@@ -87,7 +87,8 @@ class FailurePolicy:
     def of_parked_event(cls, on_failure: OnFailure, retry: RetryStrategy) -> FailurePolicy:
         """Return the policy for a parked event, which either waits in its queue or becomes a dead letter.
 
-        Giving up lets later events of its key proceed, which "stop" allows only if the strategy sets a limit.
+        A dead letter lets later events with its key proceed. With "stop", that is allowed only if the retry
+        strategy sets `max_attempts`.
         """
         limit = retry.max_attempts if on_failure == "stop" else cls.of_event(on_failure, retry).max_attempts
         return cls("dead_letter", limit, retry)
@@ -95,7 +96,7 @@ class FailurePolicy:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Where a failed event goes, its failures including this one, and the seconds until its next attempt."""
+    """The outcome of a failure: the disposition, the updated history, and the retry delay in seconds."""
 
     disposition: Disposition
     history: FailureHistory

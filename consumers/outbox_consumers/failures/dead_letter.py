@@ -147,7 +147,7 @@ class DeadLetters:
 
         The brokers have acknowledged the copy when this returns. The caller must call `note_added` after its
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
-        accept the copy. `position` is the one that a retried event had as a dead letter before.
+        accept the copy. For a retried dead letter, `position` is its previous position.
 
         The event is not claimed here. If it is a dead letter already, that row stays, but the copy is sent.
         """
@@ -184,8 +184,8 @@ def row(
     `event_of` can rebuild the original Kafka record from these values, except for its timestamp.
 
     With a custom RecordLayout, the event's key can differ from the Kafka record's key. The record's key is
-    then saved as an extra header, so that it is not lost. So is a type that the database of `conn` cannot
-    store as it is.
+    then saved as an extra header, so that it is not lost. The event type is saved in the same way if the
+    database of `conn` cannot store it unchanged.
     """
     topic, partition, offset = event.position
     key = event.raw_key
@@ -218,9 +218,10 @@ def row(
 
 
 def storable(text: str, conn: psycopg.Connection[Any] | Statements | None = None) -> str:
-    """Shorten and escape foreign text so that the database of `conn` accepts it, or any database.
+    """Shorten and escape untrusted text for the database of `conn`, or for any database if it is None.
 
-    NUL and lone surrogates are always escaped, and all that is not ASCII unless the database is in UTF8.
+    NUL and lone surrogates are always escaped. Non-ASCII characters are escaped unless the database encoding
+    is UTF8.
     """
     return _escaped(_shortened(text), _stores_unicode(conn))
 
@@ -238,7 +239,7 @@ def _stores_unicode(conn: psycopg.Connection[Any] | Joined | Statements | None) 
 
 
 def _escaped(text: str, unicode: bool) -> str:
-    """Escape NUL and lone surrogates, and also all that is not ASCII unless `unicode` is true."""
+    """Escape NUL and lone surrogates, and also non-ASCII characters unless `unicode` is true."""
     return text.replace("\0", "\\x00").encode("utf-8" if unicode else "ascii", "backslashreplace").decode()
 
 
@@ -280,7 +281,7 @@ def text_of(error: BaseException) -> str:
 def _json(value: str | bytes | None, unicode: bool) -> object:
     """Return a header's name or value for jsonb: as text if it can be stored so, else as {"base64": ...}.
 
-    `unicode` says that the database is in UTF8. Otherwise only ASCII is stored as text.
+    `unicode` is true if the database encoding is UTF8. Otherwise only ASCII is stored as text.
     """
     if value is None:
         return None

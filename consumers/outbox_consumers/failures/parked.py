@@ -118,8 +118,8 @@ class Parked:
         """Return the oldest event that is due and first in its queue, or None if there is none.
 
         The attempt is counted in the table. Commit before making it, so that the count survives a crash.
-        End it with `remove_steps`, `postpone` or `give_back`. Until then nobody else takes it, unless the
-        session of `conn` ends, or the handler's time limit passes without a call of `renew`.
+        End it with `remove_steps`, `postpone` or `give_back`. Until then no other process takes the event,
+        unless the session of `conn` ends, or the handler's time limit passes without a call of `renew`.
 
         First, events whose lease has ended are made ready again, and newly parked ones are sorted into their
         queues. The locks for that are held until the caller commits, even if None is returned.
@@ -139,13 +139,13 @@ class Parked:
         return ParkedEvent(row["position"], row["taken"] - 1, event, history)
 
     def renew(self, statements: Statements, taken: Sequence[ParkedEvent]) -> None:
-        """Begin the leases of taken events anew, and bind them to this session."""
+        """Renew the leases of taken events, and bind them to this session."""
         positions = [parked.position for parked in taken]
         tokens = [_fence(parked)["token"] for parked in taken]
         self._run(statements, "parked_renew", positions=positions, tokens=tokens, lease=self._lease_seconds)
 
     def excuse(self, statements: Statements, parked: ParkedEvent) -> None:
-        """Keep the running attempt of a taken event from counting as a crash if it never ends."""
+        """Prevent the event's running attempt from being counted as a crash if it never finishes."""
         self._run(statements, "parked_excuse", **_fence(parked))
 
     def count(self, statements: Statements) -> ParkedCount:
@@ -216,9 +216,9 @@ def _fence(parked: ParkedEvent) -> dict[str, int]:
 
 
 def retry(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> None:
-    """End the delay of the parked events in `entries`. They keep their order per key. Does not commit.
+    """Make the parked events in `entries` due now. They keep their order per key. Does not commit.
 
-    Events that are being handled or are locked are passed over.
+    Events that are being handled or are locked are skipped.
     """
     values = {"positions": [entry["position"] for entry in entries]}
     cursor_of(conn).execute(sql.of(table)["parked_retry"], values)
@@ -229,7 +229,7 @@ def discard(
 ) -> list[dict[str, Any]]:
     """Delete these parked events, and return those that were still parked. Does not commit.
 
-    Later events of their keys follow. Their ids stay in the inbox, marked as discarded.
+    Their ids stay in the inbox, marked as discarded. Later events with the same keys can then proceed.
     This waits for locks on their rows. An attempt that is running for a deleted event will be rolled back.
     """
     cursor = cursor_of(conn)

@@ -9,9 +9,9 @@
 Attempts are counted in the database only after a crash, because this costs a commit per event. Those of
 parked events are always counted, in their own rows (see `parked`).
 
-A process whose handler hangs is killed on the word of our own liveness probe. That looks like a crash
-afterwards, so the count of a stalled attempt is deleted beforehand (see `Dispatcher.excuse_stalled`), unless
-the event's policy ends in a dead letter.
+If a handler hangs, the liveness probe fails and the process is killed. Afterwards that looks like a crash, so
+the count of a stalled attempt is deleted in advance (see `Dispatcher.excuse_stalled`), unless the event's
+policy ends in a dead letter.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class CrashedTooOften(Exception):
 
 
 def crashed_too_often(crashes: int) -> CrashedTooOften | None:
-    """Return the error with which an event is given up after so many crashes; None if it is tried again."""
+    """Return the dead letter's error if an event has caused too many crashes, and otherwise None."""
     if crashes < MAX_CRASHES:
         return None
     return CrashedTooOften(f"the process crashed {crashes} times while it handled this event")
@@ -100,7 +100,7 @@ class ProcessCrashes:
             self._run(conn, "leave_members", member=self._member)
 
     def was_counted(self, conn: psycopg.Connection[Any], event: Event) -> bool:
-        """Return whether the database counts an attempt of the event that has never been cleared."""
+        """Return whether the database has a recorded attempt of the event that was never cleared."""
         return self._run(conn, "find_attempt", event_id=event.id).fetchone() is not None
 
     def count_attempt(self, conn: psycopg.Connection[Any], event: Event) -> int:

@@ -19,7 +19,7 @@ ExcInfo: TypeAlias = tuple[type[BaseException], BaseException, TracebackType | N
 
 
 def exc_info(error: BaseException) -> ExcInfo | None:
-    """Return what a log line about a failure passes as `exc_info`: the traceback from the handler on.
+    """Return the `exc_info` for logging a failure, with a traceback that starts at the handler.
 
     Returns None for an error that the consumer raised on purpose, such as the rejection of a stale event.
     """
@@ -35,7 +35,7 @@ def exc_info(error: BaseException) -> ExcInfo | None:
 
 
 def stored_traceback(error: BaseException) -> str | None:
-    """Return the same traceback as text. A long one loses its beginning."""
+    """Return the traceback from `exc_info` as text. If it is too long, only its end is kept."""
     shown = exc_info(error)
     if shown is None:
         return None
