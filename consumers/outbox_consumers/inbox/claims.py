@@ -196,7 +196,7 @@ def inbox_missing(table: str, where: str = "") -> InboxUnusable:
 
 
 def inbox_incomplete(table: str, error: psycopg.Error, where: str = "") -> InboxUnusable:
-    """Return the error for a statement that has not found a column or a further table of an inbox."""
+    """Return the error for an inbox that lacks a column or one of its auxiliary tables."""
     return InboxUnusable(
         f"the tables of {table} are incomplete: {error.diag.message_primary}",
         where=where,
@@ -205,7 +205,7 @@ def inbox_incomplete(table: str, error: psycopg.Error, where: str = "") -> Inbox
 
 
 def stale_event(what: str) -> Stopped:
-    """Return the error for a stale event where no dead letter can be made."""
+    """Return the error for a stale event that cannot be stored as a dead letter."""
     return Stopped(
         f"{what} is older than the inbox's retention window: it may have been handled before",
         remedy='set the policy stale="process" to handle such events, or stale="skip" to drop them',
@@ -310,8 +310,8 @@ def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tu
 def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
     """Return the ids that are old enough to be stale. Ids are kept for MARGIN at least.
 
-    The window is read only for these, and after their claim: maintenance that has deleted one of them has
-    committed the new window by then.
+    The retention window is read only for these ids, and only after they are claimed. If maintenance has
+    deleted one of them, it has committed the new window by then.
     """
     limit = first_id(datetime.now(UTC) - MARGIN / 2).bytes
     return [packed_id for packed_id in ids if packed_id < limit and is_stale(packed_id, limit)]
@@ -326,7 +326,7 @@ def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
     """
     if not is_stale(packed_id, window):
         return False
-    with suppress(Exception):  # an unreadable record, or a decoder's error, is the handler's to meet
+    with suppress(Exception):  # decoding errors are raised later, in the handler
         if isinstance(event, Event) and (at := event.occurred_at):
             return first_id(at - MARGIN).bytes < window
     return True
@@ -340,7 +340,7 @@ def _pack_id(value: object, scope: str) -> bytes:
         raise TypeError(f"claim() takes ids as UUID, str or bytes, not {type(value).__name__}")
 
     text = value if isinstance(value, bytes) else str(value).encode("utf-8", "backslashreplace")
-    # Taken for text, the 16 bytes of a UUID would get another id than the UUID itself.
+    # If the 16 bytes of a UUID were treated as text, they would map to a different id than the UUID.
     if (
         isinstance(value, bytes)
         and len(text) == 16
@@ -366,13 +366,14 @@ class Statements(Protocol):
         """The database's encoding, such as "UTF8"."""
 
     def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
-        """Execute a statement and return its rows. `prepare` says that its plan may be kept."""
+        """Execute a statement and return its rows. If `prepare` is true, its plan may be cached."""
 
 
 class OwnStatements:
     """The `Statements` of a psycopg connection.
 
-    It begins no transaction. On a connection in autocommit mode that is in none, each statement commits.
+    It does not start a transaction. In autocommit mode, each statement outside a transaction commits
+    immediately.
     """
 
     def __init__(self, conn: psycopg.Connection[Any]) -> None:
@@ -415,7 +416,7 @@ class Inbox:
         return self.find_known(statements, [event._packed_id for event in events])
 
     def find_known(self, statements: Statements, ids: Sequence[bytes]) -> set[bytes]:
-        """Return those of some packed ids that are in the inbox. Takes no lock."""
+        """Return the packed ids that are in the inbox. Takes no lock."""
         return {row[0] for row in statements.execute(self._sql["seen_events"], self._search_values(ids))}
 
     def look_up(self, statements: OwnStatements, events: Sequence[Event]) -> tuple[set[bytes], bool]:
@@ -430,17 +431,17 @@ class Inbox:
         return {"consumer": self._consumer, "ids": PackedIds.of(ids), **bounds}
 
     def renew(self, statements: Statements, duplicates: Iterable[bytes]) -> None:
-        """Count ids as received now, because Kafka may hold a newer copy of their events.
+        """Set `received_at` of these ids to now, because Kafka may hold a newer copy of their events.
 
-        A UUIDv7 is left alone: once it is forgotten, its event is recognised as stale. The statement also
-        passes over rows that are locked or less than 12 hours old.
+        UUIDv7 ids are not renewed, because their events are recognised as stale after the ids expire. Rows
+        that are locked or less than 12 hours old are skipped too.
         """
         now = first_id(datetime.now(UTC)).bytes
         if ids := [packed for packed in duplicates if not is_stale(packed, now)]:
             statements.execute(self._sql["renew_ids"], {"consumer": self._consumer, "ids": PackedIds.of(ids)})
 
     def find_stale(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
-        """Return those of some new events that the inbox may have forgotten."""
+        """Return the events that are so old that their ids may have been removed from the inbox."""
         if not _possibly_stale([event._packed_id for event in events]):
             return []
 

@@ -1,6 +1,7 @@
-"""The partial index of discarded ids, through which `inbox status` counts them without reading the inbox.
+"""The partial index of discarded ids, which lets `inbox status` count them without a full scan.
 
-It is recognized by its condition, and PostgreSQL chooses its name: a renamed inbox keeps its indexes' names.
+The index is identified by its predicate, not by its name, because renaming an inbox does not rename its
+indexes. PostgreSQL chooses the name.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from outbox_consumers.inbox.retention import read_partitions
 
 
 def statement_for_small_inbox(table: str) -> str:
-    """Return a statement that creates the index if it is missing, unless claims would wait long for that."""
+    """Return a statement that creates the missing index, unless that would block claims for long."""
     inbox = sql.table(table)
     parts = {"find": _find(inbox), "create": _create(inbox, concurrently=False)}
     return sql.compose("create_discard_index_if_small", table, **parts).decode()
@@ -32,7 +33,7 @@ def exists(conn: psycopg.Connection[Any], table: str) -> bool:
 
 
 def build(conn: psycopg.Connection[Any], table: str, on_progress: Callable[[str], None]) -> None:
-    """Build the index if it is missing, while claims go on. `conn` must be in autocommit mode.
+    """Build the index if it is missing, without blocking claims. `conn` must be in autocommit mode.
 
     Waits for older transactions without a limit, and replaces an index that an interruption has left invalid.
     """

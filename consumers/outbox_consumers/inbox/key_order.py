@@ -142,7 +142,7 @@ class KeyQueues:
     def _lock_and_plan(self, conn: psycopg.Connection[Any], new: Sequence[tuple[int, bytes]]) -> list[str]:
         """Lock the heads of the new jobs' queues, and return the statements that place the jobs.
 
-        A head that another transaction has locked is not waited for, and the jobs of its queue stay `new`.
+        This skips a head that another transaction has locked, and the jobs of its queue stay `new`.
         """
         if not new:
             return []

@@ -12,7 +12,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def refuses_truth_test(function: F) -> F:
-    """Let the coroutines of a function raise UsageError if they are used as a condition."""
+    """Decorate an async function so that using its coroutine as a condition raises UsageError."""
 
     @wraps(function)
     def call(*arguments: Any, **options: Any) -> Any:

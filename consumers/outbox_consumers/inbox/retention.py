@@ -1,7 +1,7 @@
 """Inbox retention: remove the ids that have expired.
 
-A row expires by the time at which it was received, and only through the maintenance of its own consumer. From
-a plain inbox, expired rows are deleted in batches.
+Rows expire based on the time at which they were received. Each consumer's maintenance removes only that
+consumer's rows. From a plain inbox, expired rows are deleted in batches.
 
 An inbox with daily partitions is partitioned by ranges of the event id. A UUIDv7 starts with a timestamp, so
 each day is one range, and an expired day can be removed with DROP instead of DELETE. Other ids, such as
@@ -74,7 +74,7 @@ def day_of(identifier: UUID) -> date:
 
 
 def is_stale(packed_id: bytes, window: bytes) -> bool:
-    """Return whether an id is a UUIDv7 from before `window`, the oldest one that the inbox surely keeps.
+    """Return whether an id is a UUIDv7 older than `window`, the oldest id that is certain to be kept.
 
     Other ids contain no time. A hash may have the version bits of a UUIDv7 by chance, so its variant bits
     (RFC 9562) and its time must be possible too.
@@ -130,7 +130,7 @@ def plan(
 
 
 def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
-    """Change a plan to prune, instead of drop, the days with more than MOST_MOVED rows that must stay."""
+    """Change a plan so that a partition with over MOST_MOVED unexpired rows is pruned, not dropped."""
     drop = []
     for partition in todo.drop:
         kept = _read_kept(conn, table, partition, todo, MOST_MOVED + 1)
@@ -240,11 +240,12 @@ def _read_kept(
 
 
 def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan) -> None:
-    """Drop a day, and move its rows that have not expired to the default partition.
+    """Drop a daily partition, and move its rows that have not expired to the default partition.
 
-    Runs in the caller's transaction. Only claims of that day wait while it is read. From then until the
-    transaction ends, the whole inbox is locked in ACCESS EXCLUSIVE mode. The journal records that ids up to
-    that day are stale for the plan's consumers. Does nothing if another session has dropped the day.
+    Runs in the caller's transaction. While the partition is read, only claims of that day's ids wait. From
+    then until the transaction ends, the whole inbox is locked in ACCESS EXCLUSIVE mode. The journal records
+    that ids up to that day are stale for the plan's consumers. Does nothing if another session has dropped
+    the day.
     """
     assert partition.day is not None
     name = _identifier(table, partition)
@@ -284,12 +285,14 @@ def prune(
 ) -> int:
     """Delete a consumer's ids that were received earlier than `before`, and return their number.
 
-    Ids that were received together lie together, also in reused space. So this looks for expired ids in the
-    sample, and deletes all that share a range of RANGE_BLOCKS blocks with one of them. The more blocks of a
-    range have expired ids, the likelier it is found. What one sample misses is left for a later one.
+    Ids that were received together are stored close together, even in reused space. This function therefore
+    finds expired ids in the sample, and deletes all expired ids in the same ranges of RANGE_BLOCKS blocks.
+    The more blocks of a range contain expired ids, the more likely the range is to be found. Ranges that the
+    sample misses are left for a later run.
 
-    `run_step` must call its argument in a transaction of its own. This needs no more rights than a consumer
-    has. UUIDv7 ids from the day of `before` on stay, so that a daily partition can be dropped instead.
+    `run_step` must call its argument in a separate transaction. A consumer's privileges are sufficient.
+    UUIDv7 ids from the day of `before` or later are kept, so that their daily partition can be dropped
+    instead.
 
     The journal records the newest expired UUIDv7, so that it and all older ones count as stale.
     """

@@ -41,8 +41,8 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
     earlier. If `jobs` is true, the table of workers is restricted too. Returns no steps if
     `consumers` is empty.
 
-    The journal has another rule: a role sees the entries of its own user, and all those about expired ids.
-    It may also read the groups of all consumers, or a renamed consumer could not find its former name.
+    Two tables have different rules. In the journal, a role sees its own entries and all entries about expired
+    ids. In the table of groups, it can read all rows, so that a renamed consumer can find its former name.
     """
     if not consumers:
         return ()

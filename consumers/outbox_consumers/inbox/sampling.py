@@ -1,4 +1,4 @@
-"""Read a random part of a large table, for work that must not grow with everything that the table keeps.
+"""Sample a large table, so that routine queries do not have to read all of it.
 
 The inbox has no index on `received_at`. A B-tree adds about half to the cost of a batch of claims. BRIN adds
 about a fifth once space is reused, and by then every range of blocks matches an old time.

@@ -1,4 +1,4 @@
-"""Warn if `claim` skips an id under the name of a `Consumer`.
+"""Warn if `claim` is called with the name of a `Consumer`, and skips an id as a duplicate.
 
 A task that gets its events from a handler would skip all of them under that name. This is not an error,
 because the name is also shared while an application moves from its own loop to `Consumer`.
