@@ -32,7 +32,7 @@ Address: TypeAlias = tuple[str, int]  # where health and metrics are served: hos
 
 STOP_CHECK_SECONDS: Final = 0.2
 EXIT_OVERDUE: Final = 70
-EXIT_SECONDS: Final = 15.0  # after the grace, to leave the group and close the connections
+EXIT_SECONDS: Final = 15.0  # after the grace period, to leave the group and close the connections
 MIN_RESTART_PAUSE: Final = 0.2
 MAX_RESTART_PAUSE: Final = 30.0
 
@@ -117,7 +117,7 @@ class Fleet:
         self._places[place].reason, self._places[place].temporary = str(reason), bool(temporary)
 
     def handle_exit(self, ended: ProcessExit) -> bool:
-        """Return whether to restart a child that has exited. Raises as `run` for a fatal error."""
+        """Return whether to restart a child that has exited. Raises fatal errors, as `run` describes."""
         member = self._places[ended.place]
         if ended.stopping:
             if ended.code != 0:
@@ -157,7 +157,7 @@ def can_fork() -> bool:
 
 
 def warn_of_single_worker(requested: int) -> None:
-    """Log that one worker runs where more were requested, because `can_fork` is false."""
+    """Warn that only one worker runs although more were requested, because `can_fork` is false."""
     if requested > 1:
         log.warning(
             "running one worker instead of %d, because forking is not safe on macOS; "
@@ -169,7 +169,8 @@ def warn_of_single_worker(requested: int) -> None:
 def require_supported_process() -> None:
     """Raise UsageError on Windows, or if threads are greenlets, as after gevent's `monkey.patch_all()`.
 
-    Kafka's client would block all greenlets, and a busy handler the renewal of a worker's lease.
+    The Kafka client would block all greenlets, and a busy handler would keep a worker from renewing its
+    lease.
     """
     require_posix("consumers and workers")
 
@@ -192,9 +193,9 @@ def run_role(role: Role, name: str, listen: Address | None) -> None:
 
 @contextmanager
 def stopping_within(grace: float, stop: Callable[[], None]) -> Iterator[None]:
-    """Let a signal call `stop`, and end the process if the block then outlasts `grace` and EXIT_SECONDS.
+    """Call `stop` on a signal, and exit if the block does not end within `grace` plus EXIT_SECONDS.
 
-    Nothing else can end a thread that hangs. PostgreSQL rolls back what is not committed.
+    Exiting is the only way to stop a hung thread. PostgreSQL rolls back any uncommitted transaction.
     """
     ended = threading.Event()
 
@@ -253,7 +254,7 @@ def rare_collections(objects: int) -> Iterator[None]:
     about ten small objects per event, so the default would scan them several times per batch without freeing
     anything. In a measurement, that slowed reading a record's headers from 0.9 to 2.1 microseconds.
 
-    Outside the main thread nothing is changed: the process is then somebody else's.
+    This does nothing outside the main thread, because the consumer is then embedded in another program.
     """
     if threading.current_thread() is not threading.main_thread():
         yield

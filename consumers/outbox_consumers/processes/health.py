@@ -42,7 +42,7 @@ _HELP = {
 
 @dataclass(frozen=True, slots=True)
 class Stall:
-    """For how many seconds the oldest unfinished event has not moved, and why, if that is too long."""
+    """How long the oldest unfinished event has made no progress, and the cause if that is too long."""
 
     seconds: float = 0.0
     problem: str | None = None
@@ -51,7 +51,7 @@ class Stall:
 
 @dataclass(frozen=True, slots=True)
 class ParkedCount:
-    """How many events a consumer has parked, and since when the oldest waits, on the monotonic clock."""
+    """The number of parked events, and the monotonic time since which the oldest has been waiting."""
 
     events: int = 0
     since: float = 0.0
@@ -62,7 +62,7 @@ class ParkedCount:
 
 
 class StallSource(Protocol):
-    """Whatever keeps the current `stall` of a process, which is its watchdog."""
+    """Provides the current `stall` of a process. The watchdog implements this protocol."""
 
     stall: Stall
 
@@ -77,10 +77,10 @@ class ProcessState:
     unknown_types: int | None = None  # None until they have been read
     database: bool = True
     lag: dict[tuple[str, int], int] = field(default_factory=dict)
-    kafka: bool = False  # whether it answers
+    kafka: bool = False  # whether Kafka responds
     running: bool = False  # also while the start is delayed
     watchdog: StallSource | None = None
-    problem: str | None = None  # that delays the start
+    problem: str | None = None  # why the start is delayed
 
     @property
     def stall(self) -> Stall:
@@ -124,7 +124,7 @@ class Health:
 def stored_count(name: str, text: str, consumer: str, count: int | None) -> Metric:
     """Return a gauge of something that is counted in the database.
 
-    It has no sample before the first count, because a 0 would end its alert at every restart.
+    It has no sample before the first count, because a 0 would clear its alert at every restart.
     """
     gauge = GaugeMetricFamily(name, text, labels=["consumer"])
     if count is not None:
@@ -142,7 +142,7 @@ class MonitoredConsumer:
         self._limit = limit
 
     def health(self) -> Health:
-        """Report the consumer as healthy if it polls, is not stalled, and Kafka and the database answer.
+        """Report the consumer as healthy if it polls, is not stalled, and Kafka and the database respond.
 
         It must have polled within max.poll.interval.ms. After that time, Kafka reassigns the consumer's
         partitions.

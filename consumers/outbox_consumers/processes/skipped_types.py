@@ -1,4 +1,4 @@
-"""Count the events without a handler by type, and warn of each type that nobody declared as ignored."""
+"""Count the events without a handler by type, and warn about types that are not declared as ignored."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from outbox_connectors.shared.text.escaping import excerpt
 
 log = logging.getLogger("outbox_consumers")
 
-# Whoever writes to a topic chooses its types, so their number and length are limited.
+# Producers can send arbitrary types, so their number and length are limited.
 MAX_TYPES: Final = 100
 MAX_NAME_BYTES: Final = 200
 OTHER_TYPES: Final = "(other types)"
@@ -30,7 +30,7 @@ class SkippedTypes:
         return dict(self._counts)
 
     def note(self, record: Message, event_type: bytes, ignored: Collection[bytes]) -> None:
-        """Count a record that is skipped for good."""
+        """Count a skipped record, and warn on the first record of a type that is not ignored."""
         name = excerpt(event_type.decode("utf-8", "backslashreplace"), MAX_NAME_BYTES)
         declared = event_type in ignored
         if not declared and (name, False) not in self._counts:
