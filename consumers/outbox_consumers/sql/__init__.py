@@ -1,4 +1,4 @@
-"""All SQL statements of the consumers, in one file for each topic."""
+"""All SQL statements of the consumers, in one file per subject."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _statements_on(inbox: str) -> _Composed:
 def of(inbox: str) -> Mapping[str, bytes]:
     """Return the statements on the tables of an inbox, by name. Each is composed when it is first used.
 
-    In a handler they name the inbox's schema, so do not keep the result for a handler to use later.
+    Inside a handler, the table names are schema-qualified. Do not save the result for later use in a handler.
     Never pass bytes to `conn.execute`: OpenTelemetry's SQL commenter corrupts them. Decode them, or use a
     plain `psycopg.Cursor`.
     """

@@ -1,4 +1,4 @@
--- What became of a consumer's events, and the types that it has skipped without declaring them as ignored.
+-- The states of a consumer's events, and the types that it has skipped without declaring them as ignored.
 
 -- name: account_count
 -- Count the entries of account_read by consumer and state. They come from counted_claims, so the applied ones are those of a sample.
@@ -33,7 +33,7 @@ WHERE polrelid = to_regclass(%(table)s)::oid AND NOT polpermissive AND row_secur
 LIMIT 1
 
 -- name: account_read
--- Read the state of each event that the tables know. A filter that is NULL matches all.
+-- Read the state of each event in the inbox's tables. A filter that is NULL matches all.
 -- A dead letter, a parked event and a job have a claim too, so only a claim without any of them is applied.
 -- Events move between these tables, which must therefore be read in one statement.
 -- The subqueries hide the ids from the planner, as in seen_events. Each condition on a job's state matches an index.
@@ -72,7 +72,7 @@ FULL JOIN unfinished USING (consumer, event_id)
 UPDATE {group} SET ignored_types = %(types)s::text[] WHERE consumer = %(consumer)s AND ignored_types <> %(types)s::text[]
 
 -- name: unknown_types_add
--- Remember that a group has skipped an event of an unknown type. The earliest time of each type stays.
+-- Record that a group has skipped an event of an unknown type. The earliest time is kept for each type.
 UPDATE {group}
 SET unknown_types = unknown_types || jsonb_build_object(
     %(type)s::text, LEAST((unknown_types ->> %(type)s::text)::bigint, %(milliseconds)s::bigint)

@@ -55,7 +55,7 @@ GROUP BY consumer
 ORDER BY consumer
 
 -- name: renew_ids
--- Count these claims as received now, unless they are recent. Waits for no other session that does the same.
+-- Set received_at of these claims to now, unless it is recent. Locked rows are skipped.
 UPDATE {inbox} SET received_at = now()
 WHERE consumer = %(consumer)s AND event_id = ANY(ARRAY(
     SELECT event_id FROM {inbox}
@@ -71,8 +71,8 @@ WHERE consumer = %(consumer)s AND event_id = ANY(%(ids)s::uuid[]) AND received_a
 
 -- name: seen_events
 -- Return those of these events that this consumer has handled.
--- The subquery hides the ids from the planner, which takes five times as long over a thousand as the search does.
--- It prunes partitions by the lowest and the highest instead.
+-- The subquery hides the ids from the planner, because planning for a thousand ids takes five times as long as the search.
+-- Partitions are pruned by the lowest and the highest id instead.
 SELECT uuid_send(event_id)
 FROM {inbox}
 WHERE consumer = %(consumer)s AND event_id BETWEEN %(lowest)s::uuid AND %(highest)s::uuid

@@ -1,4 +1,4 @@
--- Dead letters, and the count of attempts that ended a process.
+-- Dead letters, and the counts of attempts that crashed a process.
 
 -- name: add_dead_letter
 -- Add a dead letter, unless the event already is one.
@@ -94,7 +94,7 @@ WITH joined AS (
 SELECT pg_try_advisory_lock(hashtextextended(%(member)s::text, 0))
 
 -- name: leave_members
--- Delete this process's row: it ends without a crash.
+-- Delete this process's row on a clean shutdown.
 DELETE FROM {member} WHERE member = %(member)s
 
 -- name: list_failed
@@ -134,7 +134,7 @@ ORDER BY CASE WHEN %(kind)s = 'job' THEN last_failed_at END, position
 LIMIT %(limit)s
 
 -- name: retry_dead_letters
--- Park dead letters again. Their positions are below those of all other parked events, and in the order of the letters.
+-- Park dead letters again. Their positions are below those of all other parked events, and keep the order of the dead letters.
 WITH taken AS (
     DELETE FROM {dead_letter} WHERE position = ANY(%(positions)s) RETURNING *
 )

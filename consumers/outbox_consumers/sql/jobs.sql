@@ -3,7 +3,7 @@
 -- name: durable_advance
 -- Make the first waiting job the head of each of these queues.
 -- Run this after the statement that ended the previous head, so that it sees jobs added in the meantime.
--- With = for BETWEEN, the planner may walk the primary key through the whole table when one queue is very long.
+-- With = instead of BETWEEN, the planner may scan the whole table by primary key when one queue is very long.
 UPDATE {job}
 SET state = CASE WHEN due_at > now() THEN 'later' ELSE 'ready' END
 WHERE position = ANY(ARRAY(
@@ -253,7 +253,7 @@ WHERE position = ANY(ARRAY(
 
 -- name: durable_take_back
 -- Make the leased jobs of removed workers ready again.
--- A job may be what kills its workers, so from the second death in a row, each one counts as an attempt.
+-- The job itself may crash its workers, so each consecutive crash after the first counts as an attempt.
 UPDATE {job} AS job
 SET state = 'ready', worker = NULL, attempts = attempts + suspect::integer, suspect = true,
     error = 'its worker died'

@@ -91,7 +91,7 @@ DELETE FROM {inbox} AS later USING {inbox} AS former
 WHERE later.consumer = %(new)s AND former.consumer = %(old)s AND former.event_id = later.event_id
 
 -- name: rename_drop_groups
--- Delete the new name's rows of the groups for which it takes over a row of the old name, and add their contents to that row.
+-- If both names have a row for what will be the same group, merge the new name's row into the old name's row.
 WITH dropped AS (
     DELETE FROM {group} AS later USING {group} AS former
     WHERE later.consumer = %(new)s AND former.consumer = %(old)s AND former.cluster_id = later.cluster_id
@@ -112,7 +112,7 @@ FROM dropped
 WHERE kept.consumer = %(old)s AND kept.cluster_id = dropped.cluster_id AND kept.group_id = dropped.former_group
 
 -- name: rename_drop_others
--- Delete whatever the old name has of events that the new name has yet to apply with handlers that only it has.
+-- Delete the old name's rows for events that the new name still has to apply with handlers that the old name lacks.
 -- The topics and types are those that the old name is responsible for.
 WITH pending AS (
     SELECT unnest(%(unread)s::uuid[]) AS event_id
@@ -144,7 +144,7 @@ WHERE job.consumer IN (%(new)s, %(new_parked)s) AND former.consumer = %(old)s AN
   AND (%(types)s::text[] IS NULL OR (topic, event_type) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[])))
 
 -- name: rename_drop_superseded
--- Delete whatever the old name has of events that the new name has applied.
+-- Delete the old name's rows for events that the new name has applied.
 WITH applied AS (
     DELETE FROM {inbox} AS former USING {inbox} AS later
     WHERE former.consumer = %(old)s AND later.consumer = %(new)s AND later.event_id = former.event_id
@@ -166,7 +166,7 @@ WHERE CASE WHEN consumer IN (%(old)s, %(new)s) THEN NOT pg_try_advisory_xact_loc
 LIMIT 1
 
 -- name: rename_groups
--- Give the old name's groups to the new name, and one of them its new id. This undoes a split between the two names.
+-- Move the old name's groups to the new name, and change the id of the replaced group. This undoes a split between the two names.
 UPDATE {group}
 SET consumer = %(new)s, former_names = %(former_names)s::text[], split_off = split_off - %(all_names)s::text[],
     group_id = CASE WHEN (consumer, cluster_id, group_id) = (%(old)s, %(cluster)s, %(old_group)s) THEN %(new_group)s ELSE group_id END
@@ -195,13 +195,13 @@ WITH letters AS (
 UPDATE {inbox} SET consumer = %(new)s WHERE consumer = %(old)s
 
 -- name: rename_set_split_off
--- Record what other names have taken over from a consumer. These names are in use, so they are no former names.
+-- Record what other names have taken over from a consumer. The new name is in use, so it is removed from former_names.
 UPDATE {group}
 SET split_off = %(split_off)s, former_names = array_remove(former_names, %(new)s::text)
 WHERE consumer = %(consumer)s
 
 -- name: rename_sort_again
--- Have the queues of both names sorted again: one may have lost its head, and two may become one.
+-- Mark the queues of both names for sorting, because a queue may have lost its head, or two queues may be merged.
 UPDATE {job} SET state = 'new', worker = NULL
 WHERE consumer IN (%(old)s, %(old_parked)s, %(new)s, %(new_parked)s)
   AND queue IS NOT NULL AND state IN ('waiting', 'ready', 'later', 'leased')

@@ -36,7 +36,7 @@ WITH deleted AS (
 SELECT position, consumer, queue FROM deleted
 
 -- name: parked_excuse
--- Keep the running attempt of a parked event from counting as a crash if it never ends.
+-- Prevent the running attempt of a parked event from being counted as a crash if it never finishes.
 UPDATE {job} SET suspect = false
 WHERE position = (SELECT position FROM {job} WHERE position = %(position)s AND taken = %(token)s FOR UPDATE SKIP LOCKED)
 
@@ -129,8 +129,8 @@ RETURNING position, taken, attempts, created_at, uuid_send(event_id) AS event_id
           partition, "offset", key, payload, headers
 
 -- name: parked_take_back
--- Make the leased events ready again whose lease has expired, or whose session has ended, as it does in a crash.
--- An attempt that parked_excuse has cleared of suspicion is not counted.
+-- Make leased events ready again if their lease has expired or their session has ended, for example in a crash.
+-- An attempt is not counted if parked_excuse has reset its `suspect` flag.
 UPDATE {job}
 SET state = 'ready', worker = NULL, taken = CASE WHEN suspect THEN taken ELSE taken - 1 END
 WHERE position = ANY(ARRAY(

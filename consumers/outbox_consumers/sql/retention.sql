@@ -71,16 +71,16 @@ LOCK TABLE ONLY {inbox} IN ACCESS EXCLUSIVE MODE
 LOCK TABLE {partition} IN SHARE MODE
 
 -- name: lock_maintenance
--- Take the turn to maintain an inbox until the transaction ends, without waiting, and limit the wait for other locks.
+-- Try to take the inbox's maintenance lock for this transaction, and limit the wait for other locks.
 SELECT pg_try_advisory_xact_lock(hashtextextended(to_regclass(%(inbox)s)::oid::text, 7239016555)),
        set_config('lock_timeout', %(lock_timeout)s, true)
 
 -- name: prefer_block_ranges
--- Keep prune_inbox from using the primary key, through which each range of blocks could cost all expired ids.
+-- Keep prune_inbox from using the primary key, which could scan all expired ids for each range of blocks.
 SELECT set_config('enable_indexscan', 'off', true), set_config('enable_bitmapscan', 'off', true)
 
 -- name: prune_inbox
--- Delete from a range of blocks a consumer's old rows whose ids lie outside a range of ids.
+-- Delete a consumer's expired rows in a range of blocks, except for the ids between `first` and `behind`.
 -- Returns their number, and the newest UUIDv7 among them. An id with a time in the future is not considered.
 WITH pruned AS (
     DELETE FROM {inbox}
@@ -101,7 +101,7 @@ SELECT
 SELECT at, by, detail FROM {journal} WHERE action = 'forgotten' ORDER BY at DESC LIMIT 5
 
 -- name: read_kept_claims
--- Read up to a limit the rows of a partition that have not expired, in the form that restore_claims takes.
+-- Read up to `limit` unexpired rows of a partition, in the form that restore_claims takes.
 SELECT count(*) AS count,
        array_agg(event_id)::text AS ids, array_agg(consumer)::text AS consumers, json_agg(received_at)::text AS times,
        json_agg(discarded_at)::text AS discards
@@ -127,7 +127,7 @@ WHERE action = 'dropped' AND (consumer = %(consumer)s) IS NOT FALSE
 ORDER BY before_id DESC LIMIT 1
 
 -- name: renew_claims
--- Count the claims of dead letters and unfinished jobs as received now: their effect is still to come.
+-- Set received_at to now for the claims of dead letters and unfinished jobs, because they are not applied yet.
 -- Each condition on the state matches an index, so done jobs are not read.
 UPDATE {inbox} SET received_at = now()
 WHERE consumer = %(consumer)s AND received_at < now() - interval '12 hours' AND event_id = ANY(ARRAY(

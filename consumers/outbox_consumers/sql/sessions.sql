@@ -28,7 +28,7 @@ SELECT pg_is_in_recovery() AS standby,
        row_security_active(to_regclass(%(inbox)s)::oid) AS row_security
 
 -- name: check_sessions
--- Check the connection of an ORM. It gets the lock, which our own connection holds, only in another database.
+-- Check the connection of an ORM. Our own connection holds the lock, so the ORM gets it only if it uses another database.
 SELECT pg_try_advisory_xact_lock(CAST(%(lock)s AS bigint)), CAST(current_database() AS text),
        current_setting('transaction_isolation'), current_setting('role'),
        EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege(oid, 'USAGE'))
@@ -39,8 +39,8 @@ SELECT extract(epoch FROM pg_postmaster_start_time())::text, oid, to_regclass(%(
 FROM pg_database WHERE datname = current_database()
 
 -- name: is_session_silent
--- Check whether a session is gone or has long been idle, although its client waits for an answer.
--- A pooler makes up the process ids that its clients see, as our own then shows, and nothing is known.
+-- Check whether a session is gone or has long been idle, although its client is waiting for a response.
+-- A pooler gives its clients fake process ids. If our own id does not match, the result is therefore false.
 SELECT pg_backend_pid() = %(own_pid)s AND NOT EXISTS (
     SELECT FROM pg_stat_activity
     WHERE pid = %(pid)s
@@ -48,7 +48,7 @@ SELECT pg_backend_pid() = %(own_pid)s AND NOT EXISTS (
 )
 
 -- name: cancel_statement
--- Cancel the statement of another session, unless a pooler has made up its process id, as it has ours.
+-- Cancel the statement of another session, unless our own process id shows that a pooler assigns fake ids.
 SELECT pg_cancel_backend(CAST(%(pid)s AS integer)) WHERE pg_backend_pid() = %(own_pid)s
 
 -- name: end_session
@@ -57,8 +57,8 @@ SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE pid = %(pid)s AND datname = current_database() AND pg_backend_pid() = %(own_pid)s
 
 -- name: is_waiting_for_lock
--- Check whether another session waits for a lock. If no session has that process id, a pooler has made it up,
--- and any session of this database may be the one.
+-- Check whether another session waits for a lock. If no session has that process id, the id comes from a pooler,
+-- so all sessions of this database are checked.
 SELECT EXISTS (
     SELECT FROM pg_locks JOIN pg_stat_activity USING (pid)
     WHERE NOT granted AND datname = current_database()

@@ -1,7 +1,7 @@
 -- The inbox's tables, privileges and row security, and where a group began.
 
 -- name: add_group_starts
--- Record where a consumer group begins in further topics, and return all its starts. The first record of a topic stays.
+-- Record a group's start offsets for new topics, and return those of all topics. Existing entries are kept.
 INSERT INTO {group} AS known VALUES (%(consumer)s, %(cluster)s, %(group)s, %(starts)s)
 ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE SET starts = EXCLUDED.starts || known.starts
 RETURNING starts
@@ -43,7 +43,7 @@ END $index$
 -- name: create_group
 -- Create the table of consumer groups. Kafka forgets a group's offsets after a week without members, or with their topic.
 -- `starts` has for each topic its id and the offset at which the group began in each partition. Needs CREATE on the schema.
--- `rewind_to` is set from when the group has found that the database lost its commits until it is rewound.
+-- `rewind_to` is set when the group detects that the database has lost its commits, and cleared by a rewind.
 -- `unknown_types` has each type that the group has skipped without ignoring it, with the lowest timestamp of such a record.
 -- `ignored_types` has those that the consumer ignored at its last start, for an audit that does not have its code.
 -- `handlers` has a key for each event type of the last start, and `topics` has the subscription of that start.
@@ -81,7 +81,7 @@ CREATE POLICY {policy} ON {table} AS RESTRICTIVE TO {role} USING (true) WITH CHE
 CREATE POLICY {policy} ON {table} AS RESTRICTIVE FOR UPDATE TO {role} USING (consumer IN ({consumers}))
 
 -- name: create_inbox
--- Create the inbox, with one row per event and consumer. `discarded_at` is set if a person has given the event up.
+-- Create the inbox, with one row per event and consumer. `discarded_at` is set if an operator has discarded the event.
 -- Putting the id first in the key and using the C collation make the index cheap. Needs CREATE on the schema.
 CREATE TABLE IF NOT EXISTS {inbox} (
     event_id uuid NOT NULL,
@@ -119,7 +119,7 @@ WITH CHECK ((action = 'forgotten' OR consumer IN ({consumers})) AND by = session
 CREATE POLICY {policy} ON {table} USING (true)
 
 -- name: drop_invalid_index
--- Drop the invalid index that an interrupted build has left, while the table is written.
+-- Drop the invalid index that an interrupted build has left, without blocking writes.
 DROP INDEX CONCURRENTLY IF EXISTS {index}
 
 -- name: drop_policy
