@@ -55,7 +55,8 @@ def _import_module(name: str) -> ModuleType:
         # Distinguish a wrong module name from a missing dependency of that module.
         if error.name is not None and (name == error.name or name.startswith(f"{error.name}.")):
             raise UsageError(
-                f"no module named {error.name}", remedy="run the command in its folder, or set PYTHONPATH"
+                f"no module named {error.name}",
+                remedy="run the command in the module's folder, or set PYTHONPATH",
             ) from None
         raise UsageError(f"module {name} needs {error.name}, which is not installed") from error
     except Exception as error:

@@ -100,7 +100,7 @@ def rehearse(
     topics for which `in_pipeline` is true.
     """
     if not isinstance(app, Consumer | DurableInbox):
-        raise UsageError(f"{app!r} has no handlers to check", remedy="name a Consumer or a DurableInbox")
+        raise UsageError(f"{app!r} has no handlers to check", remedy="specify a Consumer or a DurableInbox")
     rehearsal = Rehearsal()
     dead_ids: set[bytes] = set()
     if conn is not None:

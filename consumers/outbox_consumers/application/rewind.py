@@ -132,7 +132,7 @@ def rewind(
         with conn.transaction():
             forgotten = forget(consumer, conn, plan)
         # A member that started in between has skipped these events as duplicates.
-        topics.commit(targets, "events are forgotten, but may not be read again")
+        topics.commit(targets, "the event ids were deleted, but the events may not be redelivered")
 
     unknown_types.remove_rewound(conn, consumer.table, consumer.name, consumer._routes, plan.moment)
     if plan.lost_since is not None:
@@ -200,7 +200,7 @@ def _read_events(
             event, error = undecoded
             raise Failed(
                 f"the application cannot decode {event!r}: {describe(error)}",
-                remedy="run this where the application's decoder works",
+                remedy="run this command in an environment where the application's decoder works",
             )
         if batch.events:
             yield batch.events
@@ -334,7 +334,7 @@ class _EventTally:
     def _may_have_expired(self, event: Event) -> bool:
         """Return whether a non-UUIDv7 id may have been removed from the inbox.
 
-        That is possible only if its record is older than MARGIN, and older than all ids that are still stored.
+        That is possible only if its record is older than MARGIN, and older than all stored ids.
         """
         _, milliseconds = event.message.timestamp()
         if event.id.version == 7 or milliseconds / 1000 > (self._now - retention.MARGIN).timestamp():

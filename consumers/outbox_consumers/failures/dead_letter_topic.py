@@ -84,14 +84,14 @@ class DeadLetterTopic:
                 problem.args[0] if isinstance(problem, KafkaException) else problem
             ) from problem
         if not results:
-            raise self._not_delivered("no answer")
+            raise self._not_delivered("no response")
         return results[0]
 
     def _not_delivered(self, reason: object) -> NotDelivered:
         remedy = ""
         if isinstance(reason, KafkaError):
             # An idempotent producer without WRITE permission on any topic is denied a producer id.
-            remedy = "grant this user WRITE on it" if "authorization failed" in reason.str() else ""
+            remedy = "grant this user WRITE on the topic" if "authorization failed" in reason.str() else ""
             reason = reason.str()
         return NotDelivered(f"topic {self._topic} did not accept a dead letter: {reason}", remedy=remedy)
 

@@ -346,10 +346,10 @@ def _pack_id(value: object, scope: str) -> bytes:
         and len(text) == 16
         and not text.decode(errors="surrogateescape").isprintable()
     ):
-        raise TypeError("claim() takes the bytes of an id's text; pass a binary UUID as UUID(bytes=...)")
+        raise TypeError("claim() treats bytes as text; pass a binary UUID as UUID(bytes=...)")
     if is_placeholder(text):
         raise UsageError(
-            f"claim() was given the id {text.decode()!r}, a placeholder that identifies nothing",
+            f"claim() was given the id {text.decode()!r}, a placeholder that cannot identify an event",
             remedy="pass an id that is different for every event",
         )
 

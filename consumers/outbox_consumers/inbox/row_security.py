@@ -71,7 +71,7 @@ def check_roles(conn: psycopg.Connection[Any], table: str, roles: Sequence[str])
     if row:
         raise UsageError(
             f"role {row[0]} cannot be restricted: it has BYPASSRLS or the rights of the owner of {table}",
-            remedy="run the consumer with a role of its own",
+            remedy="run the consumer with a dedicated role",
         )
 
 

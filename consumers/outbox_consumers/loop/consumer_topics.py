@@ -50,8 +50,8 @@ _GROUP_HAS_MEMBERS: Final = (
     KafkaError.ILLEGAL_GENERATION,
 )
 _STOP_THEM: Final = (
-    "stop them and run this again; a member that was killed, or has a group.instance.id, "
-    "stays until its session times out"
+    "stop the group's members and run this again. A member that was killed, or has a group.instance.id, "
+    "stays in the group until its session times out"
 )
 
 

@@ -101,7 +101,7 @@ class Outage:
     def note_failure(self, error: Exception) -> None:
         """Count a failure and set the time of the next attempt. Attempts that fail together count once."""
         if isinstance(error, ThreadHasNoConnection):  # no outage: the executor pauses only that thread
-            log.warning("handlers go on with fewer connections: %s", error)
+            log.warning("handlers continue with fewer connections: %s", error)
             return
         if self.waiting():
             return
@@ -598,7 +598,9 @@ class Dispatcher:
         if len(events) > 1:
             for queue, its_events in work.events_by_queue.items():
                 queue.to_isolate = len(its_events)
-            log.info("a batch failed, trying its %d events alone: %s", len(events), describe(failure.error))
+            log.info(
+                "a batch failed, retrying its %d events one by one: %s", len(events), describe(failure.error)
+            )
             return AT_ONCE
         if failure.kind is FailureKind.OUTAGE:  # not the event's fault; all events wait for the database
             return AT_ONCE

@@ -120,7 +120,8 @@ class Embedded:
                 _, still_running = await asyncio.wait(threads, timeout=6 * CANCEL_SECONDS)
                 if still_running:
                     log.error(
-                        "%s: a handler or a server does not answer; leaving its thread behind", self._name
+                        "%s: abandoning a thread that is stuck in a handler or waiting for a server",
+                        self._name,
                     )
 
         for thread in threads:

@@ -255,7 +255,7 @@ class EventReader:
             f"no record so far has an event type: {_name_of(untyped)} has no "
             f"{self._type_location}; {_listed(names)}",
             remedy=f"set the location of the type with record=RecordLayout(type={location}), "
-            'or set Policies(untyped="skip") or "dead_letter" if these records are meant for others',
+            'or set Policies(untyped="skip") or "dead_letter" if these records are for other consumers',
         )
 
     def _note_untyped(self, message: Message, headers: Headers) -> None:

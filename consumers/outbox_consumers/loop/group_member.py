@@ -441,7 +441,9 @@ class GroupMember:
         leaving.start()
         leaving.join(LEAVE_SECONDS if self.reachable else CHECK_SECONDS)
         if leaving.is_alive():
-            log.warning("Kafka does not answer; this member leaves the group when its session times out")
+            log.warning(
+                "Kafka is not responding; this member will leave the group when its session times out"
+            )
 
     def _require_client(self) -> Consumer:
         if self._client is None:
@@ -488,7 +490,9 @@ class GroupMember:
         if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
             return missing_acl("READ", f"topic {topic or ', '.join(self._topics)}", self._where)
         return Unreachable(
-            f"Kafka denies access: {error.str()}", where=self._where, remedy="check the login in kafka={...}"
+            f"Kafka denies access: {error.str()}",
+            where=self._where,
+            remedy="check the credentials in kafka={...}",
         )
 
     def _on_assign(self, client: Consumer, partitions: list[TopicPartition]) -> None:
@@ -514,10 +518,14 @@ class GroupMember:
         try:
             self._set_start_offsets(client, partitions)
         except Exception as error:
-            log.warning("cannot tell where to read %s; joining the group again: %s", names, describe(error))
+            log.warning(
+                "cannot determine the start offsets of %s; rejoining the group: %s", names, describe(error)
+            )
             self._rejoin_for(names, RETRY_SECONDS)
             if not isinstance(error, KafkaException | psycopg.OperationalError | ReadOnlyDatabase):
-                self._fatal = Failed(f"cannot tell where to read: {describe(error)}", where=self._where)
+                self._fatal = Failed(
+                    f"cannot determine the start offsets: {describe(error)}", where=self._where
+                )
         log.info("assigned %s", names)
 
     def _set_start_offsets(self, client: Consumer, partitions: list[TopicPartition]) -> None:
@@ -605,7 +613,7 @@ class GroupMember:
         else:
             self._counters.commit_errors += 1
             self._kafka_log.report(
-                logging.WARNING, "commit", f"Kafka refused an offset commit: {error.str()}"
+                logging.WARNING, "commit", f"Kafka rejected an offset commit: {error.str()}"
             )
         if self._user_on_commit is not None:
             self._user_on_commit(error, partitions)

@@ -96,7 +96,7 @@ def checked(
     given = dict(kafka)
     if not given.get("bootstrap.servers"):
         raise UsageError(
-            "no bootstrap.servers among the Kafka properties",
+            "bootstrap.servers is missing from the Kafka properties",
             where=f"Consumer({name!r})",
             remedy='pass kafka={"bootstrap.servers": "host:9092", ...}',
         )
@@ -140,7 +140,7 @@ def _refuse_unsafe(given: Mapping[str, Any], name: str) -> None:
         raise _refusal(name, "auto.offset.reset", "latest", reason, remedy)
 
     if str(given.get("auto.commit.interval.ms", 1)) == "0":
-        raise _refusal(name, "auto.commit.interval.ms", 0, "0 switches the commits off", "use 1000")
+        raise _refusal(name, "auto.commit.interval.ms", 0, "0 disables offset commits", "use 1000")
     if "default.topic.config" in given:
         raise _refusal(
             name, "default.topic.config", "{...}", "properties inside it are not checked", "set them directly"

@@ -146,7 +146,10 @@ class Loop:
         try:
             self._dispatcher.commits.store_loss()
         except (psycopg.Error, OutboxError) as error:
-            log.warning("cannot store that commits were lost; a restart may forget it: %s", describe(error))
+            log.warning(
+                "cannot record the lost commits, so they may go unnoticed after a restart: %s",
+                describe(error),
+            )
         self._state.problem = self._dispatcher.commits.loss
 
     def _poll_if_due(self) -> None:

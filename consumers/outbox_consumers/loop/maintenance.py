@@ -186,10 +186,10 @@ class InboxMaintenance:
         """
         statement = sql.of(table)["read_topics_of_consumer"]
         known = cursor_of(conn).execute(statement, {"consumer": self.consumer}).fetchall()
-        remedy = f"if it no longer does, delete those rows of {table}_group"
+        remedy = f"if that is no longer the case, delete the obsolete rows from {table}_group"
         if not self.topics:
             if known:
-                raise Failed("another application of this name reads from Kafka", remedy=remedy)
+                raise Failed("another application with the same name reads from Kafka", remedy=remedy)
             return self._window_of({}, None)
 
         listing = TopicListing(self.kafka, RETENTION_SECONDS)

@@ -121,7 +121,9 @@ class Offsets:
 
         for topic in recreated:
             log.warning(
-                "topic %s was recreated: reading it from its beginning; unread old records are lost", topic
+                "topic %s was recreated and will be read from the beginning. "
+                "Any unread records of the deleted topic are lost",
+                topic,
             )
         return starts
 
@@ -148,7 +150,7 @@ class Offsets:
         if lost > 0 and self.rules.expired == "stop":
             raise Stopped(
                 problem,
-                remedy='set the policy expired="continue" to go on without these records, '
+                remedy='set the policy expired="continue" to skip these records, '
                 "then publish their events again with outboxctl replay",
             )
 
@@ -158,9 +160,9 @@ class Offsets:
 
         if lost > 0:
             self.counters.expired += lost
-            log.error("%s; going on without these records", problem)
+            log.error("%s; continuing without these records", problem)
         else:
-            log.warning("%s no longer has the offset of this group: reading it from its beginning", name)
+            log.warning("the group's offset in %s is out of range; reading from the beginning", name)
         return True
 
     def read_loss(self) -> datetime | None:

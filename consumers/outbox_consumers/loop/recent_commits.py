@@ -184,8 +184,8 @@ def _explain(rewind_to: datetime, reference: str | None) -> str:
         "The database has lost transactions that this consumer committed, probably in a failover or restore. "
         "No more events are handled, so that none overtakes a lost one. "
         f"Stop all processes of the consumer, run `{step}`, and start them again. "
-        "The loss may have begun before the consumer was started: "
-        "if the database has gone back to an earlier time, use that one."
+        "The loss may include commits from before this process started. "
+        "If the database has gone back to an earlier time, rewind to that time instead."
     )
 
 
@@ -200,7 +200,7 @@ def explaining_vanished_tables() -> Iterator[None]:
         problem = error.problem if isinstance(error, InboxUnusable) else error.diag.message_primary
         raise InboxUnusable(
             f"the inbox has vanished or changed while it was in use: {problem}",
-            remedy="if a backup is being restored, wait for its end, and run outboxctl rewind with a time "
-            "before the backup, or Kafka will not deliver the later events again (docs/how-to/rewind.md); "
-            "only if the tables are still missing then, first run outboxctl inbox init",
+            remedy="if a backup is being restored, wait until the restore is complete. Then run "
+            "outboxctl rewind with a time before the backup, or Kafka will not redeliver the later events "
+            "(docs/how-to/rewind.md). If the tables are still missing, run outboxctl inbox init first",
         ) from error

@@ -58,7 +58,7 @@ class TopicListing:
         told = False
         while not wait([answer], _LOOK_SECONDS).done:
             if stopping():
-                raise Unreachable("stopped before a broker had answered", where=self.where)
+                raise Unreachable("stopped while waiting for a broker", where=self.where)
             self.admin.poll(0)
             if self.reasons and not told and not any(reason.code() in _REJECTED for reason in self.reasons):
                 on_delay(failed_connection(self.reasons, self.where, setting=_SETTING))

@@ -128,7 +128,9 @@ class Fleet:
             raise kind(f"{ended.place} cannot work: {member.reason}")
         member.crashes += 1
         self._report_exit(member.name)
-        outcome = f"cannot work: {member.reason}" if member.reason else f"ended with {_described(ended.code)}"
+        outcome = (
+            f"cannot work: {member.reason}" if member.reason else f"exited with {_described(ended.code)}"
+        )
         log.error("%s %s; restarting in %.1f s", member.name, outcome, ended.pause)
         return True
 
@@ -177,8 +179,8 @@ def require_supported_process() -> None:
     patched_by = threading.get_ident.__module__.partition(".")[0]
     if patched_by in ("gevent", "eventlet"):
         raise UsageError(
-            f"{patched_by} has replaced the threads of this process; consumers and workers need real ones",
-            remedy="run them in a process of their own that is not patched",
+            f"{patched_by} has monkey-patched this process, but consumers and workers need real threads",
+            remedy="run them in a separate process without monkey-patching",
         )
 
 
@@ -202,7 +204,7 @@ def stopping_within(grace: float, stop: Callable[[], None]) -> Iterator[None]:
     def on_signal() -> None:
         stop()
         if not ended.wait(grace + EXIT_SECONDS):
-            log.error("a handler or a server does not answer; ending the process")
+            log.error("shutdown timed out while waiting for a handler or a server; exiting")
             os._exit(EXIT_OVERDUE)
 
     try:

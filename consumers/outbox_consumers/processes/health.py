@@ -28,15 +28,15 @@ _OUTCOMES: Final = (
 )
 _HELP = {
     "batches": "Committed transactions of handlers",
-    "isolated_events": "Events tried alone, after their batch failed or a process crashed",
+    "isolated_events": "Events tried one by one, after their batch failed or a process crashed",
     "without_id": "Records without a usable id",
     "falling_ids": "Numeric ids that are lower than an earlier id in the same partition",
     "expired": "Offsets that Kafka deleted before the group had read them",
     "revoked": "Partitions revoked or lost",
     "fenced": "Offsets not stored because the partition was no longer assigned",
-    "commit_errors": "Offset commits that Kafka refused",
-    "stalls": "Times that Kafka accepted no offset commits for too long",
-    "evictions": "Times that max.poll.interval.ms was exceeded",
+    "commit_errors": "Offset commits that Kafka rejected",
+    "stalls": "Number of times that fetching was paused because Kafka accepted no offset commits",
+    "evictions": "Number of times that max.poll.interval.ms was exceeded",
 }
 
 
@@ -193,13 +193,13 @@ class MonitoredConsumer:
         yield skipped
         yield stored_count(
             "outbox_consumer_dead_letters",
-            "Dead letters that are neither retried nor discarded; the same in all its processes",
+            "Dead letters that have not been retried or discarded; all processes report the same value",
             self.name,
             self.state.parked.dead_letters,
         )
         yield stored_count(
             "outbox_consumer_unknown_types",
-            "Skipped types that are neither ignored nor read again; the same in all its processes",
+            "Event types that were skipped, and not ignored or reread; all processes report the same value",
             self.name,
             self.state.unknown_types,
         )
@@ -211,17 +211,17 @@ class MonitoredConsumer:
         for name, number, text in (
             ("seconds_since_poll", health.seconds_since_poll, "Seconds since the last poll"),
             ("held_records", health.held, "Records held behind a failing one"),
-            ("parked_events", health.parked, "Events that are parked now; the same in all its processes"),
+            ("parked_events", health.parked, "Parked events; all processes report the same value"),
             ("oldest_parked_seconds", health.oldest_parked_seconds, "Age of the oldest parked event"),
             (
                 "healthy",
                 float(health.healthy),
-                "1 while it makes progress, and Kafka and the database answer",
+                "1 if the consumer is making progress and can reach Kafka and the database",
             ),
             (
                 "stalled_seconds",
                 health.stalled_seconds,
-                "Seconds for which an unfinished event has not moved",
+                "Seconds for which the oldest unfinished event has made no progress",
             ),
         ):
             gauge = GaugeMetricFamily(f"outbox_consumer_{name}", text, labels=label)

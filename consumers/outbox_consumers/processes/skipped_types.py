@@ -43,7 +43,7 @@ class SkippedTypes:
 
 def _warn(name: str, record: Message) -> None:
     log.warning(
-        "no handler for %s: skipping such events, from record %s/%s/%s on; if that is meant, name the type "
-        "in app.ignore(...), otherwise add a handler and let Kafka deliver them again (outboxctl rewind)",
+        "no handler for %s: skipping such events, starting at record %s/%s/%s. If that is intended, add the "
+        "type to app.ignore(...). Otherwise add a handler, and redeliver the events with outboxctl rewind",
         name, record.topic(), record.partition(), record.offset(),
     )  # fmt: skip

@@ -43,7 +43,7 @@ _FORECASTS: Final = {
     Forecast.TOPIC_NOT_READ: (ExitCode.WARNING, "{type} has a handler, but its topic is not read"),
     Forecast.NO_TYPE: (ExitCode.OK, "{count:,} {type} would be skipped"),
     Forecast.STILL_FAILS: (ExitCode.WARNING, "{dead_letters} would still fail ({type})"),
-    Forecast.UNTESTED: (ExitCode.OK, "{dead_letters} would reach the handler of {type}, and failed with"),
+    Forecast.UNTESTED: (ExitCode.OK, "{dead_letters} would reach the handler of {type}; last failed with"),
     Forecast.NOW_PASSES: (ExitCode.OK, "{dead_letters} would now pass ({type})"),
     Forecast.IGNORED: (ExitCode.OK, "{type} is ignored: {count:,} would be skipped"),
     Forecast.PASSES: (ExitCode.OK, "{share} would reach the handler"),
@@ -110,7 +110,7 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
     notes = [output.warning_line(text) for text in warnings]
     if rehearsal.denied_topics:
         denied = ", ".join(rehearsal.denied_topics)
-        notes.append(output.hint(f"not searched for handled types, because Kafka denies READ: {denied}"))
+        notes.append(output.hint(f"topics that were not searched, because Kafka denies READ: {denied}"))
     return CommandResult(document, _lines(document), output.most_important(exit_codes), notes)
 
 

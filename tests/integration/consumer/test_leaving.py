@@ -39,4 +39,4 @@ def test_a_member_whose_assignment_arrives_after_its_last_poll(
         with running(bench.applying(kafka={"group.id": group, **static})):
             until(partial(has_assigned, group), "the assignment")
             time.sleep(0.3)  # time for the client to receive it
-        assert "Kafka does not answer" not in caplog.text
+        assert "Kafka is not responding" not in caplog.text

@@ -193,7 +193,7 @@ def test_a_start_that_cannot_be_recorded_stops_the_consumer(bench: Bench) -> Non
         bench.run("DROP TABLE inbox_group")
         create_topic(bench.server, f"{bench.topic}.later")
         try:
-            with pytest.raises(Failed, match="cannot tell where to read: UndefinedTable"):
+            with pytest.raises(Failed, match="cannot determine the start offsets: UndefinedTable"):
                 run.result(PATIENCE_SECONDS)
         finally:
             app.stop()

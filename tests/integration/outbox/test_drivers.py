@@ -298,7 +298,7 @@ def test_the_first_event_of_a_process_may_be_written_by_a_listener_of_the_commit
 
 
 def test_under_gevent_events_are_written_and_consumers_refused(shop: Database) -> None:
-    assert in_a_new_process(PATCHED, shop).count("gevent has replaced the threads") == 3
+    assert in_a_new_process(PATCHED, shop).count("gevent has monkey-patched") == 3
     assert counts(shop)[0] == 1
 
 

@@ -248,7 +248,7 @@ def test_a_consumer_waits_for_the_right_to_copy_a_dead_letter(secured_shop: Secu
     shop = replace(secured_shop, without=page.acls_in("WRITE on topic `billing.dead`"))
     with shop.started(CONSUME) as (process, log):
         until(lambda: process.poll() or "did not accept a dead letter" in log.read_text(), "the refusal")
-    assert "grant this user WRITE on it" in log.read_text()
+    assert "grant this user WRITE on the topic" in log.read_text()
     assert process.returncode == 0
 
 

@@ -44,7 +44,7 @@ def test_the_caller_overrides_the_defaults() -> None:
         ({"enable.auto.offset.store": "true"}, "a crash would lose events"),
         ({"isolation.level": "read_uncommitted"}, "aborted transactions"),
         ({"auto.offset.reset": "latest"}, 'pass Consumer(..., start="latest")'),
-        ({"auto.commit.interval.ms": 0}, "switches the commits off"),
+        ({"auto.commit.interval.ms": 0}, "disables offset commits"),
         ({"default.topic.config": {"auto.offset.reset": "latest"}}, "properties inside it are not checked"),
         ({"group.protocol": "consumer", "session.timeout.ms": 6000}, "the broker sets it"),
         ({"group.protocol": "consumer", "partition.assignment.strategy": "range"}, "the broker sets it"),
