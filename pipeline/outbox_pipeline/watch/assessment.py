@@ -78,8 +78,8 @@ class Assessor:
     def step(self, sample: Sample) -> Assessment:
         """Add the sample to the history, derive the facts, record any gaps, and choose the verdict.
 
-        This replaces `self.history`. If a server has missed only this one sample, a more severe previous
-        verdict is kept.
+        This replaces `self.history`. If a server has just failed to respond for the first time, the previous
+        verdict is kept if it is more severe.
         """
         past = remember(self.history, sample)
         facts = self.note_gaps(facts_of(past, sample, self.thresholds))
@@ -96,10 +96,9 @@ class Assessor:
 
 
 def _unless_unseen(verdict: Verdict, previous: Verdict | None, facts: Facts) -> Verdict:
-    """Keep a more severe `previous` verdict if a server has missed only this sample.
+    """Keep a more severe `previous` verdict when a server fails to respond for the first time.
 
-    The earlier problem may still exist. If the server also misses the next sample, it is reported as
-    unreachable.
+    The earlier problem may still exist. If the server fails to respond again, it is reported as unreachable.
     """
     missed_once = any(facts.unreachable(server.source) is None for server in verdict.unreachable)
     if missed_once and previous is not None and rank(previous.severity) > rank(verdict.severity):
@@ -141,7 +140,7 @@ def comparing(findings: Iterable[Finding]) -> bool:
 
 
 def verdict_of(facts: Facts) -> Verdict:
-    """Run the rules, and return a verdict built from the most severe finding, with the others attached."""
+    """Run the rules and build a verdict from the most severe finding. The other findings are attached."""
     findings = findings_of(facts)
     unreachable = facts.sample.unreachable
     if relay.relayed(facts):
@@ -203,7 +202,6 @@ def _without_repeated_details(findings: list[Finding]) -> Iterator[Finding]:
 
 
 def _in_order(facts: Facts) -> Finding:
-    """Return the finding that becomes the verdict if no rule has found a fault."""
     if facts.read_elsewhere:
         cause = "this server is a standby with a usable copy of the slot; delivery is not checked here"
         return Finding("unverified", Severity.OK, cause, NextStep("watch the primary"))
@@ -248,7 +246,7 @@ def _warnings(facts: Facts) -> Iterator[str]:
 
 
 def _blind_spots(facts: Facts) -> Iterator[str]:
-    """Yield notes about ways in which a loss could go unnoticed. They are shown only if nothing is wrong."""
+    """Yield notes about losses that could go undetected. The notes are shown only if there is no fault."""
     for check in (connector.unknown_holder, connector.tolerated_errors, arrivals.unknown_topics):
         if note := check(facts):
             yield note
@@ -286,7 +284,7 @@ def _notes(facts: Facts) -> Iterator[str]:
 
 
 def without_connect(of_slot: Assessment, outage: UnreachableSource, *, is_its_slot: bool) -> Assessment:
-    """Turn a slot's assessment into one for a connector whose configuration cannot be read.
+    """Build the assessment for a connector with an unreadable configuration from that of its slot.
 
     The verdict is `connect_unreachable`, with the slot's measurements. It is critical if the slot's verdict
     is critical. `is_its_slot` is True if the slot is known to be the right one, for example because the user
@@ -328,7 +326,7 @@ def assess_all(shards: Sequence[Callable[[], Assessment]]) -> Assessment:
 
 
 def combine(answers: Sequence[Assessment]) -> Assessment:
-    """Merge the assessments of a pipeline's shards into one, based on the most urgent. Performs no I/O."""
+    """Merge the assessments of a pipeline's shards, using the most urgent as the base. Performs no I/O."""
     if len(answers) == 1:
         return answers[0]
 
@@ -447,7 +445,7 @@ class AssessmentLog:
         self._answered_at = float("-inf")
 
     def step(self) -> Assessment:
-        """Call `assess` and wait for it, then store and return its result. If it raises, nothing changes."""
+        """Call `assess`, then store and return its result. If `assess` raises, the state is unchanged."""
         began = self._clock()
         answer = self._assess()
         self._answered_at, counts = self._clock(), self.counts
@@ -463,5 +461,5 @@ class AssessmentLog:
         return answer
 
     def age(self) -> float:
-        """Return the age of the last assessment in seconds; infinite before the first."""
+        """Return the age of the last assessment in seconds, or infinity if there has been none."""
         return self._clock() - self._answered_at

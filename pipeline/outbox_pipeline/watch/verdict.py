@@ -12,7 +12,7 @@ BRIEF_SECONDS = 60.0  # a shorter measurement may have hit or missed a single bu
 
 
 def rank(severity: Severity) -> int:
-    """Return the rank of a severity: the higher, the more urgent."""
+    """Return the numeric rank of a severity. More urgent severities have higher ranks."""
     return list(Severity).index(severity)
 
 
@@ -42,12 +42,12 @@ class SecondsLeft:
 
     @property
     def soonest(self) -> float | None:
-        """The worst case if there is one, and otherwise the likely case."""
+        """The worst-case estimate, or the expected value if there is no worst-case estimate."""
         return self.expected if self.earliest is None else self.earliest
 
     @property
     def is_premature(self) -> bool:
-        """Whether under a minute of history is extrapolated to a day or more. Such a forecast is hidden."""
+        """Whether to hide the forecast because it extrapolates under a minute of data to a day or more."""
         if self.by_timeout or self.history_seconds >= BRIEF_SECONDS:
             return False
         return self.soonest is None or self.soonest >= 86_400
@@ -85,7 +85,7 @@ class Verdict:
 
     @property
     def finding(self) -> Finding:
-        """The verdict's own finding."""
+        """The main finding, on which the verdict is based."""
         return Finding(
             self.key,
             self.severity,
@@ -98,5 +98,5 @@ class Verdict:
 
     @property
     def all_findings(self) -> tuple[Finding, ...]:
-        """The verdict's own finding, then the others."""
+        """All findings, starting with the main finding."""
         return (self.finding, *self.findings)

@@ -49,7 +49,7 @@ def total(shards: Sequence[HeartbeatCounts]) -> HeartbeatCounts:
 def send_once(shard: Definition, *, only_ours: bool) -> HeartbeatCounts:
     """Send one heartbeat.
 
-    Raises Refused if the heartbeat could block the connector, and Failed if it cannot be written.
+    Raises Refused if the heartbeat could block the connector. Raises Failed if the write fails.
     """
     with postgres.connect_as_admin(shard, APPLICATION_NAME) as conn:
         with closing(heartbeats.HeartbeatCheck(shard)) as check:
@@ -82,7 +82,7 @@ def next_due(due: float, now: float, interval_seconds: float) -> float:
 
 
 def problem_of(error: Exception) -> str:
-    """Return why a heartbeat failed, as one line without the statement's text."""
+    """Format a heartbeat error as a single line, without the text of the SQL statement."""
     primary = error.diag.message_primary if isinstance(error, psycopg.Error) else None
     return primary or " ".join(str(error).split())
 

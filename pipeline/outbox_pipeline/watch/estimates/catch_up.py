@@ -68,8 +68,8 @@ def by_rows(
     """Estimate how many seconds the connector needs to catch up, based on row counts.
 
     The estimate is the number of outbox rows not yet in Kafka, divided by `produced_rate` (records per
-    second). If all rows are already in Kafka, the result is 0 if the slot is not yet overdue (`fresh`), and
-    None otherwise.
+    second). When all rows are already in Kafka, the result is 0, or None if the slot is overdue (`fresh` is
+    False).
 
     `unconfirmed` is the number of WAL bytes written since the slot's confirmed position. `rows` is the number
     of outbox inserts since that position. If the inserts cannot account for that much WAL, the backlog

@@ -78,7 +78,7 @@ def earliest_end_after(
 def _ends(
     server: ServerSample, wal: WalPattern, points: Sequence[Point], duration: float, distance: float
 ) -> Iterator[float]:
-    """Yield the seconds until each of the next MAX_FOLLOWED checkpoints ends; 0 if it should have ended.
+    """Yield the seconds until each of the next MAX_FOLLOWED checkpoints ends, or 0 if it is overdue.
 
     `duration` is how many seconds a checkpoint takes, unless the WAL grows so fast that it has to end sooner.
     `distance` is the number of WAL bytes that triggers a checkpoint.

@@ -133,7 +133,7 @@ class Facts:
 
     @property
     def past(self) -> tuple[Point, ...]:
-        """The points since the last discontinuity, oldest first, without the current one."""
+        """The earlier points since the last discontinuity, oldest first. The current point is excluded."""
         return self.points[:-1]
 
     @property
@@ -159,7 +159,7 @@ class Facts:
 
     @property
     def unacknowledged_seconds(self) -> float:
-        """How long the connector has confirmed nothing while events or heartbeats were waiting."""
+        """The seconds for which events or heartbeats have been waiting without any confirmation."""
         without_heartbeat = min(self.confirmed_still, self.heartbeat_sender_seconds)
         waited = max(without_heartbeat - self.thresholds.heartbeat_pause, self.waiting.seconds)
         # Only the time of the present session counts, but the server's flush lag may show a longer wait.
@@ -168,7 +168,7 @@ class Facts:
         return stalled if self.offset_still is None else min(stalled, self.offset_still)
 
     def has_piled_up(self, position: int) -> bool:
-        """Return whether `thresholds.quiet_bytes` or more of WAL lie beyond the LSN `position`.
+        """Return whether at least `thresholds.quiet_bytes` of WAL have been written after the LSN `position`.
 
         This must be true for every sample in the last `report_delay` seconds. That gives the connector time
         to read the WAL, and the rows time to appear in the statistics.
@@ -334,7 +334,7 @@ def _waiting(
 ) -> WaitingRows:
     """Estimate the rows that became pending since the slot or the stored offset last advanced.
 
-    `still_from` is the point since which the slot has not moved. If it is None, the count is unknown.
+    `still_from` is the sample in which the slot last advanced. If `still_from` is None, the count is unknown.
     """
     if still_from is None:
         return WaitingRows()
@@ -417,16 +417,17 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 
 
 def lasted(points: Sequence[Point], holds: Callable[[Point], bool | None]) -> float:
-    """Return for how many seconds a condition has held without interruption, up to the newest point.
+    """Return for how many seconds a condition has been continuously true, as of the newest point.
 
-    Points for which `holds` returns None are skipped. The result is 0 if it is false for the newest point.
+    Points for which `holds` returns None are skipped. The result is 0 if the condition is false for the
+    newest point.
     """
     run = takewhile(lambda point: holds(point) is not False, reversed(points))
     return max((points[-1].at - point.at for point in run if holds(point)), default=0.0)
 
 
 def _offset_moved_at(points: Sequence[Point], still_from: Point | None) -> float | None:
-    """Return the time of the last sample in which the stored offset moved while the slot stood still.
+    """Return the time at which the stored offset last advanced while the slot did not.
 
     `still_from` is the sample in which the slot last advanced. Returns None if no later sample shows a new
     offset.
@@ -459,7 +460,7 @@ def unchanged_seconds(points: Sequence[Point], value: Callable[[Point], int | fl
 
 
 def _growth_since(start: Point | None, present: Point, value: Callable[[Point], int | None]) -> int | None:
-    """Return by how much a counter has grown since `start`, at least 0; None if either value is unknown."""
+    """Return the increase of a counter since `start` (at least 0), or None if either value is unknown."""
     if start is None:
         return None
     before, now = value(start), value(present)

@@ -103,7 +103,7 @@ def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
 
 
 def _over_longer_time(buckets: Sequence[Bucket], sampled_seconds: float) -> tuple[float, float] | None:
-    """Return (WAL rate, seconds) for the newest buckets, if they cover far more than `sampled_seconds`.
+    """Return a longer-term (WAL rate, seconds), or None if the buckets cover little more than the samples.
 
     A run from cron takes its samples only seconds apart. A burst during those seconds would distort the rate.
     """
@@ -343,7 +343,7 @@ def _invalidation(
 
 
 def _used_seconds(rates: Rates) -> float | None:
-    """Return how many seconds of history `_pattern` uses, or None if it may use the whole history."""
+    """Return how many seconds of history `_pattern` uses, or None if there is no limit."""
     if rates.whole_day:
         return None
     return len(rates.lately) * COARSE_SECONDS if _bursts(rates) else rates.rate_seconds
@@ -363,7 +363,7 @@ def _idle_timeout(server: ServerSample, slot: Slot, rates: Rates) -> SecondsLeft
 
 
 def wal_room(points: Sequence[Point], postgres: PostgresSample, free_bytes: int) -> float:
-    """Return how many more bytes of WAL can be written until the disk is full.
+    """Return how many more bytes of WAL can be written before the disk is full.
 
     Tables are assumed to keep growing in proportion to the WAL, at the ratio observed in `points`. New WAL
     first reuses recycled segments, but tables cannot use that space. One segment is subtracted from the free

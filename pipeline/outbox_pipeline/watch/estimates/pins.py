@@ -1,4 +1,4 @@
-"""Detect whether a slot is accumulating WAL, and which open transaction is responsible.
+"""Detect whether a slot is accumulating WAL, and find the open transaction that is responsible.
 
 About every 15 seconds, PostgreSQL writes a list of the running transactions to the WAL (bgwriter.c,
 LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can advance only after the connector has confirmed reading such a
@@ -154,7 +154,7 @@ def left_of(
     stalled: float,
     thresholds: Thresholds,
 ) -> SecondsLeft | None:
-    """Return the time left until the slot is lost or the disk is full; None unless WAL piles up.
+    """Return the time left until the slot is lost or the disk is full, or None if WAL is not piling up.
 
     The result is the nearest of the forecasts `ends`. WAL piles up if at least one of the following is true:
 
@@ -179,7 +179,10 @@ def left_of(
 
 
 def left_while_behind(ends: Sequence[SecondsLeft], share: float | None) -> SecondsLeft | None:
-    """Return the time left for a slow slot, which falls behind by the fraction `share` of all new WAL."""
+    """Estimate the time left for a slot that is advancing, but more slowly than WAL is written.
+
+    `share` is the fraction of new WAL that the connector fails to consume.
+    """
     end = nearest(ends)
     if end is None or share is None:
         return None

@@ -29,7 +29,7 @@ class Silence:
 
     @property
     def seconds(self) -> float:
-        """The best estimate. The reader's clock is used only once an expected update has been missed."""
+        """The best estimate of the silence. The reader's clock is used only after an update was missed."""
         return max(self.observed, self.dated) if self.observed >= UPDATE_SECONDS else self.observed
 
 

@@ -66,7 +66,7 @@ def waiting_rows(
         return WaitingRows()
 
     def without_record(point: Point) -> int:
-        """Return the rows counted up to `point`, less the records that had arrived by then, if known."""
+        """Return the rows counted up to `point`, minus any records known to have arrived by then."""
         rows = (point.expected or 0) - (counted[0].expected or 0)
         if produced_at_start is None or point.produced is None:
             return rows

@@ -71,7 +71,7 @@ def interpolated(xs: Sequence[float], ys: Sequence[float], x: float) -> float:
 
 @lru_cache(maxsize=1)  # `outboxctl slots` repeats the same call for every slot
 def period_of(steps: tuple[float, ...]) -> int | None:
-    """Return after how many steps the series `steps` repeats itself.
+    """Return the period of the series `steps`, as a number of steps.
 
     Returns None unless the series contains at least two full cycles. A constant series has no period.
     """
@@ -89,6 +89,6 @@ def period_of(steps: tuple[float, ...]) -> int | None:
 
 
 def _correlation(first: Sequence[float], second: Sequence[float]) -> float:
-    """Return the correlation, from -1 to 1, of two series of deviations from a mean; 0 if one is all zero."""
+    """Return the correlation (-1 to 1) of two mean-centered series, or 0 if either is all zeros."""
     scale = sqrt(sum(map(mul, first, first)) * sum(map(mul, second, second)))
     return float(sum(map(mul, first, second)) / scale) if scale else 0.0

@@ -1,4 +1,4 @@
-"""Prometheus alert rules with a pipeline's names and thresholds, and the Grafana dashboard."""
+"""Generate a pipeline's Prometheus alert rules and the Grafana dashboard."""
 
 from __future__ import annotations
 

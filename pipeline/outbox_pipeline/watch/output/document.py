@@ -142,7 +142,7 @@ def _connector(facts: Facts) -> dict[str, Any] | None:
 
 
 def _publisher(facts: Facts) -> str | None:
-    """Return "relay" or "connector", or None if no sample so far shows which of them publishes."""
+    """Return "relay" or "connector", or None if the publisher is not known yet."""
     if facts.postgres is None and all(point.relayed is None for point in facts.sample_past):
         return None
     return "relay" if relayed(facts) else "connector"
@@ -219,7 +219,8 @@ def slot_row(
 ) -> dict[str, Any]:
     """Describe a replication slot as a JSON object, including its retained WAL and its xmin ages.
 
-    `ours` says whether the slot is this pipeline's. `ends` is its nearest forecast, as `left` returns it.
+    `ours` is True if the slot belongs to this pipeline. `ends` is the slot's nearest forecast, in the format
+    returned by `left`.
     """
     return {
         "name": slot.name,

@@ -124,8 +124,8 @@ def text(notice: Notice, pipeline: str) -> str:
 def run_command(command: str, content: Mapping[str, Any]) -> None:
     """Run a shell command, passing `content` as JSON on its standard input.
 
-    Raises Failed if the command exits with a non-zero status, or is killed after COMMAND_SECONDS together
-    with the processes that it started.
+    Raises Failed if the command exits with a non-zero status, or times out. After COMMAND_SECONDS, the
+    command and its child processes are killed.
     """
     with subprocess.Popen(
         command,
@@ -165,7 +165,7 @@ def check_webhook(url: str) -> str:
 
 
 def post(url: str, message: str) -> None:
-    """Post a message in the format of Slack and compatible webhooks: `{"text": ...}`. Raises Failed."""
+    """Post a `{"text": ...}` message to a Slack-compatible webhook. Raises Failed on error."""
     body = json.dumps({"text": message}).encode()
     request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
     host = urlsplit(url).hostname

@@ -75,7 +75,7 @@ def judged(answer: Assessment) -> list[Stage]:
 
 
 def omitted(facts: Facts) -> str:
-    """Return the text "and N more topics" for the topics that are not displayed; "" if all are."""
+    """Return the text "and N more topics", or "" if no topics are hidden."""
     topics = facts.kafka.totals() if facts.kafka else facts.names.topics
     more = len(topics) - TOPICS_SHOWN
     return f"and {count(more, 'more topic')}" if more > 0 else ""
@@ -114,7 +114,7 @@ def blocks(stages: list[Stage], width: int | None) -> list[list[str]]:
 
 
 def _branch(stages: list[Stage], place: int) -> str:
-    """Return the tree's lines that are drawn before the label of `stages[place]`."""
+    """Return the tree-drawing characters that precede the label of `stages[place]`."""
     depth = stages[place].depth
     if depth == 0:
         return ""
@@ -124,7 +124,7 @@ def _branch(stages: list[Stage], place: int) -> str:
 
 
 def _stem(stages: list[Stage], place: int, depth: int) -> str:
-    """Return the tree's vertical lines that pass `stages[place]`, from level 1 to level `depth`."""
+    """Return the vertical tree lines for levels 1 to `depth` in the row of `stages[place]`."""
     stem = ""
     for level in range(1, depth + 1):
         stem += "│ " if _goes_on(stages, place, level) else "  "
@@ -339,7 +339,7 @@ def _reads(group: GroupFacts, topic: str) -> bool:
 
 
 def _reader(facts: Facts, group: GroupFacts, topic: str) -> Stage:
-    """Return the stage of a group below `topic`, with the group's lag in that topic alone."""
+    """Build the stage for a consumer group under `topic`, showing only its lag in that topic."""
     kafka = facts.kafka
     assert kafka is not None
     behind = sum(unread.records for (name, _), unread in kafka.unread(group.group).items() if name == topic)

@@ -56,7 +56,7 @@ _NOT_VISIBLE: Final = "the topic is not visible on this Kafka cluster, or to thi
 class TableArrivals:
     """The state of the comparison between one table and its topics.
 
-    Fields that end in `_at` hold the time of a sample in epoch seconds, or 0 for never.
+    Fields that end in `_at` hold the time of a sample in epoch seconds, or 0 if they are unset.
     """
 
     table: AskedTable
@@ -178,8 +178,9 @@ def _why_unknown(table: AskedTable, topics: _Topics) -> str:
 def _listing(sample: Sample, postgres: PostgresSample) -> TableListing | None:
     """Return the tables to compare: the outbox table if it exists, or else the connector's tables.
 
-    Returns None if the sample does not list the connector's tables. For an outbox, returns None if the
-    reconciliation looks up every event by its id, or if the sample includes no reconciliation or no Kafka.
+    Returns None if the sample does not list the connector's tables. For an outbox, the result is None if the
+    reconciliation already looks up every event by its id. It is also None if the sample lacks data from the
+    reconciliation or from Kafka.
     """
     if postgres.outbox is None:
         return postgres.listing
@@ -247,7 +248,7 @@ def _topics(
 
 
 def _topics_of_outbox(kafka: KafkaSample, recent: Mapping[str, int]) -> _Topics | None:
-    """Return the sum of the outbox's topics as a single topic, or None if their names are not known."""
+    """Return the combined size of the outbox's topics as one entry, or None if their names are unknown."""
     ends = kafka.own_totals()
     if ends is None:
         return None
@@ -333,7 +334,7 @@ def _followed(
 
 
 def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: int) -> TableArrivals:
-    """Mark a loss in `entry` if the slot has passed more rows than there are records in the tally.
+    """Record a loss in `entry` if the tally shows fewer records than rows that the connector has confirmed.
 
     `passed_wal` is a WAL position that the slot had confirmed before the topics were read. `at` is the time
     of this sample, and `wal_position` the end of the WAL at that time. A new shortfall is evaluated only
@@ -392,7 +393,7 @@ def written_off(arrivals: Arrivals, parts: Iterable[ScopePart]) -> Arrivals:
 
 
 def _without_awaited_rows(entry: TableArrivals) -> TableArrivals:
-    """Return `entry` with no awaited rows. Each dropped row is matched with one record of `entry.ahead`."""
+    """Clear the awaited rows of `entry`, and subtract their number from `entry.ahead`."""
     ahead = max(0, entry.ahead - entry.rows)
     return TableArrivals(entry.table, entry.unknown, entry.arrived_at, ahead=ahead, tally=entry.tally)
 
@@ -404,7 +405,7 @@ def shared_topics(arrivals: Arrivals) -> set[str]:
 
 
 def shifted(arrivals: Arrivals, seconds: float) -> Arrivals:
-    """Return `arrivals` with `seconds` added to every timestamp, for use after the local clock has jumped."""
+    """Add `seconds` to every timestamp in `arrivals`, to compensate for a jump in the local clock."""
 
     def moved(entry: TableArrivals) -> TableArrivals:
         times = (name for name in entry.__slots__ if name.endswith("_at") and getattr(entry, name))

@@ -31,13 +31,13 @@ _WRITE_OFFS = "write-offs.log"
 
 @dataclass(frozen=True, slots=True)
 class GapFiles:
-    """The folder with the open gaps of one definition file, connector or slot."""
+    """The folder that stores the open gaps of one definition file, connector or slot."""
 
     folder: Path
 
     @classmethod
     def of(cls, environ: Mapping[str, str], definition: Definition) -> Self:
-        """Return the folder of a definition, or of one of its shards."""
+        """Return the gap folder for a definition or for one of its shards."""
         prefix = f"gaps-{definition.shard.suffix}" if definition.shard else "gaps"
         return cls(local_state.path_of(environ, prefix, os.path.abspath(definition.source)))
 

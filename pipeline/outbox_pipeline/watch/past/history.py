@@ -79,12 +79,11 @@ def remember(history: History, sample: Sample) -> History:
 
 
 def _latest_server(points: Sequence[Point]) -> str | None:
-    """Return the system identifier of the server that was seen last, or None if none was."""
     return next((point.system_identifier for point in reversed(points) if point.cluster), None)
 
 
 def since_replacement(points: Sequence[Point]) -> tuple[Point, ...]:
-    """Return the points since the server was last replaced, or all points if it never was."""
+    """Return the points since the server was last replaced, or all points if it was never replaced."""
     server, first = _latest_server(points), 0
     for index in reversed(range(len(points))):
         if points[index].system_identifier == server:
@@ -128,8 +127,8 @@ def _thinned(points: Sequence[Point]) -> tuple[Point, ...]:
 def _buckets_with(history: History, point: Point) -> tuple[Bucket, ...]:
     """Distribute the WAL written since the last point over the buckets, and return the last day's buckets.
 
-    Nothing is added if the server or its timeline has changed, if the time or the WAL position has gone
-    backwards, or if the last point is more than a day old.
+    Nothing is added after a discontinuity: a different server or timeline, a clock or WAL position that went
+    backwards, or more than a day without a point.
     """
     last = next((earlier for earlier in reversed(history.points) if earlier.wal is not None), None)
     buckets = {bucket.number: bucket for bucket in history.buckets}
@@ -247,7 +246,7 @@ def _expected(raw: Mapping[str, Any]) -> ExpectedChanges:
 
 
 def _point(raw: Mapping[str, Any]) -> Point:
-    """Rebuild a point from the file, in which tuples are lists and empty fields are left out."""
+    """Deserialize a point. The history file stores tuples as lists and omits empty fields."""
     values = {name: value for name, value in raw.items() if name in Point.__slots__}
     values["groups"] = {name: GroupPoint(**group) for name, group in raw.get("groups", {}).items()}
     for name in ("topics", "overdue_transactions", "unreachable"):
@@ -258,8 +257,8 @@ def _point(raw: Mapping[str, Any]) -> Point:
 def save(path: Path, history: History) -> None:
     """Write the history to `path`, replacing the file atomically.
 
-    The file's size is bounded for a given number of tables. Raises OSError if the directory is not writable,
-    and UnknownFormat if another release has written the file since it was loaded.
+    The file's size is bounded for a given number of tables. Raises OSError if the directory is not writable.
+    Raises UnknownFormat if another release has written the file since it was loaded.
     """
     format_number.check_file(path, FORMAT)
 

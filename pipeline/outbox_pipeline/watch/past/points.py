@@ -117,7 +117,7 @@ def point_of(sample: Sample) -> Point:
 
 
 def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Point:
-    """Return the point with the measurements of the server, and those of the slot if it exists."""
+    """Add the measurements of the server and, if it exists, of the slot to the point."""
     server, outbox, relay = postgres.server, postgres.outbox, postgres.relay
     point = replace(
         point,
@@ -172,9 +172,10 @@ class Restarts:
 def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
     """Detect whether the connector keeps reconnecting to the slot. Return None if it does not.
 
-    Each change of the process id that holds the slot counts as one reconnection. It takes `at_least`
-    reconnections within the last LATELY_SECONDS to make a restart loop. The loop is over once there has been
-    no reconnection for a minute, and for CALM times their mean interval, even if nobody holds the slot.
+    Each change of the process id that holds the slot counts as one reconnection. A restart loop requires
+    `at_least` reconnections within the last LATELY_SECONDS. The loop ends after a period without
+    reconnections, even if the slot is inactive. That period is CALM times the mean interval between
+    reconnections, but at least a minute.
     """
     now = points[-1].at
     began: list[float] = []

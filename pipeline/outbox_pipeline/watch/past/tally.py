@@ -1,8 +1,8 @@
 """Count a table's committed rows and its records, to detect a loss while the topic is still growing.
 
-The row count is a lower bound, and the record count is an upper bound. If there are too few records, they are
-therefore still in flight, arrived before the statistics counted their rows, or are lost. This module performs
-no I/O.
+The row count is a lower bound, and the record count is an upper bound. A shortfall therefore has three
+possible causes: records are still in flight, records arrived before the statistics counted their rows, or
+records were lost. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ LOST_ROWS: Final = 100  # from this shortfall on, a loss is reported once the sl
 
 
 class Tally(NamedTuple):
-    """One table's row and record counts since the last reset. Times are epoch seconds, or 0 for never."""
+    """One table's row and record counts since the last reset. Times are epoch seconds, or 0 if unset."""
 
     earlier: int = 0  # records from before the start whose rows may be counted after it
     rows: int = 0
@@ -45,10 +45,12 @@ def with_due_rows(tally: Tally, at: float, wal_position: int) -> Tally:
 
 
 def lost_rows(tally: Tally) -> int:
-    """Return how many due rows are lost, or 0 if the shortfall is small. The slot must have passed them."""
+    """Return the number of due rows that were lost, or 0 if the shortfall is insignificant.
+
+    Call this only after the slot has advanced past the due rows.
+    """
     return tally.due - tally.records if _exceeds(tally.due, tally.records, LOST_ROWS) else 0
 
 
 def _exceeds(rows: int, records: int, at_least: int) -> bool:
-    """Return whether the rows outnumber the records by `at_least`, and by NOISE_SHARE of the rows."""
     return rows - records >= max(at_least, rows * NOISE_SHARE)

@@ -45,7 +45,7 @@ class Setup(Flag):
 
 
 class Effect(Flag):
-    """The consequences of a finding, which are then not reported as separate problems."""
+    """The expected side effects of a fault. They are not reported as separate problems."""
 
     NONE = 0
     UNVERIFIED = auto()  # events are not delivered, or not compared; drops `reconciliation_stale`
@@ -112,7 +112,7 @@ _RULES: list[tuple[str, Setup, Rule]] = []
 
 
 def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
-    """Return a decorator that registers a check as a rule of the verdict `key`, which applies in `setups`.
+    """Return a decorator that registers a function as a rule for the verdict `key` in the given `setups`.
 
     Use it to add another rule to a verdict that is declared elsewhere. The decorated function returns a
     `Finding` with the code `key` in place of the check's `Diagnosis`, or None if the check finds no fault.
@@ -188,7 +188,7 @@ def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Threshold
 
 
 def since(seconds: float) -> str:
-    """Format a duration for the end of a sentence: ` (for 3 min)`; empty if it is less than a second."""
+    """Format a duration as a suffix such as ` (for 3 min)`, or return "" if it is less than a second."""
     return f" (for {duration(seconds)})" if seconds >= 1 else ""
 
 

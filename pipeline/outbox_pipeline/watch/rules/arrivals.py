@@ -44,7 +44,7 @@ def overdue(facts: Facts) -> list[TableArrivals]:
 
 
 def gap_of_skipped_rows(facts: Facts, stored: Gap | None) -> Gap | None:
-    """Return a gap if the slot has passed rows that produced no record. Such rows will never be delivered.
+    """Return a gap if the slot has advanced past rows that produced no record and so will never arrive.
 
     Returns None if there are no such rows, or if all were counted before the `stored` gap. In that case there
     is no new loss, so the write-off command printed for that gap stays valid.

@@ -82,7 +82,7 @@ def down_seconds(facts: Facts) -> float:
     explains=NO_TASK,
 )
 def slot_taken(facts: Facts) -> Diagnosis | None:
-    """Report another connector with the same slot, or a reader that is not known to be our connector.
+    """Report that another connector is configured with this slot, or that an unknown process is reading it.
 
     An unidentified Debezium reader causes only a warning. If our connector has a running task, there is no
     finding, and `unknown_holder` adds a note instead.
@@ -142,9 +142,9 @@ def tolerated_errors(facts: Facts) -> str | None:
 
 
 def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if the connector's role lacks a privilege, or no WAL sender is free.
+    """Return a reason and a step if the connector's role lacks a privilege or no WAL sender is available.
 
-    Privileges are known only without an outbox, and only while the slot is inactive.
+    Privileges are checked only for a connector without an outbox, and only while its slot is inactive.
     """
     if facts.postgres is None or facts.postgres.server.free_wal_senders != 0:
         return missing_privilege(facts) if task_runs(facts.connect) else None
@@ -157,7 +157,7 @@ def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
 
 
 def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if a running task restarts because of its heartbeat or publication."""
+    """Return a reason and a step if a heartbeat or publication problem keeps restarting a running task."""
     postgres, publication = facts.postgres, facts.names.publication
     if postgres is None or facts.connect is None or facts.connect.state != "RUNNING":
         return None
@@ -345,12 +345,15 @@ def is_frozen(facts: Facts) -> bool:
 
 
 def _longest_silence(facts: Facts, postgres: PostgresSample) -> float:
-    """Return how long a reader may be silent. PostgreSQL requests a reply after half its timeout."""
+    """Return the longest acceptable time between a reader's status updates.
+
+    PostgreSQL requests a reply after half of wal_sender_timeout.
+    """
     return max(facts.thresholds.frozen, postgres.server.settings.wal_sender_timeout / 2)
 
 
 def may_be_frozen(facts: Facts) -> bool:
-    """Return whether the reader looks frozen but may just have a slow clock. Later samples will tell."""
+    """Return whether the reader appears to be frozen, but a slow clock has not been ruled out yet."""
     if facts.postgres is None:
         return False
     silence = silence_of(facts.points, facts.postgres.server)
@@ -497,7 +500,7 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     effect=Effect.STANDSTILL,
 )
 def connector_down(facts: Facts) -> Diagnosis | None:
-    """Report an inactive slot, or a slot that is in use although the RUNNING connector has no task.
+    """Report an inactive slot, or an active slot whose connector is RUNNING but has no task.
 
     An inactive slot is normal during a snapshot, and for a standby's copy of the slot. A lost slot is
     reported by a separate verdict.

@@ -24,7 +24,7 @@ from outbox_pipeline.watch.verdict import rank
     alerts=("OutboxDatabaseProblem",),
 )
 def database_problem(facts: Facts) -> Diagnosis | None:
-    """Report the problems in the connector's database. The first one sets the severity and next step."""
+    """Report the problems in the connector's database, using the severity and next step of the first."""
     if facts.postgres is None or facts.read_elsewhere:
         return None
 
@@ -45,13 +45,13 @@ def database_problem(facts: Facts) -> Diagnosis | None:
 
 @rule_of("database_problem", Setup.RELAY)
 def _locked_table(facts: Facts) -> Diagnosis | None:
-    """Report a locked table, the only database problem that also affects a relay."""
+    """Report a locked table. No other database problem affects a relay."""
     lock = facts.postgres.lock if facts.postgres else None
     return Diagnosis(lock.cause, lock.next_step, {"findings": [lock.code]}, lock.severity) if lock else None
 
 
 def _codes_of_other_verdicts(facts: Facts, postgres: PostgresSample) -> set[str]:
-    """Return the codes of the problems that other rules report, with more context or a better step."""
+    """Return the codes of the problems that are reported in more detail by other rules."""
     codes = {*declared(), *ROUTER_COLUMN_CODES}  # such as slot_lost; the columns are configuration_drift
 
     if facts.names.capture is Capture.TABLES and tables.publication_missing(facts) is None:

@@ -147,8 +147,9 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
 def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
     """Choose between a recovery and a write-off when gaps are open but no event is known to be missing.
 
-    A write-off is advised only for gaps that no audit can close. That requires that a publisher is in place,
-    that the comparison is current and has passed every gap, and that rows could be deleted at the time.
+    A write-off is advised only for gaps that no audit can close. This is the case if rows could be deleted
+    when each gap occurred. In addition, a publisher must be active, and the reconciliation must be up to date
+    and past every gap.
     """
     gaps = remembered(facts)
     relayed = facts.postgres is not None and facts.postgres.by_relay(facts.names.slot)
@@ -220,7 +221,7 @@ def events_unknown(facts: Facts) -> Diagnosis | None:
 
 
 def comparison_age(facts: Facts) -> float | None:
-    """Return the age in seconds of the point up to which all rows were compared, or None if unknown."""
+    """Return the number of seconds by which the reconciliation is behind, or None if this is unknown."""
     status = facts.sample.reconciliation
     if status is None or status.unavailable or status.compared_until is None or facts.postgres is None:
         return None
@@ -228,7 +229,7 @@ def comparison_age(facts: Facts) -> float | None:
 
 
 def is_current(facts: Facts) -> bool:
-    """Return whether all rows have been compared with Kafka, apart from the last few seconds."""
+    """Return whether all rows except those of the last few seconds have been compared with Kafka."""
     age = comparison_age(facts)
     return age is not None and age <= facts.thresholds.comparison_current
 

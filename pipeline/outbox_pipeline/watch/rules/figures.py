@@ -23,7 +23,7 @@ _NO_DISK_SIZE = "unknown (pass --disk-size SIZE or set watch.disk.size to get an
 
 
 def wal_figures(facts: Facts) -> tuple[Detail, ...]:
-    """Return the time left, the WAL that the slot keeps, its limit and its growth.
+    """Return the measurements of the slot: time left, retained WAL, WAL limit and WAL growth.
 
     The result is empty if the slot was not sampled, is missing or lost, or is a standby's copy.
     """
@@ -42,7 +42,10 @@ def wal_figures(facts: Facts) -> tuple[Detail, ...]:
 
 
 def disk_figures(facts: Facts, postgres: PostgresSample) -> tuple[Detail, ...]:
-    """Return the time left, the size of pg_wal and its growth, for WAL that our slot is not retaining."""
+    """Return the measurements of the disk: time left, size of pg_wal and WAL growth.
+
+    These are shown when something other than our slot is retaining the WAL.
+    """
     left = _NO_DISK_SIZE
     if facts.disk_forecast is not None:
         left = time_left_text(facts.disk_forecast)

@@ -1,8 +1,8 @@
 """Rules about consumer groups. Like Burrow, they evaluate committed offsets over time, not just the lag.
 
-`GroupFacts.stuck` is the partition that has been at the same unread record the longest, even if only for two
-samples. `GroupFacts.still_seconds` is how long the group has had unread records without advancing in any
-partition.
+`GroupFacts.stuck` is the partition that has been blocked on one unread record for the longest time, which may
+be as short as two samples. `GroupFacts.still_seconds` is how long the group has had unread records without
+advancing in any partition.
 """
 
 from __future__ import annotations
@@ -258,9 +258,9 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     alerts=("OutboxGroupBehind",),
 )
 def group_lagging(facts: Facts) -> Diagnosis | None:
-    """Report a running group that is stuck on one record, or else the one that is furthest behind.
+    """Report a running group that is stuck on one record. Otherwise, report the group that lags the most.
 
-    A group is behind if its lag is large, and either grows or includes an old record.
+    A large lag is reported only if it is growing or includes an old record.
     """
     limits = facts.thresholds
     behind = []

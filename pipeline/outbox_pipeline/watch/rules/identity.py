@@ -1,4 +1,7 @@
-"""Report that this is not the pipeline's database. No other rule runs, as its advice could do harm."""
+"""Report that the connected database is not the pipeline's database.
+
+In that case no other rule runs, because advice meant for another database could cause damage.
+"""
 
 from __future__ import annotations
 

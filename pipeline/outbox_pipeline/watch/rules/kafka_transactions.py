@@ -20,7 +20,7 @@ from outbox_pipeline.watch.rules import Effect, Setup, VerdictKind
     effect=Effect.UNVERIFIED,
 )
 def transaction_hanging(facts: Facts) -> Finding | None:
-    """Report the overdue transactions, once the broker has had time to abort one of them."""
+    """Report overdue Kafka transactions if one is still open after the broker should have aborted it."""
     overdue = facts.kafka.overdue_transactions if facts.kafka else ()
     if not any(_is_confirmed(facts, transaction) for transaction in overdue):
         return None

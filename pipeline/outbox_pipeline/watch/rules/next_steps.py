@@ -1,4 +1,4 @@
-"""Next steps shared by several rules, and the quoting of their SQL statements."""
+"""Build the next steps that several rules share, and quote their SQL statements."""
 
 from __future__ import annotations
 
@@ -90,8 +90,8 @@ def change_setting(name: str, value: str, advice: str) -> NextStep:
 def limit_wal(value: str, advice: str, *, on_standby: bool) -> NextStep:
     """Return the command that sets max_slot_wal_keep_size to `value`, a size with its unit.
 
-    The command fails without changing anything if, by the time it runs, a usable slot retains more WAL than
-    `value`.
+    The command first checks the slots. If a usable slot retains more WAL than `value`, the command fails and
+    changes nothing.
     """
     wal_end = "pg_last_wal_replay_lsn()" if on_standby else "pg_current_wal_lsn()"
     check = _CHECK_LIMIT.format(wal_end, quoted(value))
@@ -100,13 +100,13 @@ def limit_wal(value: str, advice: str, *, on_standby: bool) -> NextStep:
 
 
 def drop_on_standby(slot: Slot) -> str:
-    """Return the command that drops a standby's slot, unless it is in use, has moved or has been replaced."""
+    """Return a command that drops a standby's slot only if the slot is still inactive and unchanged."""
     restart = "IS NULL" if slot.restart_lsn is None else f"= {quoted(lsn.text(slot.restart_lsn))}"
     return psql(_DROP_ON_STANDBY.format(quoted(slot.name), restart))
 
 
 def quoted(text: str) -> str:
-    """Quote a value for a SQL statement that a person will paste."""
+    """Quote a value for a SQL statement that is shown to the user."""
     return sql.Literal(text).as_string(None).strip()
 
 
@@ -119,7 +119,7 @@ def identifier(name: str) -> str:
 
 
 def table(name: str) -> str:
-    """Quote `schema.table` for a SQL statement that a person will paste."""
+    """Quote `schema.table` for a SQL statement that is shown to the user."""
     schema, _, relation = name.partition(".")
     return f"{identifier(schema)}.{identifier(relation)}"
 

@@ -69,7 +69,7 @@ def recovery_running(facts: Facts) -> Diagnosis | None:
 
 
 def _can_resume(facts: Facts) -> bool:
-    """Return whether the stored offset is known to be valid for the slot. During a repair, it is not."""
+    """Return whether the connector is known to be able to resume from its stored offset."""
     if facts.postgres is None or facts.connect is None or facts.connect.offset_lsn is None:
         return False
     findings = judge(state_of(facts, facts.postgres))
@@ -85,7 +85,7 @@ def _can_resume(facts: Facts) -> bool:
     setups=Setup.OUTBOX | Setup.RELAY,
 )
 def maintenance_overdue(facts: Facts) -> Diagnosis | None:
-    """Report daily partitions that are running out, and old rows that are not pruned.
+    """Report that daily partitions are running out or that old rows are not being pruned.
 
     The rule inspects the tables, so it works whether the watch, the relay or a scheduled job does the
     maintenance.
@@ -108,7 +108,7 @@ def maintenance_overdue(facts: Facts) -> Diagnosis | None:
 
 
 def _few_partitions(facts: Facts, postgres: PostgresSample, outbox: OutboxSample) -> str | None:
-    """Return a warning if the daily partitions are running out, or None if there are enough or none."""
+    """Return a warning if the outbox is running out of daily partitions, or else None."""
     if not (facts.names.daily and outbox.partitions):
         return None
 

@@ -137,7 +137,10 @@ def _pinned_bytes_limit(facts: Facts) -> int:
     effect=Effect.WAL_GROWS,
 )
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
-    """Report another stalled slot that retains a lot of WAL, if there is no limit or the disk is filling."""
+    """Report another stalled slot that retains a lot of WAL.
+
+    The slot is reported only if WAL retention is unlimited or the disk is filling up.
+    """
     other, postgres = facts.other, facts.postgres
     if other is None or postgres is None:
         return None
@@ -180,8 +183,8 @@ def _grows_unchecked(facts: Facts, postgres: PostgresSample, other: Slot) -> boo
 def time_running_out(facts: Facts) -> Diagnosis | None:
     """Report that the slot will soon be invalidated or the disk full, with the likely causes.
 
-    This is reported only while WAL piles up (otherwise `facts.left` is None), and not if the connector is
-    expected to clear its backlog in time (`facts.will_be_gone`).
+    The rule applies only while WAL is piling up, because `facts.left` is None otherwise. Nothing is reported
+    if the connector is expected to clear its backlog in time (`facts.will_be_gone`).
     """
     slot, left, severity = facts.slot, facts.left, time_running_out_severity(facts)
     if slot is None or left is None or severity is Severity.OK:
@@ -214,7 +217,7 @@ def time_running_out_severity(facts: Facts) -> Severity:
 
 
 def _awaits_next_flush(facts: Facts, slot: Slot, left: SecondsLeft) -> bool:
-    """Return whether restart_lsn may be standing still only because it awaits the next offset flush.
+    """Return whether restart_lsn may simply be waiting for the next offset flush.
 
     restart_lsn lags behind a record by up to two offset flushes, which are a minute apart by default. Just
     after an idle period, it has therefore not moved yet. Just after a busy period, it still retains the last

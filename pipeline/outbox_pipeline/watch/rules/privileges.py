@@ -1,4 +1,4 @@
-"""Report a privilege missing from the role of a connector without an outbox, and how to grant it.
+"""Report a privilege that a connector's role lacks. Applies only to connectors without an outbox.
 
 The system catalogs are checked because there may be no stack trace. After a permission error during a
 snapshot, Debezium retries forever and its task stays RUNNING (measured on 3.7.1.Final).
@@ -19,7 +19,7 @@ PRIVILEGE_CODES = ("no_replication", "unreadable_table")
 def missing_privilege(facts: Facts) -> tuple[str, NextStep] | None:
     """Return a reason and a next step if the connector's role cannot replicate or read the snapshot tables.
 
-    Returns None if the role lacks nothing, if the slot is being read, or if the connector has an outbox.
+    Otherwise, returns None. The check is skipped for an active slot and for a connector with an outbox.
     """
     is_slot_read = facts.slot is not None and facts.slot.active
     if facts.postgres is None or is_slot_read or facts.names.capture is Capture.OUTBOX:

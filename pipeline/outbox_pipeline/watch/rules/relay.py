@@ -114,7 +114,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def two_publishers(facts: Facts) -> Diagnosis | None:
-    """Report that a slot exists or the connector is not stopped, although the relay is the publisher."""
+    """Report a conflict with the relay: a slot exists, or the connector is not stopped."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None
@@ -365,7 +365,7 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 
 
 def while_rows_wait(facts: Facts, cause: str, next_step: NextStep) -> Diagnosis:
-    """Describe a fault that stops the relay. Its severity depends on how long rows have waited."""
+    """Describe a fault that stops the relay. The severity depends on how long rows have been waiting."""
     relay_sample = seen(facts) or RelaySample()
     return Diagnosis(
         cause, next_step, details=(_backlog(relay_sample),), severity=severity_by_wait(facts, relay_sample)

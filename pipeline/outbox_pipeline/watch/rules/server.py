@@ -78,7 +78,7 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     explains=NO_KAFKA,
 )
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that this process cannot reach Kafka, and what is known about delivery meanwhile.
+    """Report that this process cannot reach Kafka, and whether events are still being delivered.
 
     A single failed sample is not always enough; see `Facts.unreachable`. The duration alone never makes this
     critical. If the connector holds the slot and data is waiting, `kafka_not_acking` reports the stall.
@@ -128,7 +128,7 @@ def still_delivers(facts: Facts) -> bool:
     setups=Setup.ANY_SLOT,
 )
 def wal_unbounded(facts: Facts) -> Diagnosis | None:
-    """Report that max_slot_wal_keep_size is not set, however little WAL the slot keeps at present."""
+    """Report that max_slot_wal_keep_size is not set, even if the slot currently retains little WAL."""
     postgres, slot = facts.postgres, facts.slot
     if postgres is None or slot is None or facts.is_copy or slot.lost:
         return None
@@ -173,7 +173,10 @@ def _limit_wal(facts: Facts, postgres: PostgresSample) -> NextStep:
 
 
 def _stays_far_below(facts: Facts, postgres: PostgresSample, most_retained: int, limit: int) -> bool:
-    """Return whether all slots should stay well below `limit` for an hour, until the command is run."""
+    """Return whether all slots are expected to stay well below `limit` for the next hour.
+
+    The hour gives the operator time to run the suggested command.
+    """
     rate = facts.wal_rates.rate
     if rate is None:
         return False
@@ -201,7 +204,7 @@ def _kept_most(facts: Facts) -> str:
     setups=Setup.ANY_SLOT | Setup.RELAY,
 )
 def unexplained_wal(facts: Facts) -> Diagnosis | None:
-    """Report an archiver that has stalled, or a pg_wal that is larger than slots and settings account for.
+    """Report a stalled archiver, or a pg_wal that is larger than the slots and settings can explain.
 
     One cause of a large pg_wal is an idle server that writes nothing but non-transactional logical messages.
     Such a server keeps its WAL even though no slot needs it (measured on PostgreSQL 14, 15 and 18).
@@ -249,7 +252,7 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
 
 
 def _archiver_stalled_seconds(server: ServerSample) -> float:
-    """Return how long the archiver has made no progress on waiting files, or 0 if none are known to wait.
+    """Return how long the archiver has been stalled, or 0 if no files are known to be waiting.
 
     Waiting files are more reliable than pg_stat_archiver, which records no failure if the command hangs or is
     not found. If the role cannot list those files and archiving is failing, the time since the last success
@@ -317,8 +320,8 @@ def _vacuum_holder(facts: Facts, postgres: PostgresSample) -> tuple[str, NextSte
     Returns (description, next step, evidence), or None if nothing prevents it.
 
     The candidates are open or prepared transactions in the same database, and physical slots with an xmin
-    (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). Neither does
-    a logical slot's catalog_xmin.
+    (from hot_standby_feedback). Sessions in other databases do not block this vacuum (measured). A logical
+    slot's catalog_xmin does not block it either.
     """
     holders: list[tuple[int, OpenTransaction | Slot]] = []  # each with its age, counted in transactions
     for holder in postgres.transactions:
@@ -374,7 +377,8 @@ def _has_old_xmin(facts: Facts, slot: Slot) -> bool:
 def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     """Report that the slot's catalog_xmin is very old.
 
-    The next step points to an open transaction that is past the same threshold, or else to the connector.
+    If an open transaction is also very old, the next step is to inspect that transaction. Otherwise, it is to
+    check the connector.
     """
     slot, limits = facts.slot, facts.thresholds
     if slot is None or slot.lost or slot.catalog_xmin_age is None:
@@ -413,7 +417,7 @@ def catalog_xmin_old(facts: Facts) -> Diagnosis | None:
     setups=Setup.ANY_SLOT | Setup.RELAY,
 )
 def slots_nearly_full(facts: Facts) -> Diagnosis | None:
-    """Report that nearly all of max_replication_slots are taken. A single slot is never reported."""
+    """Report that nearly all replication slots are in use, unless only one slot exists."""
     postgres = facts.postgres
     if postgres is None:
         return None
@@ -444,7 +448,7 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     alerts=("OutboxDeliveryStopped", "OutboxHousekeeping"),
 )
 def failover_not_ready(facts: Facts) -> Diagnosis | None:
-    """Report that the slot would be missing or unusable after a failover, or waits for an absent standby.
+    """Report a slot that would not survive a failover, or that is blocked by a disconnected standby.
 
     Failover slots require PostgreSQL 17 or later. On a standby, the rule checks the standby's copy of the
     slot, unless the connector reads from that standby.
@@ -486,7 +490,7 @@ def failover_not_ready(facts: Facts) -> Diagnosis | None:
 
 
 def _standby_not_ready(facts: Facts, slot: Slot | None) -> Diagnosis | None:
-    """Report why a standby's copy of the slot would not survive a promotion; None if it would.
+    """Report why a standby's copy of the slot would not survive a promotion, or return None if it would.
 
     `slot` is the standby's slot with the same name as ours, or None if there is no such slot.
     """

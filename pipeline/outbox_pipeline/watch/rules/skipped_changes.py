@@ -1,4 +1,4 @@
-"""Report misconfigurations that currently cause rows to be skipped, and gaps of a slot without an outbox."""
+"""Report misconfigurations that cause rows to be skipped, and open gaps of slots without an outbox."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ _SNAPSHOT_OR_ACCEPT = (
 
 @rule_of("events_missing", Setup.TABLES | Setup.UNKNOWN)
 def _gaps(facts: Facts) -> Diagnosis | None:
-    """Report the open gaps, unless there are none or only the statistics suggest a loss (NO_RECORDS)."""
+    """Report the open gaps, unless the only evidence of a loss is the table statistics (NO_RECORDS)."""
     gaps = remembered(facts)
     return None if all(gap.code == NO_RECORDS for gap in gaps) else _diagnosis_of_gaps(facts, gaps)
 
 
 @rule_of("events_unknown", Setup.TABLES)
 def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
-    """Report an earlier loss that only the table statistics indicate. This is a warning, as it is unproven.
+    """Warn about an earlier loss that is suggested by the table statistics but has not been proven.
 
     While a table's changes are still overdue, a rule in `arrivals` reports the loss instead.
     """
@@ -47,7 +47,7 @@ def _earlier_changes_without_records(facts: Facts) -> Diagnosis | None:
 
 
 def _diagnosis_of_gaps(facts: Facts, gaps: tuple[Gap, ...]) -> Diagnosis:
-    """Describe the gaps and the tables whose changes lack records, with a command that writes off both."""
+    """Describe the gaps and the tables with missing records, and suggest a command to write them off."""
     # The statistics also counted the rows lost in a gap. Include them, or they would be reported next.
     tables = [entry for entry in facts.arrivals.tables if entry.rows or entry.tally.due][:NAMES_IN_EVIDENCE]
     names = [entry.table.name for entry in tables]
@@ -140,7 +140,10 @@ def _rows_are_routed(facts: Facts, topic_prefix: str) -> bool:
 
 @rule_of("configuration_drift", Setup.CONNECTOR)
 def _router_does_not_fit(facts: Facts) -> Finding | None:
-    """Report a column mismatch that will fail the task at the next event. `task_failed` then takes over."""
+    """Report a column mismatch that will make the task fail at the next event.
+
+    After the task has failed, `task_failed` reports the problem instead.
+    """
     if facts.postgres is None or facts.connect is None or facts.sample.drift:
         return None
     if any(task.state == "FAILED" for task in facts.connect.tasks):
@@ -150,6 +153,6 @@ def _router_does_not_fit(facts: Facts) -> Finding | None:
 
 @lru_cache(maxsize=1024)  # called for every sample of every connector
 def _predicate_mistake(config: tuple[tuple[str, str], ...]) -> Finding | None:
-    """Return a configuration's `predicate_pattern` finding, if any. `config` is a tuple, to be hashable."""
+    """Return a configuration's `predicate_pattern` finding, if any. `config` is a tuple so it is hashable."""
     findings = checks.check(dict(config), own_format=True)
     return next((finding for finding in findings if finding.code == "predicate_pattern"), None)

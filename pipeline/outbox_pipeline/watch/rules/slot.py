@@ -92,7 +92,7 @@ def loss_of(slot: Slot) -> tuple[str, str]:
 
 
 def _awaits_relay(facts: Facts) -> bool:
-    """Return whether a relay is set up but has never run, and nothing shows that a slot ever existed."""
+    """Return whether a relay is set up but has never run, and there is no evidence of an earlier slot."""
     relay = facts.postgres.relay if facts.postgres else None
     if relay is None or not relay.set_up or relay.stored is not None or relay.unreadable:
         return False
@@ -224,7 +224,7 @@ def _limit(settings: ServerSettings) -> tuple[str, int]:
 
 
 def _beyond(slot: Slot) -> str:
-    """Format the amount by which the slot exceeds its WAL limit; empty if that amount is zero.
+    """Format the amount by which the slot exceeds its WAL limit, or return "" if the amount is zero.
 
     It can be zero for a slot that is over the limit, because PostgreSQL calculates in whole WAL segments.
     """
@@ -293,7 +293,7 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     gap="table {0.table} was missing or renamed",
 )
 def table_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the outbox table does not exist. Suggest creating it only if nothing else is set up yet."""
+    """Report that the outbox table does not exist. Creating it is suggested only for a new installation."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or postgres.outbox is not None:
         return None

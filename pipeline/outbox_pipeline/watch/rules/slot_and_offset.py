@@ -87,7 +87,7 @@ def seen_before(facts: Facts) -> bool:
 
 
 def fails_before_first_offset(facts: Facts) -> bool:
-    """Return whether the task has failed, and nothing shows that the connector has ever delivered."""
+    """Return whether the task has failed and there is no evidence that it ever delivered a record."""
     connect = facts.connect
     if connect is None or connect.offset_lsn is not None or connect.offset_unreadable:
         return False
@@ -143,7 +143,7 @@ def is_snapshot_due(facts: Facts) -> bool:
 
 
 def snapshot_session(facts: Facts) -> OpenTransaction | None:
-    """Return the transaction in which the connector takes a snapshot before it reads the slot, if any."""
+    """Return the transaction that the connector is using for its initial snapshot, if any."""
     if facts.postgres is None or facts.slot is None or facts.slot.active or not task_runs(facts.connect):
         return None
     # The connector also opens such a transaction at every start, to read the schema of its tables.

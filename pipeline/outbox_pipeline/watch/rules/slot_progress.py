@@ -54,7 +54,7 @@ _CHECK_KAFKA = NextStep(
     explains=NO_KAFKA,
 )
 def kafka_not_acking(facts: Facts) -> Diagnosis | None:
-    """Report a connector that reads the slot, but confirms nothing although data is waiting.
+    """Report a connector that holds the slot but does not confirm any of the waiting data.
 
     The stall must have lasted for `thresholds.stuck` seconds. The same limit applies to a snapshot that
     delivers nothing. A missing topic can be reported before any data is waiting for it. A frozen connector is
@@ -184,7 +184,7 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
 
 
 def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None:
-    """Report the missing topics `of_tables`, and a missing heartbeat topic, unless Connect creates them."""
+    """Report missing table topics (`of_tables`) and heartbeat topics that Connect will not create."""
     view = View((facts.connect.config if facts.connect else None) or {})
     if facts.kafka is None or view.creates_topics:
         return None
@@ -207,7 +207,7 @@ def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None
 
 
 def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
-    """Report a connector that takes a snapshot and has written no record, although its tables have rows.
+    """Report a snapshot that has produced no records although the captured tables have rows.
 
     The caller must have checked that the snapshot has finished or has been running for a while. Kafka Connect
     lists a topic as soon as Kafka has acknowledged a record for it (KIP-558), so this rule needs no access to
@@ -400,17 +400,16 @@ def _offset_shows_standstill(facts: Facts) -> bool:
 
 
 def _cannot_wait(facts: Facts) -> bool:
-    """Return whether the slot has never been seen to advance, and its WAL is already approaching the limit.
+    """Return whether to report a stalled slot early, because its WAL is already approaching the limit.
 
-    Waiting for more samples would not avoid an alert. `time_running_out` would fire instead, and blame the
-    connector.
+    This applies only if the slot has never been seen to advance. Waiting for more samples would not avoid an
+    alert. `time_running_out` would fire instead, and blame the connector.
     """
     has_advanced = len({point.confirmed for point in facts.points}) > 1
     return not has_advanced and _has_read_all(facts) and time_running_out_severity(facts) is not Severity.OK
 
 
 def _has_read_all(facts: Facts) -> bool:
-    """Return False if the server is known to have much WAL left to send to the connector."""
     sent = facts.sender.sent_lsn if facts.sender else None
     return sent is None or (facts.present.wal or 0) - sent < facts.thresholds.quiet_bytes
 
@@ -502,7 +501,7 @@ def catching_up(facts: Facts) -> Diagnosis | None:
 
 
 def _keeps_up(facts: Facts) -> bool:
-    """Return whether the connector is up to date, and the unconfirmed WAL just awaits an offset flush."""
+    """Return whether the connector is up to date and is only waiting for the next offset flush."""
     if not _has_read_all(facts):
         return False
 

@@ -1,4 +1,4 @@
-"""Rules for a slot without an outbox, read by a connector for ordinary tables or by an unknown client.
+"""Rules for slots without an outbox. The reader is a connector for ordinary tables or an unknown client.
 
 Some of these rules, such as `snapshot_running`, also apply to outbox connectors; see their `setups`.
 """
@@ -167,7 +167,7 @@ for _key in ("connector_down", "kafka_not_acking", "heartbeat_missing"):
 
 
 def in_order(facts: Facts) -> Finding:
-    """Return the finding for a healthy slot. It is `unverified`, as there are no event ids to compare."""
+    """Return the finding for a healthy slot, which is `unverified` because there are no event ids."""
     flow = [figures.insert_rate(facts, "changes")]
     if facts.unconfirmed is not None:
         flow.append(f"{size(facts.unconfirmed)} of WAL unconfirmed")

@@ -232,9 +232,9 @@ def is_too_large(trace_line: str) -> bool:
 def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
     """Return the cause, explanation and suggested fix for a chain of exceptions.
 
-    The texts come from _MEANINGS or, for most failures of a connector without an outbox, from
-    _WITHOUT_OUTBOX. They are adjusted to what `context` and the trace show. The explanation may be empty.
-    For a connector that `apply` did not create, a step that would run `apply` runs `plan` instead.
+    The texts come from _MEANINGS, and are adapted to `context` and the trace. For a connector without an
+    outbox, most texts come from _WITHOUT_OUTBOX instead. The explanation may be empty. For a connector that
+    `apply` did not create, a step that would run `apply` runs `plan` instead.
     """
     cause, trace = cause_of(exceptions), "\n".join(exceptions)
     if cause is FailureCause.DATABASE_OUT_OF_REACH and "Tolerance exceeded in error handler" in trace:
@@ -547,7 +547,7 @@ def _without_outbox(cause: FailureCause, trace: str, context: FailureContext) ->
 
 
 def _acl_options(cause: FailureCause, names: WatchedNames) -> list[object]:
-    """Return the options of kafka-acls.sh for the missing ACL: on the cluster or the transactional id."""
+    """Return the kafka-acls.sh options for a missing ACL on the cluster or on the transactional id."""
     if cause is FailureCause.CLUSTER_RIGHT:
         return ["--operation", "IdempotentWrite", "--operation", "Create", "--cluster"]
     transactional_id = shell.ShellVariable(

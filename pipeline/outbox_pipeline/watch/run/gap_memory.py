@@ -52,9 +52,9 @@ _STORED_LOCALLY = (
 def present_gaps(facts: Facts, *, compared: bool) -> list[Gap]:
     """Return a gap for each fault that is making the connector skip rows at present. Performs no I/O.
 
-    `compared` means that the reconciliation looks for every row in Kafka, so that skipped rows need no gap. A
-    stored offset from before a database restore gets a gap even then, because the fault becomes invisible
-    once the WAL has grown past that offset.
+    `compared` is True if the reconciliation looks for every row in Kafka. In that case, skipped rows need no
+    gap. The exception is a stored offset from before a database restore, because that fault cannot be
+    detected once the WAL has grown past that offset.
     """
     offset = facts.present.offset
     has_run = facts.slot is not None or offset is not None or seen_before(facts)
@@ -109,7 +109,7 @@ def recreated_slot(facts: Facts, since: float) -> Gap | None:
 class GapMemory:
     """Detects and stores the gaps of one slot.
 
-    A gap that can be written neither to the gap table nor to a file is kept in memory until the process ends.
+    If a gap cannot be written to the gap table or to a file, it is kept in memory until the process exits.
     """
 
     def __init__(self, definition: Definition, *, store: bool = True) -> None:
@@ -124,7 +124,7 @@ class GapMemory:
         self._compared = definition.ownership.has_outbox and definition.outbox.rows is RowPolicy.KEPT
 
     def record_gaps(self, facts: Facts) -> Facts:
-        """Store the gaps that `facts` shows, and return `facts` with all open gaps added to its sample.
+        """Store any gaps that `facts` reveals, and return `facts` with all open gaps added to the sample.
 
         This may commit to the gap table, write and remove local files, and query Kafka. Lost rows that were
         written off on this machine are removed from the `arrivals` of the result.
@@ -199,10 +199,10 @@ class GapMemory:
         return table is not None and table.writable and self._store and not facts.sample.why_foreign
 
     def _check_servers_discarded(self, facts: Facts, gap: Gap) -> bool:
-        """Return whether both the database and the topics in which a gap occurred have since been replaced.
+        """Return whether the database and the topics have both been replaced since a gap occurred.
 
         A new PostgreSQL server alone is not enough: after an upgrade or a move, the old topics still lack the
-        events. Kafka may be queried for the age of the topics. If the answer cannot be found, the result is
+        events. Kafka may be queried for the age of the topics. If the age cannot be determined, the result is
         False, so the gap stays open.
         """
         server, kafka, connect = facts.present.system_identifier, facts.kafka, facts.connect
@@ -230,9 +230,9 @@ class GapMemory:
         """Add a gap to `_unstored` for each fault that has appeared since the last sample.
 
         A fault that was already present in the last sample is not added again while its gap is open. A fault
-        that went away and came back is a further loss, so it is added again, as is every fault in the first
-        sample of this process. The gap then gets a new id, so that a `write-off` command that was printed
-        earlier cannot accept a loss that nobody has seen.
+        that recurs is a new loss, so it is added again. Every fault in the first sample of this process is
+        also added. The gap then gets a new id, so that an earlier `write-off` command cannot accept a loss
+        that nobody has seen.
 
         `known` holds the stored gaps by code. `accepted` holds the scopes of the write-offs on this machine.
         """
@@ -326,7 +326,7 @@ def _have_one_subject(gap: Gap, other: Gap) -> bool:
 
 
 def _is_covered(local: Gap, stored: Gap | None) -> bool:
-    """Return whether `stored`, the gap table's entry with the same code, also covers the local gap's loss."""
+    """Return whether the gap table's entry `stored` already covers the loss in a local gap."""
     if stored is None:
         return False
     if local.needs_repair or ExpiredRecords.of(local):  # the offset or the code identifies the loss

@@ -75,7 +75,7 @@ def repeat(
     runs: ScheduledRuns,
     turn: Turn = nullcontext,
 ) -> None:
-    """Run `job` every `every_seconds`, each time within a `turn`, until `stopped()` is true.
+    """Run `job` every `every_seconds` until `stopped()` is true. Each run is wrapped in the context `turn`.
 
     The first run starts after at most FIRST_SECONDS. The job's result is logged unless it is empty. A failure
     is logged and counted in `runs`, and the job runs again at the next interval.
@@ -194,7 +194,7 @@ class _WatchedShard:
         self._clock_origin = origin
 
     def _check_heartbeat(self, check: HeartbeatCheck) -> str | None:
-        """Return why no heartbeat may be sent, or None if one may. Queries the servers through `check`."""
+        """Return the reason to skip heartbeats, or None if they may be sent. May query the servers."""
         if self._relayed:
             return "the relay publishes the outbox, and there is no slot to advance"
         return check.why_not(only_ours=self._options.only_ours)
@@ -224,7 +224,7 @@ class _WatchedShard:
             raise Unreachable(str(error)) from error
 
     def _restart(self) -> bool:
-        """Restart the connector's failed tasks, unless this is a dry run. Returns False if none has failed.
+        """Restart the connector's failed tasks, unless this is a dry run. Return False if no task has failed.
 
         Raises Refused if the restart would fail or lose rows.
         """
@@ -295,9 +295,9 @@ class RunningWatch:
     ) -> None:
         """Watch until stopped, and pass each assessment to `show`.
 
-        Each sample is taken within a `turn`, and maintenance runs within a `maintenance_turn`. A maintenance
-        run that is in progress at the end is interrupted. Raises Failed if the HTTP port is in use, and
-        Refused if `postgres.admin` points to a connection pooler.
+        Each sample is taken within a `turn`, and maintenance runs within a `maintenance_turn`. Stopping the
+        watch interrupts any running maintenance. Raises Failed if the HTTP port is in use. Raises Refused if
+        `postgres.admin` points to a connection pooler.
         """
         options = self._options
         with ExitStack() as stack:
@@ -353,7 +353,7 @@ class RunningWatch:
         stack.callback(self.stop)
 
     def _check_session(self) -> None:
-        """Raise Refused if postgres.admin is a connection pooler, or --heartbeat-only would be refused.
+        """Raise Refused if postgres.admin is a connection pooler, or --heartbeat-only finds an unsafe table.
 
         This check runs before the threads start, so that the error is reported only once.
         """

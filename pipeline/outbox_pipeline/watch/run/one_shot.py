@@ -45,10 +45,10 @@ def look(
     too long.
 
     If some rows are still unverified and no finding explains why, the reconciliation runs for up to
-    `wait_seconds` more, and a final sample is taken. The function also waits about that long for a reader
-    that may be frozen, and for tables whose latest rows have no record yet. Before it suggests a command, it
-    waits up to `wait_seconds` for the check that this is the pipeline's database. Unless `wait_seconds` is 0,
-    an overdue Kafka transaction is observed until it completes or can be reported as hanging.
+    `wait_seconds` more, and a final sample is taken. A similar wait applies if a reader may be frozen, or if
+    a table's latest rows have no record yet. Before suggesting a command, the function waits up to
+    `wait_seconds` to confirm that it is connected to the pipeline's database. Unless `wait_seconds` is 0, an
+    overdue Kafka transaction is observed until it completes or can be reported as hanging.
 
     This function also writes, where permitted. The reconciliation stores its checkpoint and commits
     heartbeats during its extra wait. `note_gaps` is called to store the gaps of each sample.

@@ -1,4 +1,4 @@
-"""Limit how many pipelines are worked on concurrently, without letting a hung server block the rest."""
+"""Limit how many pipelines are processed concurrently. A hung server does not block other pipelines."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class _Turn:
 class Turns:
     """A context manager that admits at most `at_once` threads at a time.
 
-    A thread does not count towards the limit while it has had no server response for `silent_seconds`, so a
-    hung thread cannot block the rest. A thread that is merely slow counts for up to LONGEST_TURN times as
-    long, because admitting more threads on a busy machine would slow all of them down further.
+    A thread stops counting towards the limit after `silent_seconds` without a server response, so a hung
+    thread cannot block the others. A thread that is merely slow counts for up to LONGEST_TURN times as long,
+    because admitting more threads on a busy machine would slow all of them down further.
     """
 
     def __init__(self, at_once: int = AT_ONCE, silent_seconds: float = SILENT_SECONDS) -> None:

@@ -27,7 +27,7 @@ class UnreadExpiry:
         self._first_unread: dict[tuple[str, Partition], tuple[int, int]] = {}
 
     def new_gaps(self, sample: Sample, still_open: Iterable[Gap], closed: Iterable[Gap]) -> list[Gap]:
-        """Return a gap for each new loss. Each replaces any open gap with the same `subject`."""
+        """Return a gap for each new loss. A new gap replaces any open gap with the same `subject`."""
         if not (isinstance(sample.kafka, KafkaSample) and isinstance(sample.postgres, PostgresSample)):
             return []
 
@@ -81,10 +81,10 @@ class UnreadExpiry:
             )
 
     def _until(self, oldest_left: float, now: float) -> int:
-        """Return the epoch time before which the lost events occurred; 0 if the rows have no time.
+        """Return an upper bound on the epoch time of the lost events, or 0 if the rows have no timestamp.
 
-        `oldest_left` is the time of the oldest record that is left in a partition with a loss. If there are
-        several such partitions, it is the latest of their times.
+        `oldest_left` is the timestamp of the oldest remaining record in an affected partition. If several
+        partitions are affected, the latest of these timestamps is used.
         """
         columns = self._definition.outbox.columns
         if columns is not None and not columns.occurred_at:

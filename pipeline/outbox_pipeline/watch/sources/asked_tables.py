@@ -52,7 +52,7 @@ def _has_include_list(view: View) -> bool:
 
 
 def _omitted_tables(live: CapturedTables, view: View) -> str:
-    """Describe the tables that match the connector's include lists but are not in a manual publication.
+    """Describe the tables that the connector includes but that a manually created publication omits.
 
     This covers only tables that are matched by a pattern or a schema. A table that is listed by name is
     reported as a finding instead.
@@ -81,7 +81,7 @@ def _lineage(table: SourceTable | None, by_oid: Mapping[int, SourceTable]) -> It
 
 
 def _sent_as(live: CapturedTables, lineage: list[SourceTable]) -> SourceTable:
-    """Return the table under whose name the changes of `lineage[0]` are sent, or would be."""
+    """Return the table that PostgreSQL would report as the source of changes to `lineage[0]`."""
     table = lineage[0]
     if not live.via_root or table.root == table.name:
         return table
@@ -91,7 +91,7 @@ def _sent_as(live: CapturedTables, lineage: list[SourceTable]) -> SourceTable:
 def _asked_as(
     live: CapturedTables, view: View, lineage: list[SourceTable], sent_as: SourceTable
 ) -> str | None:
-    """Return the name by which a user expects the changes of `lineage[0]`; None if they are not expected."""
+    """Return the table name under which the user expects changes to `lineage[0]`, or None if excluded."""
     # It is not a problem if a manual publication omits a table that the connector does not list by name.
     if all(live.is_left_out(table) for table in lineage):
         return None
@@ -120,7 +120,7 @@ def _asked_as(
 def _part(
     live: CapturedTables, topics: TableTopics, name: str, lineage: list[SourceTable], sent_as: SourceTable
 ) -> AskedTable:
-    """Describe the records expected from `lineage[0]`, which holds rows of the requested table `name`."""
+    """Describe the records expected from `lineage[0]`, which is the table `name` or a part of it."""
     table, topic = lineage[0], topics.topic_of(sent_as.name)
     operations = set(topics.operations)
     if not table.has_identity:

@@ -1,4 +1,4 @@
-"""Find out how much room is left on the disk that holds the WAL."""
+"""Determine the free space on the disk that holds the WAL."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ REFRESH_SECONDS: Final = 1.0  # how long a sample waits for a new measurement if
 
 
 def measure_path(path: str, seen: PostgresSample | None) -> DiskSample:
-    """Measure the file system of `path`, on this machine. A failure is returned as `problem`."""
+    """Measure the local file system that contains `path`. Errors are returned in the `problem` field."""
     try:
         usage = shutil.disk_usage(path)
     except OSError as error:
@@ -74,13 +74,13 @@ class SizedDisk:
         self._problem = "the server is still calculating the size of its databases"
 
     def begin(self) -> None:
-        """Start to measure the data, if that is due."""
+        """Start measuring the size of the data if a measurement is due."""
         self._is_fresh = False
         if (self._measuring is None or self._measuring.done()) and time.monotonic() >= self._due_at:
             self._measuring = background_thread.start(self._measure)
 
     def await_result(self, seen: PostgresSample, seconds: float) -> DiskSample:
-        """Wait for the measurement of the data, and return the room that is left.
+        """Wait for the current measurement, and return the free disk space.
 
         The wait is at most `seconds` for the first measurement, and at most REFRESH_SECONDS for a later one.
         """
@@ -94,7 +94,7 @@ class SizedDisk:
         return disk if self._is_fresh else replace(disk, data_bytes=None)  # a stale size would hide growth
 
     def close(self) -> None:
-        """Close the session, as soon as no measurement uses it."""
+        """Close the session after any running measurement has finished."""
         if self._measuring is not None:
             self._measuring.add_done_callback(lambda _: self._disconnect())
 

@@ -1,4 +1,4 @@
-"""Check in the background whether a connector that is not reading our slot uses a different database."""
+"""Check in the background whether a connector uses another database when it is not reading our slot."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class IdentitySource:
         self._result = IdentityCheck()
 
     def look(self, seen: PostgresSample, seconds: float) -> IdentityCheck:
-        """Return what is known about the database that the connector reads.
+        """Return the latest result of checking which database the connector reads.
 
         Starts a check in the background if one is due. If the slot does not exist, waits up to `seconds` for
         the check. Otherwise the result may come from an earlier check.

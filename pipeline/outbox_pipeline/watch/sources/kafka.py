@@ -150,13 +150,13 @@ class KafkaSource:
         return topics
 
     def _forget_topics(self, clients: _Clients) -> None:
-        """Discard the list of topics, also for the other pipelines that share it."""
+        """Discard the cached list of topics. This affects all pipelines that share the list."""
         self._listed_at, clients.listing.latest = -inf, (-inf, {})
 
     def _refresh_partitions(self, clients: _Clients) -> None:
         """List the cluster's topics, and store which partitions to sample.
 
-        Also stores whether the heartbeat topic exists, which is unknown (None) if this user may not see it.
+        Also stores whether the heartbeat topic exists, or None if this user is not allowed to see the topic.
         """
         pattern, topics = topic_pattern(self._kafka.topic), self._fetch_topics(clients)
         if self._heartbeat_topic:
@@ -194,7 +194,7 @@ class KafkaSource:
         return ends, starts
 
     def _count_recent_records(self, clients: _Clients, ends: Offsets) -> dict[str, int] | None:
-        """Count each topic's records of the last RECENT_SECONDS by their timestamps.
+        """Count the records that each topic received in the last RECENT_SECONDS, based on their timestamps.
 
         Returns None after a KafkaException. Unreachable is raised as usual, and fails the sample.
         """

@@ -19,9 +19,10 @@ from outbox_pipeline.watch.verdict import UnreachableSource
 def mark_foreign_topics(sample: Sample, definition: Definition | None) -> Sample:
     """Return the sample with unrelated topics listed in `KafkaSample.foreign_topics`.
 
-    Unrelated topics are removed from the sample instead if only the definition's aggregates are published, or
-    if every topic in the cluster matches the template. If they cannot be distinguished from ours, nothing is
-    removed, and `foreign_topics` is None. `definition` is None if there is no outbox.
+    In two cases, unrelated topics are removed from the sample instead: when only the definition's aggregates
+    are published, and when every topic in the cluster matches the template. If the publisher's topics cannot
+    be identified, nothing is removed, and `foreign_topics` is None. `definition` is None if there is no
+    outbox.
     """
     kafka = sample.kafka
     if not isinstance(kafka, KafkaSample):

@@ -1,4 +1,4 @@
-"""Wait for servers while they keep responding. Delays in this process do not count towards the timeout."""
+"""Wait for responses from servers. Delays within this process do not count towards the timeout."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SLOWEST_SECONDS: Final = 30.0  # total limit for a source's requests, even if th
 
 
 class PendingLook:
-    """Runs a source's `look` method in a background thread, starting at once. `future` holds the result."""
+    """Runs a source's `look` method immediately in a background thread. `future` holds the result."""
 
     def __init__(self, look: Callable[[], object]) -> None:
         self.answers = Answers()

@@ -25,7 +25,7 @@ _FAILED_READS: Final = (errors.ProgrammingError, errors.QueryCanceled, Refused)
 
 
 class PeriodicChecks:
-    """Runs the checks of one connector when they are due, and keeps their results in between.
+    """Runs the checks of one connector periodically and caches their results.
 
     The checks are due once a minute, and whenever the configuration or the state of the slot has changed.
     """

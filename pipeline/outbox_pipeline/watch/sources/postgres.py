@@ -105,7 +105,7 @@ class _ConnectedSource:
     def _sample(
         self, conn: psycopg.Connection[Any], attempt: Callable[[psycopg.Connection[Any]], PostgresSample]
     ) -> PostgresSample:
-        """Take a sample and add the results of the checks. If a lock leaves it incomplete, report the lock.
+        """Take a sample and add the results of the checks. Report any lock that leaves the sample incomplete.
 
         A new lock is reported only after time_limits.LOCK_WAIT, so that a quick migration raises no alert.
         The wait is split into short attempts, because one long wait would make the server look unreachable.
@@ -207,7 +207,7 @@ class PostgresSource(_ConnectedSource):
         return sample
 
     def _open(self) -> psycopg.Connection[Any]:
-        """Connect, set the time-outs, and find out whether the outbox is trusted.
+        """Open a read-only session with time-outs, and check whether the outbox table is safe to read.
 
         The session is made read-only.
         """
@@ -533,7 +533,7 @@ class TablesSource(_ConnectedSource):
     def _list_tables(self, conn: psycopg.Connection[Any]) -> None:
         """Query the catalog for the tables that the connector requests, captures or skips, and store them.
 
-        Also schedules the next listing. The longer the query took, the longer the pause.
+        Also schedules the next listing. The interval increases with the duration of the query.
         """
         began = time.monotonic()
         live = captured_tables.read(conn, self._config)

@@ -34,7 +34,7 @@ class ReconciliationSource:
     """
 
     def __init__(self, definition: Definition, *, store: bool = True, seconds: float = STEP_SECONDS) -> None:
-        """`seconds` is the time limit for one step. With `store=False`, nothing is written."""
+        """`seconds` is the time limit for one step. If `store` is False, nothing is written."""
         self._definition, self._seconds = definition, seconds
         self._reconciler = Reconciler(definition, store=store)
         self._lock = threading.Lock()
@@ -45,7 +45,7 @@ class ReconciliationSource:
             self._initial = replace(self._initial, rows_kept=False, kept_since=None)
 
     def begin(self) -> None:
-        """Start a step, unless one is running. It reads PostgreSQL and Kafka, and stores the checkpoint."""
+        """Start a step unless one is running. A step reads PostgreSQL and Kafka and stores the checkpoint."""
         # Run in the caller's context, so that server responses to the step count as progress of the sample.
         self._start(partial(copy_context().run, self._reconciler.step, self._seconds))
 
@@ -70,7 +70,7 @@ class ReconciliationSource:
             self.await_result(left)
 
     def close(self) -> None:
-        """Close the connections, as soon as no step uses them."""
+        """Close the connections after any running step has finished."""
         if self._running is not None:
             self._running.add_done_callback(lambda _: self._reconciler.close())
 
@@ -82,7 +82,7 @@ class ReconciliationSource:
                 self._running = background_thread.start(partial(self._run, step))
 
     def _run(self, step: Callable[[], ReconciliationStatus]) -> None:
-        """Run `step`, and keep its result in `_latest`. An OutboxError is recorded there, not raised."""
+        """Run `step` and store its result in `_latest`. An OutboxError is stored instead of being raised."""
         try:
             if self._latest is None:  # what is known to be missing must be reported even if Kafka hangs
                 self._latest = replace(self._reconciler.status(), compared_until=None, waiting_for="Kafka")

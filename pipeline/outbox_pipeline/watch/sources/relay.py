@@ -133,8 +133,9 @@ class RelaySource:
     def _possible_statements(self, rights: Mapping[str, bool], *, indexed: bool) -> tuple[str, ...]:
         """Return the names of the statements whose tables exist and are readable.
 
-        `rights` says for each existing table whether this role may read it. The oldest unpublished row is
-        looked for only if the outbox has the relay's index (`indexed`) and the number of stripes is known.
+        `rights` maps each existing table to whether this role may read it. The query for the oldest
+        unpublished row is included only if the outbox has the relay's index (`indexed`) and the number of
+        stripes is known.
         """
         names = self._names
         statement_names = ["watch_publisher"] if rights.get(names.publisher) else []

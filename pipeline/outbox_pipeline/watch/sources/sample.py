@@ -75,12 +75,12 @@ class RelaySample:
 
     @property
     def slot_dropped_by_switch(self) -> bool:
-        """Whether a switch to the relay has reached the step that drops the slot, and has not finished."""
+        """Whether an unfinished switch to the relay has reached the step that drops the slot."""
         stored = self.stored
         return stored is not None and stored.publisher == Publisher.CDC and stored.why is Why.SWITCH_TO_RELAY
 
     def slot_appeared(self, slot: str) -> bool:
-        """Return whether the existing `slot` was created outside a switch, while the relay was publishing."""
+        """Return whether `slot` was created while the relay was publishing and no switch was in progress."""
         stored = self.stored
         return self.is_stored or (
             stored is not None and stored.why is Why.SLOT_SEEN and stored.detail == slot
@@ -284,7 +284,7 @@ class PostgresSample:
 
     @property
     def oldest_feedback_slot(self) -> Slot | None:
-        """The physical slot that holds back vacuum the most through hot_standby_feedback, if any."""
+        """The physical slot that delays vacuum the most because of hot_standby_feedback, if any."""
         holding = [slot for slot in self.slots if slot.kind == "physical" and slot.xmin_age and not slot.lost]
         return max(holding, key=lambda slot: slot.xmin_age or 0, default=None)
 
@@ -343,7 +343,7 @@ class ConnectSample:
 
 @dataclass(frozen=True, slots=True)
 class GroupSample:
-    """A consumer group. `committed` has no entry for a (topic, partition) without a committed offset."""
+    """A consumer group. `committed` contains only the partitions that have a committed offset."""
 
     name: str
     state: str  # as the broker reports it, such as STABLE; DEAD also without such a group or a coordinator
@@ -401,7 +401,7 @@ class KafkaSample:
         }
 
     def unread(self, group: GroupSample) -> dict[tuple[str, int], Unread]:
-        """Return the group's unread records per partition. Without a count, assume one record per offset."""
+        """Return the group's unread records per partition. By default, each offset counts as one record."""
         return {
             partition: group.unread.get(partition) or Unread(offsets.start, len(offsets))
             for partition, offsets in self.ranges(group).items()

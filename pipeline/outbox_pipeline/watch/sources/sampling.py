@@ -384,7 +384,7 @@ class Sampler:
         return sample
 
     def _pass_on_config(self, connect: ConnectSample | UnreachableSource | None) -> bool:
-        """Pass the connector's configuration to the checks of its database, and return whether it is new."""
+        """Pass the connector's configuration to the database checks, and return whether it has changed."""
         source = self._sources.get("postgres")
         if not isinstance(source, PostgresSource | TablesSource) or not isinstance(connect, ConnectSample):
             return False
@@ -416,7 +416,7 @@ class Sampler:
     def _check_identity(
         self, database: PostgresSample | UnreachableSource | None, deadline: float
     ) -> IdentityCheck:
-        """Find out whether this is the pipeline's database. May wait for a check."""
+        """Check whether this is the pipeline's database. The call may block until `deadline`."""
         if not isinstance(database, PostgresSample):
             return IdentityCheck()
         if database.other_origin is not None or self.identity is None:
@@ -558,7 +558,7 @@ def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connec
 
 
 def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> SizedDisk | str | None:
-    """Return a path on the WAL's disk, a `SizedDisk` if only its size is given, or None if neither is."""
+    """Return the configured path on the WAL's disk, or a `SizedDisk` for the configured size, or None."""
     disk = definition.watch.disk
     if disk.free_from != "unknown":
         return disk.free_from
