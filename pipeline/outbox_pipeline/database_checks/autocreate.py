@@ -49,7 +49,7 @@ def listed_tables(live: CapturedTables) -> list[SourceTable]:
 
 
 def with_descendants(live: CapturedTables, tables: Sequence[SourceTable]) -> list[SourceTable]:
-    """Return what `FOR TABLE` publishes: these tables, their partitions, and what inherits from them."""
+    """Return the tables that `FOR TABLE` publishes: `tables`, plus their partitions and child tables."""
     everything = (*live.tables, *live.unlogged)
     oids = {table.oid for table in tables}
     while children := {table.oid for table in everything if table.parent in oids} - oids:
@@ -119,7 +119,7 @@ def _missing_right(live: CapturedTables, view: View, rights: PublishingRights) -
 
 
 def with_changed_publication(live: CapturedTables, view: View) -> CapturedTables:
-    """Return the tables as they are once the task has created or altered its publication."""
+    """Predict the state of the tables after the task has created or altered its publication."""
     mode = view.autocreate_mode
     members = {"all_tables": live.tables, "filtered": listed_tables(live)}.get(mode, ())
     published = {table.oid for table in with_descendants(live, members)}
@@ -148,7 +148,10 @@ def with_changed_publication(live: CapturedTables, view: View) -> CapturedTables
 def possible_changes(
     live: CapturedTables, view: View, rights: PublishingRights | None
 ) -> Iterator[CapturedTables]:
-    """Yield the tables for each publication change that is possible, given the unresolved references."""
+    """Yield each state that the tables could be in after the task has changed its publication.
+
+    There can be several, because the configuration may contain references that only the worker resolves.
+    """
     if "publication.name" in view.references:
         live = replace(live, publication="missing")
 
@@ -173,9 +176,10 @@ def _omitted_operations(view: View) -> set[str]:
 
 
 def with_autoset_identities(live: CapturedTables, rights: PublishingRights | None) -> CapturedTables:
-    """Return the tables as they are once the task has applied `replica.identity.autoset.values`.
+    """Predict the state of the tables after the task has applied `replica.identity.autoset.values`.
 
-    Debezium changes only the tables that it captures. If it does not own a table, it only logs a message.
+    Debezium changes only the tables that it captures. If its role does not own a table, Debezium only logs a
+    message.
     """
     entries = [entry.rpartition(":") for entry in View(live.config).names("replica.identity.autoset.values")]
     if not entries:

@@ -1,9 +1,9 @@
 """Describe the tables that a connector captures, and detect problems with ordinary (non-outbox) tables.
 
-In `CapturedTables`, `publication` is None if the plug-in uses none and so sends every table, and
-`sends_old_rows` means that updates or deletes are published. A table `holds_rows` unless it is partitioned,
-even if it is empty; `may_have_rows` is False if, by the statistics, no row was ever written to it. A view's
-`references` are the properties with a `${provider:...}` value, which only the worker can resolve.
+`CapturedTables.publication` is None if the plug-in needs no publication and sends every table.
+`sends_old_rows` is True if updates or deletes are published. `holds_rows` is True for any table that is not
+partitioned, even an empty one. `may_have_rows` is False if the statistics show no writes to the table. A
+view's `references` are the properties with a `${provider:...}` value, which only the worker can resolve.
 
 Each remedy is tested in tests/integration/adopt/test_table_connectors.py.
 """
@@ -147,8 +147,8 @@ def describe(conn: Connection, table: TableName, config: Mapping[str, str]) -> C
 def list_captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
     """List the tables that match a connector's filters and belong to its publication.
 
-    A partitioned table is listed instead of its partitions. If the publication does not exist, or the
-    plug-in uses none, only the filters apply.
+    A partitioned table is listed instead of its partitions. If the publication does not exist, or the plug-in
+    does not use publications, only the filters apply.
     """
     wanted = _list_passing_filters(conn, config)
     live = captured_tables.read(conn, config)
@@ -160,7 +160,7 @@ def list_captured_by(conn: Connection, config: Mapping[str, str]) -> list[TableN
 
 
 def _list_passing_filters(conn: Connection, config: Mapping[str, str]) -> list[TableName]:
-    """List the tables that pass the filters, by their own name or that of a published partition."""
+    """List the tables whose name, or the name of a published partition, matches the connector's filters."""
     publication = catalog.read_publication(conn, config.get("publication.name") or "dbz_publication")
     via_root = publication is not None and publication.via_root
     published = [(name, root) for name, root, _ in _list_tables(conn) if name == root or not via_root]
@@ -176,9 +176,9 @@ def _list_tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
 
 
 def findings(live: CapturedTables, broken_by_task: Collection[str] = ()) -> Iterator[Finding]:
-    """Yield the findings about a connector's tables and how its publication publishes them.
+    """Yield the findings about a connector's tables and its publication.
 
-    See `replica_identity` for `broken_by_task`.
+    `broken_by_task` is passed to `replica_identity`.
     """
     view = View(live.config)
     yield from replica_identity(live, broken_by_task)
@@ -197,7 +197,7 @@ def skipped(live: CapturedTables) -> tuple[SkippedTables, ...]:
 
 
 def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTables]:
-    """Return the findings about the filters and the publication, unless only the worker can resolve them."""
+    """Check the filters and the publication. The check is skipped if only the worker can resolve them."""
     if not understands_filters(live.config) or any(key.startswith("publication.") for key in view.references):
         return []
 
@@ -225,7 +225,7 @@ def _of_filters(live: CapturedTables, view: View) -> list[Finding | SkippedTable
 
 
 def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
-    """Report a signal table that the slot does not send: Debezium reads signals from the WAL."""
+    """Report an unpublished signal table, because Debezium reads signals from the WAL."""
     name = view.get("signal.data.collection")
     table = next((candidate for candidate in live.tables if candidate.name == name), None)
     if table is None or not live.publication_exists or live.is_sent(table):
@@ -240,9 +240,9 @@ def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
 
 
 def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]) -> SkippedTables:
-    """Return a critical finding, together with the `tables` that may have been written to.
+    """Return a critical finding, together with those `tables` that may contain rows.
 
-    The watch reports only a warning until a `SkippedTables` lists such a table.
+    If no table may contain rows, the watch reports only a warning.
     """
     evidence = {"tables": [table.name for table in tables]}
     finding = Finding(code, Severity.CRITICAL, cause, step, _SOURCE, evidence, FindingKind.LOSES_EVENTS)
@@ -250,7 +250,7 @@ def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]
 
 
 def without_identity(live: CapturedTables) -> list[SourceTable]:
-    """Return the tables whose updates or deletes the slot sends, and that lack a usable identity."""
+    """Return the tables that publish updates or deletes but have no usable replica identity."""
     if live.publication is None:
         return [table for table in live.captured if not table.has_identity]
     # Replica identities are irrelevant to a connector that receives only inserts, unless it sets them.
@@ -263,11 +263,11 @@ def without_identity(live: CapturedTables) -> list[SourceTable]:
 
 
 def replica_identity(live: CapturedTables, broken_by_task: Collection[str] = ()) -> Iterator[Finding]:
-    """Report the tables `without_identity`, with one finding for each problem, publication and severity.
+    """Report the tables that have no usable replica identity, grouped by problem, publication and severity.
 
-    A table is critical if its rows have been updated or deleted, or if it is in `broken_by_task`: writes to
-    it work now, and would fail once the task has started. Any other table may only be inserted into, so it
-    gets a warning.
+    The finding is critical if rows of the table have been updated or deleted. It is also critical for the
+    tables in `broken_by_task`, where writes work now but would fail after the task starts. Other tables might
+    be insert-only, so they cause only a warning.
     """
     lacking = without_identity(live)
     demands = replica_identities.demands(live) if lacking else {}
@@ -311,7 +311,7 @@ def replica_identity(live: CapturedTables, broken_by_task: Collection[str] = ())
 
 
 def _all_of(tables: Sequence[SourceTable]) -> str:
-    """Return a sentence that lists the tables if `_names` shortens the list. Partitions share one entry."""
+    """Return a sentence that lists the affected tables, for use when `_names` has truncated the list."""
     if len(tables) <= 3:
         return ""
     entries = (table.name if table.name == table.root else f"partitions of {table.root}" for table in tables)
@@ -342,7 +342,6 @@ def _repair_identities(
 def _may_publish_stored(
     live: CapturedTables, tables: Sequence[SourceTable], demands: Mapping[int, Sequence[IdentityDemand]]
 ) -> bool:
-    """Return whether publishing generated columns in the connector's publication would fix all tables."""
     if live.defined_as is None:  # the task has not created it yet
         return False
     return not any(
@@ -473,7 +472,7 @@ def _suggestion(entry: str, tables: Sequence[SourceTable]) -> str:
 
 
 def _publication(live: CapturedTables, view: View) -> Iterator[Finding | SkippedTables]:
-    """Report changes that the connector expects but the publication omits, and vice versa."""
+    """Report mismatches between the changes that the connector expects and those that are published."""
     if not live.sends_inserts and "c" not in view.names("skipped.operations"):
         cause = f"publication {live.publication} does not publish inserts, so new rows are not delivered"
         operations = ", ".join(dict.fromkeys(("insert", *live.operations)))
@@ -551,7 +550,7 @@ def _omitted_operations(live: CapturedTables, view: View) -> Iterator[SkippedTab
 
 
 def _publishing(live: CapturedTables, absent: Sequence[SourceTable], advice: str) -> NextStep:
-    """Return the step that makes the connector's publication publish some more tables."""
+    """Return the step that adds tables to the connector's publication."""
     advice += _coverage(absent)
     absent = absent[:_MOST_CHECKED]
     if live.defined_as and live.defined_as.excluded:
@@ -571,7 +570,7 @@ def publishing_step(
     """Return the step that runs `statement`, which adds these tables to the connector's publication.
 
     The same transaction first changes each replica identity that would make the application's writes fail. If
-    neither DEFAULT nor FULL would work for a table, the step has no command.
+    neither REPLICA IDENTITY DEFAULT nor FULL would work for a table, the step has no command.
     """
     members = {table.oid for table in with_descendants(live, tables)}
     published = tuple(
@@ -617,7 +616,10 @@ def _unpublished(live: CapturedTables) -> list[SourceTable]:
 
 
 def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
-    """Report unlogged tables that the connector includes. One not listed by name may be intentional."""
+    """Report unlogged tables that the connector includes.
+
+    The finding is only a warning if the tables are not listed by name, because that may be intentional.
+    """
     entries = view.names("table.include.list")
     wanted = [table for table in live.unlogged if table.holds_rows and live.is_wanted(table)]
     wanted = [table for table in wanted if not live.is_left_out(table)]
@@ -710,7 +712,7 @@ def _set_identity(table: SourceTable, identity: str) -> str:
 
 
 def _checked(statements: str, tables: Sequence[SourceTable]) -> str:
-    """Append the checks that roll the statements back if they make writes to these tables fail."""
+    """Append checks that roll back the statements if writes to these tables would fail afterwards."""
     columns = {table.quoted: table.first_column for table in tables}
     return f"{statements}; {write_checks(columns)}" if columns else statements
 

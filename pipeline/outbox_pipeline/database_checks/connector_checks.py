@@ -46,9 +46,9 @@ class ConnectorFindings:
     `of_config` covers the configuration and the columns of its outbox. `of_database` covers the database as
     it will be once the task has started.
 
-    `present_problems` lists the critical findings about the database and the Event Router's columns, except
-    problems that only the task's next start would cause. Warnings about replica identities follow, because
-    the affected writes may already be failing unnoticed.
+    `present_problems` lists the critical findings about the database and the Event Router's columns, but
+    omits problems that would appear only when the task next starts. It also lists replica identity warnings,
+    because the affected writes may already be failing unnoticed.
     """
 
     of_config: tuple[Finding, ...]
@@ -57,7 +57,7 @@ class ConnectorFindings:
 
     @property
     def missing_heartbeat_table(self) -> Finding | None:
-        """The finding that the heartbeat query writes to a table that does not exist, if there is one."""
+        """The finding about a missing heartbeat table, or None if there is no such finding."""
         for finding in self.of_database:
             if finding.code == "no_such_table" and finding.evidence.get("property") == HEARTBEAT_QUERY:
                 return finding
@@ -111,7 +111,7 @@ def run(
 def _present_problems(
     database: SourceDatabase, of_config: list[Finding], of_database: list[Finding]
 ) -> tuple[Finding, ...]:
-    """Return the problems that apply now. Critical ones that affect the application's writes come first."""
+    """Return the current problems, starting with critical problems that affect the application's writes."""
     # `of_database` also has the tables that a starting task would publish, so this check is repeated.
     of_writes = list(captured_table.replica_identity(database.tables)) if database.view.streams else []
     if any(finding.code == wide_publication.CODE for finding in of_database):
@@ -124,7 +124,7 @@ def _present_problems(
 
 
 def _without_writes(finding: Finding) -> Finding:
-    """Adapt a finding's step for a connector that reads a standby, which cannot be written to."""
+    """Adapt a finding's next step for a connector that reads from a read-only standby."""
     is_about_heartbeats = (
         finding.code in _HEARTBEAT_CODES or finding.evidence.get("property") == HEARTBEAT_QUERY
     )
@@ -133,7 +133,7 @@ def _without_writes(finding: Finding) -> Finding:
 
 
 def _step_of_pipeline(finding: Finding) -> NextStep:
-    """Return a finding's step for a pipeline, whose publication and slot are managed by outboxctl."""
+    """Adapt a finding's next step for a pipeline, where outboxctl manages the publication and the slot."""
     if finding.code in ("publication_missing", "not_published"):
         return NextStep(commands=(positions.APPLY,))
     if finding.code in (positions.PositionCode.SLOT_LOST, database_checks.LATE_PUBLICATION):

@@ -56,8 +56,8 @@ _OF_THE_PUBLICATION: Final = ("plugin.name", "publication.name", "publication.au
 class SourceDatabase:
     """The state of the database that a connector's configuration refers to.
 
-    `privileges` and `rights` are None if `database.user` is a reference, or is not the name of a role, as
-    with some proxies.
+    `privileges` and `rights` are None if `database.user` is an unresolved reference or does not match any
+    role. Some proxies use user names that are not roles.
     """
 
     name: str
@@ -82,7 +82,7 @@ class SourceDatabase:
 
 @dataclass(frozen=True, slots=True)
 class ConnectorState:
-    """A connector's state in Kafka Connect, and whether it is about to be created or updated."""
+    """A connector's state in Kafka Connect, including whether it is about to be created or updated."""
 
     is_new: bool = False
     is_updated: bool = False
@@ -92,9 +92,9 @@ class ConnectorState:
 def read(
     conn: Connection, config: Mapping[str, str], debezium: Version | None, *, decode: bool = True
 ) -> SourceDatabase:
-    """Read the catalogs for a configuration. Needs no privilege, and changes nothing.
+    """Read the system catalogs to check a connector's configuration. This is read-only and unprivileged.
 
-    With `decode`, an idle slot may be occupied for a moment; see `slots.predates_publication`.
+    If `decode` is True, an idle slot may be in use briefly; see `slots.predates_publication`.
     """
     view = View(config, debezium)
     # If the plug-in's name is a reference, assume the plug-in that uses a publication.
@@ -145,7 +145,7 @@ def findings(database: SourceDatabase, state: ConnectorState) -> list[Finding]:
 
 
 def _late_publication(database: SourceDatabase, slot: Slot, step: NextStep) -> Finding:
-    """Report a slot that is older than its publication. It is critical only if decoding confirms it."""
+    """Report a slot that is older than its publication. The finding is critical only if this is proven."""
     is_proven, skips = bool(database.slot_predates_publication), database.server.major >= 18
     effect = (
         "PostgreSQL skips such changes without an error"
@@ -245,7 +245,7 @@ def _slot(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
 
 
 def _starts_after_snapshot(database: SourceDatabase, state: ConnectorState) -> bool:
-    """Return whether the task takes a snapshot, and so skips the slot's changes (measured on 3.7.1)."""
+    """Return whether the task will take a snapshot and skip the slot's changes (as in Debezium 3.7.1)."""
     is_deployed = state.is_new or state.is_updated
     has_offset = not is_deployed if state.has_offset is None else state.has_offset
     return database.view.takes_snapshot(has_offset=has_offset)
@@ -270,7 +270,7 @@ def _role(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
 
 
 def _autoset_identities(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
-    """Report the tables whose replica identity the connector is configured to set, but lacks the right to."""
+    """Report tables for which the role lacks the privilege to apply `replica.identity.autoset.values`."""
     wanted = autocreate.with_autoset_identities(database.tables, None).tables
     possible = autocreate.with_autoset_identities(database.tables, database.rights).tables
     unchanged = [
@@ -320,9 +320,9 @@ def _publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Fi
 
 
 def _publication_case(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
-    """Report a publication with capital letters, which Debezium finds but then passes to pgoutput unquoted.
+    """Report a publication name with capital letters, which Debezium passes to pgoutput without quotes.
 
-    PostgreSQL 18 only logs a warning, and sends no change (measured with Debezium 3.7.1).
+    PostgreSQL 18 only logs a warning, and sends no changes (measured with Debezium 3.7.1).
     """
     name = database.tables.publication or ""
     folded = _folded(name)
@@ -342,7 +342,7 @@ def _publication_case(database: SourceDatabase, _: ConnectorState) -> Iterator[F
 
 
 def _unknown_publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
-    """Report that references prevent checking the publication, and which tables could be affected."""
+    """Report that unresolved references prevent the publication check, and list any tables at risk."""
     live, view = database.tables, database.view
     keys = ", ".join(_publication_references(view))
     if not keys or live.publication is None:
@@ -370,7 +370,7 @@ def _unknown_publication(database: SourceDatabase, state: ConnectorState) -> Ite
 
 
 def _tables(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
-    """Report the tables whose changes will not be delivered, or on which the application's writes fail."""
+    """Report tables with changes that will not be delivered, and tables that reject writes."""
     if not _plugin(database.view):
         return
 
@@ -392,7 +392,7 @@ def _tables(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding
 
 
 def _wide_publication(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
-    """Offer a narrower publication, but only for the configuration that the connector is running with."""
+    """Suggest a narrower publication, unless the connector is about to be created or updated."""
     slot = database.slot
     if slot is None or state.is_new or state.is_updated or not _has_known_publication(database):
         return
@@ -403,7 +403,7 @@ def _wide_publication(database: SourceDatabase, state: ConnectorState) -> Iterat
 
 
 def _not_checked(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
-    """Yield a note for each check that needs the worker or a running task, and was therefore skipped."""
+    """Yield a note for each check that was skipped because it requires the worker or a running task."""
     view = database.view
     causes = []
     if database.privileges is None:
@@ -443,7 +443,7 @@ def _plugin(view: View) -> str:
 
 
 def _folded(name: str) -> str:
-    """Return an unquoted name as PostgreSQL reads it, which folds only ASCII letters."""
+    """Fold a name to lower case as PostgreSQL does for unquoted names. Only ASCII letters are folded."""
     return name.encode().lower().decode()
 
 
@@ -462,7 +462,7 @@ def _may_write_publication(database: SourceDatabase, state: ConnectorState) -> b
 
 
 def _changes_publication(database: SourceDatabase, state: ConnectorState) -> bool:
-    """Return whether a task is known to be about to create or alter the publication."""
+    """Return True if the task is expected to create or alter the publication soon."""
     live, view = database.tables, database.view
     if not _may_write_publication(database, state) or not _has_known_publication(database):
         return False
@@ -485,7 +485,7 @@ def _tables_after_start(database: SourceDatabase, state: ConnectorState) -> Capt
 
 
 def _create_publication(database: SourceDatabase) -> NextStep:
-    """Return the step that creates the publication for the connector's tables, and for no others."""
+    """Return the step that creates a publication containing only the connector's tables."""
     live, view = database.tables, database.view
     then = f", then {_DISABLE}" if view.autocreate_mode == "filtered" else ""
     listed = [table for table in autocreate.listed_tables(live) if table.logged]

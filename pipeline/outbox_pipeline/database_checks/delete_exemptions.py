@@ -1,7 +1,7 @@
 """Report the roles and databases for which `outbox.allow_delete` is always on.
 
-That setting is meant for one transaction. As a default, it lets rows be deleted unnoticed, while `status`
-relies on the trigger of `outbox.rows: kept`.
+The setting is meant to be enabled for a single transaction. With `outbox.rows: kept`, `status` relies on a
+trigger to prevent deletes. If the setting is on by default, rows can be deleted unnoticed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from outbox_pipeline.servers.postgres.shell_commands import psql
 
 
 def check(conn: Connection, table: TableName) -> Iterator[Finding]:
-    """Yield a warning for each default setting that bypasses the table's delete trigger, if it is enabled."""
+    """Yield a warning for each role or database setting that bypasses the table's enabled delete trigger."""
     if not delete_trigger.is_enabled(conn, table):
         return
 

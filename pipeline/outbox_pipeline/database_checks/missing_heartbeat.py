@@ -28,7 +28,7 @@ ON_STANDBY: Final = NextStep(
 
 
 def check(live: CapturedTables) -> Finding | None:
-    """Return the finding `no_heartbeat`, or None if the connector has a heartbeat or this is unknown."""
+    """Return a `no_heartbeat` finding if the connector is known to have no working heartbeat, else None."""
     view = View(live.config)
     if any(key.startswith("heartbeat.") for key in view.references):
         return None
@@ -47,7 +47,7 @@ def check(live: CapturedTables) -> Finding | None:
 
 
 def _why_none(live: CapturedTables, view: View) -> str:
-    """Return "" if a heartbeat query emits a message or seems to have written to a published table."""
+    """Return the reason why the connector has no working heartbeat, or "" if it appears to have one."""
     query = view.get(HEARTBEAT_QUERY)
     if not (view.heartbeats and query):
         return "no heartbeat query is enabled"
@@ -63,7 +63,7 @@ def _why_none(live: CapturedTables, view: View) -> str:
 
 
 def _why_none_on_standby(live: CapturedTables) -> str:
-    """Return "" if a heartbeat table is captured. Only the primary can write to it."""
+    """Return the reason why a connector that reads a standby has no heartbeat, or "" if it has one."""
     if any("heartbeat" in table.name.lower() for table in live.captured):
         return ""
     return "it captures no heartbeat table and reads a standby, where a heartbeat query cannot write"
@@ -72,8 +72,8 @@ def _why_none_on_standby(live: CapturedTables) -> str:
 def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
     """Return the step that gives the connector a heartbeat table.
 
-    The table is named after the slot, because a table with the usual name often exists already, with other
-    columns or for another connector. The statements run in one transaction and write no rows.
+    The table is named after the slot. The conventional name is often taken by a table that has different
+    columns or belongs to another connector. The statements run in one transaction and write no rows.
     """
     slot = re.sub(r"[^a-z0-9_]", "_", view.get("slot.name") or "debezium")
     name = f"{ADVISED_HEARTBEAT}_{slot}"[: len("public.") + _LONGEST_NAME]
@@ -114,7 +114,10 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
 
 
 def _advice(live: CapturedTables, table: str, query: str, bypass: Mapping[str, str]) -> str:
-    """Return what to do once the heartbeat table exists. `bypass` is the result of `heartbeat_bypass`."""
+    """Return the instructions to follow after the heartbeat table has been created.
+
+    `bypass` is the result of `heartbeat_bypass`.
+    """
     view = View(live.config)
     settings = ['heartbeat.interval.ms="10000"', f'{HEARTBEAT_QUERY}="{query}"']
     if live.on_standby:

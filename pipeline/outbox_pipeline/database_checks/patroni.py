@@ -1,8 +1,8 @@
 """Check whether a slot would survive a failover of a Patroni cluster, by querying only the primary.
 
 Patroni copies a logical slot to the standbys only if its dynamic configuration lists it under `slots`, and
-may drop an idle slot that is not listed (Patroni's documentation, "Dynamic Configuration Settings"). It
-leaves the failover slots of PostgreSQL 17 to the server (its source, 4.1).
+may drop an idle slot that is not listed (Patroni's documentation, "Dynamic Configuration Settings"). Patroni
+does not manage the failover slots of PostgreSQL 17 (see the source code of Patroni 4.1).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def findings(conn: Connection, slot: Slot) -> Iterator[Finding]:
 
 
 def _read_configuration(conn: Connection) -> Mapping[str, Any] | None:
-    """Read Patroni's dynamic configuration from its file on the server; None if that is not possible."""
+    """Read Patroni's dynamic configuration file on the server. Return None if it cannot be read."""
     ((may_read,),) = conn.execute(statements.get("may_read_files"))
     if not may_read:
         return None
@@ -43,7 +43,10 @@ def _read_configuration(conn: Connection) -> Mapping[str, Any] | None:
 
 
 def judge(live: LiveServer, slot: Slot, configuration: Mapping[str, Any] | None) -> Iterator[Finding]:
-    """Yield at most one finding. `configuration` is Patroni's, or None if it cannot be read. No I/O."""
+    """Yield a finding if the slot might not survive a failover. Performs no I/O.
+
+    `configuration` is Patroni's dynamic configuration, or None if it could not be read.
+    """
     if slot.failover and live.text("sync_replication_slots") != "on":
         yield _would_lose(
             slot,

@@ -38,7 +38,7 @@ class IdentityDemand:
     filter_columns: Collection[str] = ()
 
     def problem(self, table: SourceTable) -> IdentityProblem | None:
-        """Return why the publication makes its `operations` fail on the table, or None if they work."""
+        """Return the reason why this publication makes UPDATE or DELETE fail on the table, or None."""
         if not table.has_identity:
             return IdentityProblem.MISSING
 
@@ -56,7 +56,7 @@ class IdentityDemand:
 
 
 def demands(live: CapturedTables) -> dict[int, list[IdentityDemand]]:
-    """Return the demands of all publications, by the oid of a table. The connector's publication is first."""
+    """Map each table's oid to the demands of its publications, starting with the connector's publication."""
     # The connector's publication is taken from `live`, which may show it as it will be after a change.
     stored = next((rules for rules in live.rules if rules.name == live.publication), None)
     own = replace(
@@ -84,7 +84,7 @@ def demands(live: CapturedTables) -> dict[int, list[IdentityDemand]]:
 
 
 def _lineage(table: SourceTable, by_oid: dict[int, SourceTable]) -> Iterator[int]:
-    """Yield the oid of a table and, if it is a partition, those of its ancestors up to the root."""
+    """Yield the oid of a table, followed by the oids of its partition ancestors."""
     yield table.oid
     while table.name != table.root and table.parent in by_oid:
         table = by_oid[table.parent]
@@ -92,7 +92,6 @@ def _lineage(table: SourceTable, by_oid: dict[int, SourceTable]) -> Iterator[int
 
 
 def _demand(rules: PublicationRules, published_as: int) -> IdentityDemand:
-    """Return a publication's demand, with the column list and row filter of the table `published_as`."""
     return IdentityDemand(
         rules.name,
         rules.operations,
@@ -108,7 +107,7 @@ def is_accepted(table: SourceTable, of_table: Sequence[IdentityDemand]) -> bool:
 
 
 def with_identity(table: SourceTable, identity: str) -> SourceTable:
-    """Return the table as it is after `ALTER TABLE ... REPLICA IDENTITY identity`.
+    """Predict the state of the table after `ALTER TABLE ... REPLICA IDENTITY identity`.
 
     Index columns are not known here, so for USING INDEX the current identity columns are assumed.
     """

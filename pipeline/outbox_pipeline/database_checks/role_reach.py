@@ -43,9 +43,9 @@ def admitting(
 ) -> list[HbaRule]:
     """Return the pg_hba.conf lines that let `role` log in to `database` over TCP.
 
-    None as `database` means physical replication. PostgreSQL uses the first line that matches a connection
-    (PostgreSQL docs, "The pg_hba.conf File"). The client's address is not known here, so a line is ignored
-    only if an earlier line already matches all of that line's connections.
+    Pass `database=None` to check physical replication. PostgreSQL uses the first line that matches a
+    connection (PostgreSQL docs, "The pg_hba.conf File"). The client's address is not known here, so a line is
+    ignored only if an earlier line already matches all of that line's connections.
     """
     groups = {role, *memberships}
     matching = [
@@ -86,7 +86,7 @@ def _names(word: str, name: str) -> bool:
 
 
 def _covers(earlier: HbaRule, later: HbaRule) -> bool:
-    """Return whether an earlier rule matches all connections of a later one, by type and address."""
+    """Return whether the earlier rule's connection type and address range include those of the later rule."""
     if earlier.type not in ("host", later.type):
         return False
     if not (earlier.address and earlier.netmask and later.address and later.netmask):
@@ -104,7 +104,7 @@ def _covers(earlier: HbaRule, later: HbaRule) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class RoleReach:
-    """What a role can access: other roles, databases, tables, schemas and logical decoding plug-ins.
+    """The roles, databases, tables, schemas and logical decoding plug-ins that a role can access.
 
     `plugins` is the server setting `output_plugin_libraries`, which lists the allowed plug-ins. It is None if
     the setting does not exist or cannot be read.

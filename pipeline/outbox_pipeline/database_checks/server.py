@@ -27,7 +27,7 @@ _SHOW_UNUSED_SLOTS = "SELECT * FROM pg_replication_slots WHERE NOT active"
 
 @dataclass(frozen=True, slots=True)
 class LiveServer:
-    """The server settings that logical decoding depends on, omitting any that the role cannot read."""
+    """The server settings required for logical decoding. Settings that the role cannot read are omitted."""
 
     in_recovery: bool
     settings: Mapping[str, Mapping[str, Any]]
@@ -42,25 +42,25 @@ class LiveServer:
         return None if entry is None else str(entry["value"])
 
     def number(self, setting: str) -> int | None:
-        """Return a numeric setting in its unit (`pg_settings.unit`); None if it is absent."""
+        """Return a numeric setting in the unit given by `pg_settings.unit`, or None if it is absent."""
         text = self.text(setting)
         return None if text is None else int(text)
 
     @property
     def decodes_on_demand(self) -> bool:
-        """Whether the WAL can be decoded only while the primary has a logical slot (PostgreSQL 19)."""
+        """Whether logical decoding is enabled only while the primary has a logical slot (PostgreSQL 19)."""
         return self.text("wal_level") == "replica" and self.text("effective_wal_level") is not None
 
     @property
     def can_decode(self) -> bool:
-        """Whether the WAL level lets a logical slot be created and read here, without a restart."""
+        """Whether the current WAL level allows logical slots to be created and read on this server."""
         if self.in_recovery:  # a standby replays what its primary writes
             return (self.text("effective_wal_level") or self.text("wal_level")) == "logical"
         return self.text("wal_level") == "logical" or self.decodes_on_demand
 
     @property
     def has_standby(self) -> bool:
-        """Whether the server is a standby, sends its WAL to one, or keeps WAL for one."""
+        """Whether the server is a standby, or streams or retains WAL for a standby."""
         keeps_wal = any(slot.kind == "physical" and slot.restart_lsn is not None for slot in self.slots)
         return self.in_recovery or keeps_wal or self.physical_senders > 0
 
@@ -243,7 +243,7 @@ def _warning(code: str, cause: str, remedy: str) -> Finding:
 
 
 def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator[WrongSetting]:
-    """Yield each setting that leaves no room for the new slots or WAL senders, with its remedy."""
+    """Yield each setting that is too low for the new slots or WAL senders, together with its remedy."""
     for setting, used, needed in (
         ("max_replication_slots", catalog.count_used_slots(live.slots), new_slots),
         ("max_wal_senders", live.senders, new_senders),
@@ -271,6 +271,6 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
 
 
 def _unused_slots(live: LiveServer) -> list[str]:
-    """Return the slots without a reader: first the lost ones, then those that are furthest behind."""
+    """Return the names of the inactive slots. Lost slots come first, then those that are furthest behind."""
     unused = [slot for slot in live.slots if not slot.active and not slot.synced]
     return [slot.name for slot in sorted(unused, key=lambda slot: (not slot.lost, slot.restart_lsn or 0))]

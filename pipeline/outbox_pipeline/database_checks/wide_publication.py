@@ -1,8 +1,9 @@
 """Suggest replacing a publication of all tables with one of only the captured tables. Performs no I/O.
 
-The replacement keeps the name and takes one transaction, so the slot finds a publication at every position.
-It also locks the captured tables. Otherwise, pgoutput can skip the changes that an open transaction has made
-before the replacement (measured on PostgreSQL 18, see tests/integration/servers/test_wide_publication.py).
+The publication is recreated under the same name in a single transaction, so it exists at every WAL position.
+The transaction also locks the captured tables. Without the lock, pgoutput can skip the changes that an open
+transaction has made before the replacement (measured on PostgreSQL 18, see
+tests/integration/servers/test_wide_publication.py).
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ def findings(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) 
 
 
 def mentioned_in(finding: Finding) -> Finding:
-    """Mention the replacement in a finding about replica identities, because `status` shows only those."""
+    """Extend the advice of a replica identity finding to suggest a narrower publication.
+
+    This is needed because `status` does not show the finding about the publication itself.
+    """
     advice = (
         f"{finding.next_step.advice}. To prevent this for future tables, publish only the captured tables: "
         "doctor prints the steps"
@@ -64,7 +68,7 @@ def mentioned_in(finding: Finding) -> Finding:
 
 
 def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) -> NextStep:
-    """Return the step that replaces the publication. It has a command only if all its tables are known."""
+    """Return the step that replaces the publication. A command is included only if the tables are known."""
     if other_slots:
         return NextStep(
             "replace it with a publication of only the captured tables. It must also include the tables of "
