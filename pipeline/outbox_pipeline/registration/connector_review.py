@@ -42,8 +42,6 @@ _SLOT_RELEASE_SECONDS: Final = 10.0  # for the task of a connector that has just
 
 @dataclass(frozen=True, slots=True)
 class _Database:
-    """The state of a configuration's database. If it could not be read, only `problem` may be set."""
-
     login: Secret | None = None
     source: SourceDatabase | None = field(default=None, repr=False)
     problem: OutboxError | None = None
@@ -53,8 +51,9 @@ def review(target: Target, config: Mapping[str, str]) -> Registration:
     """Validate `config` with Connect, check it against its database, and assess the changes it makes.
 
     If Connect rejects the configuration, the result contains the errors and findings, but changes are not
-    assessed. For an update, the result's `login` connects to the live configuration's database, which the
-    stored offset belongs to. Raises Failed if Debezium's PostgreSQL connector is needed but not installed.
+    assessed. For an update, the result's `login` connects to the database of the live configuration, because
+    the stored offset refers to that database. Raises Failed if Debezium's PostgreSQL connector is needed but
+    not installed.
     """
     client = target.client
     debezium = registration.require_debezium(client) if View(config).reads_postgres else None
@@ -71,7 +70,7 @@ def review(target: Target, config: Mapping[str, str]) -> Registration:
 def _review_creation(
     target: Target, plan: Registration, login: ChosenLogin, debezium: Version | None
 ) -> Registration:
-    """Add the findings about a new connector to its plan, with an objection if any are critical."""
+    """Add the findings about a new connector to its plan. Critical findings also add an objection."""
     for _ in backoff.pace_attempts(_SLOT_RELEASE_SECONDS, registration.POLL_SECONDS):
         database = _read_database(login, plan.config, debezium)
         if database.source is None or not database.source.is_slot_active:
@@ -93,7 +92,7 @@ def _review_creation(
 def _review_update(
     target: Target, plan: Registration, login: ChosenLogin, debezium: Version | None
 ) -> Registration:
-    """Add the findings about an existing connector to its plan, with objections to any new problems."""
+    """Add the findings about an existing connector to its plan. New problems also add objections."""
     client, config, live = target.client, plan.config, plan.live or {}
     database = _requiring_added_tables(_read_database(login, config, debezium), live)
     tables = database.source.tables if database.source else None
@@ -136,7 +135,7 @@ def _review_update(
 def review_without_connect(
     name: str, config: Mapping[str, str], definition: Definition | None = None
 ) -> Registration:
-    """Check a configuration without Kafka Connect, and against its database if credentials are available."""
+    """Check a configuration without Kafka Connect. Also check its database if credentials are available."""
     database = _read_database(source_login.for_config(config, None, definition), config, None)
     checked = _check(config, database, ConnectorState(is_updated=True), None, None)
     return Registration(name, config, None, (), (*checked.of_config, *checked.of_database))
@@ -155,7 +154,7 @@ def _check(
 ) -> ConnectorFindings:
     """Run the checks, add the server to their commands, and add notes about what was not checked.
 
-    `target` is None without Kafka Connect. A step that needs Connect is then reduced to its advice.
+    `target` is None without Kafka Connect. In that case, steps that need Connect have advice but no commands.
     """
     pipeline = target.pipeline if target else None
     checked = connector_checks.run(config, database.source, state, debezium=debezium, pipeline=pipeline)
@@ -208,7 +207,7 @@ def _read_database(login: ChosenLogin, config: Mapping[str, str], debezium: Vers
 
 
 def _requiring_added_tables(database: _Database, live: Mapping[str, str]) -> _Database:
-    """Mark the tables that an update adds as required, even if it adds them by pattern or by schema."""
+    """Mark the tables that an update adds as required, including those matched by a pattern or a schema."""
     source = database.source
     if source is None or not understands_filters(live):
         return database
@@ -223,7 +222,7 @@ def _requiring_added_tables(database: _Database, live: Mapping[str, str]) -> _Da
 
 
 def _not_checked(config: Mapping[str, str], database: _Database) -> Iterator[Finding]:
-    """Yield a note about what could not be compared with the database."""
+    """Yield a note about the checks that could not be run against the database."""
     view = View(config)
     if not view.reads_postgres:
         yield _note(
@@ -253,7 +252,7 @@ def _not_checked(config: Mapping[str, str], database: _Database) -> Iterator[Fin
 def _added_tables(
     live: Mapping[str, str], wanted: Mapping[str, str], database: CapturedTables | None
 ) -> Iterator[Finding]:
-    """Yield notes about the tables that an update adds: whether they are published, and their old rows."""
+    """Yield notes on whether newly added tables are published, and how to send their existing rows."""
     view = View(wanted)
     if not (view.reads_postgres and understands_filters(live) and understands_filters(wanted)):
         return

@@ -1,7 +1,7 @@
-"""Create or update any connector, unless that could break a working connector.
+"""Create or update a connector, refusing changes that could break a working connector.
 
-`target.pipeline` is None unless the connector belongs to the definition. `plan.login` is None unless we have
-connection settings for the database that the stored offset belongs to.
+`target.pipeline` is None unless the connector belongs to the definition. `plan.login` is None if there are no
+connection settings for the database that the stored offset refers to.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ _NOT_VERIFIED: Final = (
 
 
 def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
-    """Return the configuration that the definition specifies, or for any other connector its live one.
+    """Return the desired configuration of a connector.
 
-    For the pipeline's own connector, raises an error if Debezium is missing, if Debezium or Connect is too
-    old, or if the shards in PostgreSQL differ from the definition.
+    A connector that is not in the definition keeps its live configuration. For the pipeline's connector, the
+    configuration is rendered from the definition. Rendering requires supported versions of Debezium and
+    Connect, and raises an error if the shards in PostgreSQL differ from the definition.
     """
     definition = target.definition
     if definition is None or target.name != definition.shards[0].connect.connector:
@@ -67,9 +68,9 @@ def refuse_other(target: Target, fingerprint: str) -> None:
 
 
 def refuse_change(target: Target, plan: Registration, others: Mapping[str, Mapping[str, str]]) -> None:
-    """Raise Refused if the plan does something that the user has to accept.
+    """Raise Refused if the plan contains a change that requires `--accept-change`.
 
-    `others` are the configurations, by name, that are registered together with this one.
+    `others` maps the names of the other connectors being registered to their configurations.
     """
     reasons = list(plan.objections)
     if plan.changes and View(plan.config).reads_postgres:
@@ -87,7 +88,7 @@ def refuse_change(target: Target, plan: Registration, others: Mapping[str, Mappi
 def _find_conflicts(
     target: Target, plan: Registration, others: Mapping[str, Mapping[str, str]]
 ) -> Iterator[str]:
-    """Yield the new conflicts with other connectors over a slot or publication, worded to follow "would"."""
+    """Yield new slot or publication conflicts with other connectors, as phrases that follow "would"."""
     stored: Mapping[str, Mapping[str, str]] = {}
     with suppress(Unreachable):  # a proxy may offer only one connector
         stored = target.client.stored_configs()
@@ -182,7 +183,7 @@ def save_previous(target: Target, plan: Registration, folder: Path | None, optio
 
 
 def create(target: Target, plan: Registration, options: Sequence[str]) -> Finding | None:
-    """Create the connector. Return a finding if it inherits the offset of a deleted one with the same name.
+    """Create the connector, and return a finding if it inherits a deleted connector's stored offset.
 
     Connect shows offsets only for existing connectors, so the connector is created STOPPED. It stays stopped
     if the finding is critical. If the offset is irrelevant, the connector starts immediately. It also starts
@@ -236,7 +237,7 @@ def _judge_inherited_offset(target: Target, plan: Registration, options: Sequenc
 
 
 def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) -> Finding:
-    """Return the finding for a connector that was stopped already, perhaps by an earlier `create`."""
+    """Return a finding for a connector that is already stopped, for example after an earlier `create`."""
     has_offset = View(plan.config).reads_postgres and target.client.offsets(plan.name) is not None
     if has_offset and (doubt := _doubt_offset(target, plan)):
         cause = f"the connector is stopped and has a stored offset, but {doubt}"
@@ -260,7 +261,7 @@ def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) 
 
 
 def _doubt_offset(target: Target, plan: Registration) -> str | None:
-    """Return why the connector may skip changes if it resumes at its stored offset; None if it will not."""
+    """Return the reason why resuming at the stored offset may skip changes, or None if it is safe."""
     if plan.login is not None:
         with suppress(OutboxError, psycopg.Error):
             positions = _with_login(target, plan).read_positions(plan.config)

@@ -31,12 +31,12 @@ class ConnectorDeployment:
 
     @property
     def start_findings(self) -> list[Finding]:
-        """The findings from storing and starting the connector."""
+        """The findings that were reported while the connector was stored and started."""
         return [finding for finding in (self.diagnosis, self.finding) if finding is not None]
 
 
 def by_name(files: Sequence[ConnectorFile]) -> dict[str, dict[str, str]]:
-    """Return the configurations by connector. Raises UsageError if two files disagree about one."""
+    """Map connector names to configurations. Raises UsageError if a connector has conflicting files."""
     first_of: dict[str, ConnectorFile] = {}
     for file in files:
         first = first_of.setdefault(file.name, file)
@@ -86,7 +86,7 @@ def store_all(
     `options` are the command-line options for the commands that messages suggest.
 
     Without `backup_dir`, an update goes ahead even if that file cannot be written. A new connector is left
-    stopped if it inherits an offset at which it may skip changes, and a stopped one stays stopped.
+    stopped if it inherits an offset that may cause it to skip changes. Stopped connectors are not resumed.
     """
     for deployment in deployments:
         target, plan = deployment.target, deployment.plan

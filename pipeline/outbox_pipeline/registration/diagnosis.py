@@ -1,4 +1,4 @@
-"""Find out why a connector that has just been registered does not deliver."""
+"""Diagnose a newly registered connector that is not delivering changes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _INCOMPLETE = (
 
 
 def is_advice(finding: Finding) -> bool:
-    """Return whether a finding is only advice, so that the registration is still a full success."""
+    """Return whether a finding is merely advisory and does not affect the outcome of the registration."""
     if finding.severity is Severity.WARNING:
         return finding.is_precaution or finding.code not in _INCOMPLETE
     return finding.severity is Severity.OK
@@ -98,16 +98,16 @@ def diagnose(
 
 @dataclass(frozen=True, slots=True)
 class StatusAnswer:
-    """What `outboxctl status` has found out about a connector."""
+    """The result of running `outboxctl status` for a connector."""
 
     findings: Sequence[Finding] = ()  # the verdict first
     uncreated_topics: Finding | None = None  # see `find_uncreated_topics`
 
 
 def find_uncreated_topics(definition: Definition, facts: Facts) -> Finding | None:
-    """Report the topics that the connector will need, and that neither the brokers nor Connect will create.
+    """Report required topics that do not exist and will not be created automatically.
 
-    `status` reports a table's topic only once a change is waiting for it.
+    `status` would not report a table's missing topic until a change is waiting for delivery.
     """
     missing = slot_progress.uncreated_topics(facts, facts.missing_table_topics())
     if missing is None or preflight.brokers_may_create_topics(open_administrator(definition.kafka)):
