@@ -88,9 +88,9 @@ _USABLE_IDENTITY: Final = (
 )
 _MAY_BE_HARMLESS: Final = (
     "Either the application only inserts rows there, which is harmless, or these statements are failing. "
-    "PostgreSQL does not count rejected statements, but logs them"
+    "Rejected statements appear in the PostgreSQL log, but not in the statistics"
 )
-_IF_HARMLESS: Final = "If rows are only inserted, the command is safe too, and clears this warning"
+_IF_HARMLESS: Final = "The command is also safe for insert-only tables, and clears this warning"
 _ABOUT_CHECKS: Final = (
     ". The DO block checks that writes still work, and undoes its own GRANT. It changes no rows"
 )

@@ -99,7 +99,7 @@ def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterat
     )
     if not hidden:
         advice = (
-            "count the rows as the connector's role. If none is hidden, this warning clears once the "
+            "count the rows as the connector's role. If no rows are hidden, this warning clears once the "
             f"snapshot has finished. Otherwise, give the role access before the snapshot starts: {advice}"
         )
     yield Finding(

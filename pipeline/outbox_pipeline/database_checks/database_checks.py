@@ -178,7 +178,7 @@ def _past_publication(database: SourceDatabase, slot: Slot) -> NextStep:
     advice = (
         "stop the connector, advance its slot to the end of the WAL, reset its offset and resume it. This "
         "skips all changes in the slot. With snapshot.mode=initial, a new snapshot then sends the current "
-        "rows, but no deletes. In a mode without a snapshot, send the rows with an incremental snapshot"
+        "rows, but no deletes. If snapshot.mode disables snapshots, use an incremental snapshot instead"
     )
     position = lsn.text(slot.confirmed_lsn or 0)
     commands = (

@@ -61,8 +61,8 @@ def mentioned_in(finding: Finding) -> Finding:
     This is needed because `status` does not show the finding about the publication itself.
     """
     advice = (
-        f"{finding.next_step.advice}. To prevent this for future tables, publish only the captured tables: "
-        "doctor prints the steps"
+        f"{finding.next_step.advice}. To prevent this for future tables, publish only the captured tables. "
+        "Run outboxctl doctor for the steps"
     )
     return replace(finding, next_step=replace(finding.next_step, advice=advice))
 
@@ -105,9 +105,9 @@ def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[st
         f"CREATE PUBLICATION {publication} FOR TABLE {names} WITH ({options})"
     )
     advice = (
-        "if no other reader uses the publication, here or on a standby, run this command as its owner. It "
-        "publishes only the tables that the connector captures now. The connector can keep running, and "
-        "misses no change. If the command times out on a lock, run it again. From then on, add a table to "
-        "the publication before you capture it"
+        "if no other reader uses the publication, here or on a standby, run this command as its owner. The "
+        "new publication contains only the tables that the connector captures now. The connector can keep "
+        "running, and will not miss any changes. If the command times out on a lock, run it again. In the "
+        "future, add each new table to the publication before you capture it"
     )
     return NextStep(advice, (psql(captured_table.SHORT_WAIT, transaction),))

@@ -246,7 +246,7 @@ def explain_stopped(target: Target, plan: Registration, options: Sequence[str]) 
 
         advice = (
             "run this on a machine that can reach the database. If the slot has retained the changes, run "
-            "connectors resume. Otherwise, follow the step that the command prints"
+            "outboxctl connectors resume. Otherwise, follow the instructions in the output"
         )
         show = shell.command("outboxctl {} connectors offsets show {}", options, plan.name)
         return Finding("left_stopped", Severity.WARNING, cause, NextStep(advice, (show,)))

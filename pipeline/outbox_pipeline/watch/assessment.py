@@ -233,7 +233,7 @@ def _warnings(facts: Facts) -> Iterator[str]:
     if connector.may_be_frozen(facts):
         yield (
             "either the slot's reader has stopped sending status updates, or its clock is behind. "
-            "The next samples will show which"
+            "The next samples will identify the cause"
         )
     if facts.connect is not None and facts.connect.too_old:
         yield facts.connect.too_old

@@ -115,7 +115,7 @@ def _watch(counts: WatchCounts) -> Iterator[Metric]:
         ),
         (
             "outbox_watch_last_maintenance_timestamp_seconds",
-            "When the last maintenance run succeeded; 0 if none has yet.",
+            "Time of the last successful maintenance run, or 0 if there was none.",
             counts.last_maintenance_at or 0.0,
         ),
         ("outbox_watch_sample_duration_seconds", "How long the last sample took.", counts.sample_seconds),
@@ -204,7 +204,7 @@ def _outbox(facts: Facts) -> Iterator[Metric]:
     outbox = facts.postgres.outbox if facts.postgres else None
     if outbox is None:
         return
-    text = "Rows inserted into the outbox, rolled back ones included."
+    text = "Rows inserted into the outbox, including rolled-back rows."
     yield CounterMetricFamily("outbox_rows_inserted", text, outbox.inserted)
     yield from _gauges(
         ("outbox_dead_rows", "Dead rows in the outbox.", outbox.dead),
@@ -227,7 +227,7 @@ def _events(facts: Facts) -> Iterator[Metric]:
         ("outbox_events_in_flight", "Events that the publisher has yet to deliver.", status.in_flight),
         (
             "outbox_events_missing",
-            "Events that the publisher has moved past but that are not in Kafka.",
+            "Events that are missing from Kafka although the publisher has advanced past them.",
             status.missing,
         ),
         (
@@ -237,7 +237,7 @@ def _events(facts: Facts) -> Iterator[Metric]:
         ),
         (
             "outbox_events_compared_until_timestamp_seconds",
-            "Every event committed before this time was compared with Kafka; 0 if none was.",
+            "Commit time up to which all events have been compared with Kafka, or 0 if there is none.",
             0.0 if status.unavailable else status.compared_until or 0.0,
         ),
     )

@@ -23,8 +23,8 @@ _AFTERWARDS = "A snapshot is needed to recover any skipped changes"
 _FEWER_RECORDS = "the topic has received fewer records than the number of changes in the table statistics"
 LOOK_FOR_THE_CAUSE = NextStep(
     "run doctor to check the publication and the connector's include and exclude lists. If doctor finds "
-    f"nothing, search the worker's log for the table name, and the PostgreSQL log for 'skipped loading "
-    f"publication', which means that the publication did not exist for a while. {_AFTERWARDS}",
+    f"nothing, search the worker's log for the table name. Also search the PostgreSQL log for 'skipped "
+    f"loading publication', which means that the publication did not exist for a while. {_AFTERWARDS}",
     ("outboxctl doctor",),
 )
 

@@ -171,8 +171,8 @@ def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
         "is not connected for another reason",
         look_at_connector(
             "check the worker's log. If it reports that the publication does not exist, run status as a "
-            "role with REPLICATION, which can confirm the cause and print the repair. If your role already "
-            "has REPLICATION, the slot was too large to check; see the runbook of publication_missing"
+            "role with REPLICATION to confirm the cause and get repair instructions. If your role already "
+            "has REPLICATION, the slot was too large to check; see the publication_missing runbook"
         ),
     )
 

@@ -32,8 +32,8 @@ CATCH_UP = NextStep(
     ("outboxctl status --wait 300",),
 )
 AUDIT = NextStep(
-    "find out whether these events are missing. If they are, check whether the connector's transforms, its "
-    "include lists or kafka.topic filter or reroute them",
+    "find out whether these events are missing. If they are, check whether they are filtered or rerouted by "
+    "the connector's transforms, its include lists or the kafka.topic setting",
     ("outboxctl audit",),
 )
 PUBLISH_UNKNOWN = NextStep(

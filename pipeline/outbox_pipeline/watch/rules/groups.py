@@ -145,7 +145,7 @@ def _topic_without_member(facts: Facts) -> Diagnosis | None:
         [word for topic in topics for word in ("--topic", topic)],
     )
     advice = (
-        f"{restart}. If the group has unsubscribed on purpose, and only then, run this command to delete "
+        f"{restart}. Run this command only if the group has unsubscribed on purpose. The command deletes "
         "its offsets for the topic"
     )
     return Diagnosis(cause, NextStep(advice, (delete_offsets,)), evidence)

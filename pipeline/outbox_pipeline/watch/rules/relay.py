@@ -83,7 +83,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
         cause = "another process is switching the outbox to the connector"
         if (relay.oldest_free_seconds or 0.0) < facts.thresholds.relay_behind:
             return Diagnosis(cause, severity=Severity.OK)
-        step = NextStep("wait for the switch. If its process hangs, stop it and run the switch again")
+        step = NextStep("wait for the switch to finish. If it hangs, stop the process and run it again")
         return Diagnosis(cause, step, severity=Severity.WARNING, details=(_backlog(relay),))
 
     # `switch_begun` is set only by a switch to the connector.
@@ -301,9 +301,9 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
             f"{figures.measured(facts.rate_seconds)}. Either events are late, or they are written with an "
             "earlier occurred_at",
             NextStep(
-                "check the relay's log, because one topic or stripe may be failing. If none is, start "
-                "another relay process. The processes share the stripes automatically. If the events are "
-                "backdated, this warning clears when the last one is published",
+                "check the relay's log, because one topic or stripe may be failing. If there are no errors, "
+                "start another relay process. The processes share the stripes automatically. If the events "
+                "are backdated, this warning clears when the last one is published",
                 (START,),
             ),
         )

@@ -234,7 +234,7 @@ def _snapshot_unsent(facts: Facts) -> Diagnosis | None:
     are_topics_seen = facts.kafka is not None and facts.names.capture is not Capture.OUTBOX
     reason, step = _without_outbox(facts)
     if not are_topics_seen and not view.creates_topics:
-        advice = f"unless the brokers create topics on demand, {LET_CONNECT_CREATE}. Otherwise {step.advice}"
+        advice = f"unless the brokers create topics on demand, {LET_CONNECT_CREATE}. Otherwise, {step.advice}"
         step = NextStep(advice)
     return Diagnosis(
         f"the connector has written no records, although there are rows in {some_of(unsent)}. {reason}",

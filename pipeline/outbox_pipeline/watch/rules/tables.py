@@ -140,7 +140,7 @@ def _reader_stalled(key: str, facts: Facts) -> Finding | None:
         "connector_down": (
             "has no reader",
             "start the program that reads the slot, or ask its owner whether the slot can be dropped. If the "
-            "program runs on a schedule, this warning clears while it runs",
+            "program runs on a schedule, this warning clears during each run",
         ),
         "kafka_not_acking": (
             f"has confirmed nothing for {still}. Tables in the slot's database have changed in that time",

@@ -399,7 +399,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
     FailureCause.NO_FREE_SLOT: (
         "the server already has as many slots as max_replication_slots allows",
         NextStep(
-            "first drop a slot that is no longer needed (the slots command lists them), or raise "
+            "first drop a slot that is no longer needed (see outboxctl slots), or raise "
             "max_replication_slots and restart PostgreSQL",
             (RESTART,),
         ),
