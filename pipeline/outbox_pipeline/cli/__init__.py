@@ -241,7 +241,7 @@ class Invocation:
 
     @property
     def observes(self) -> bool:
-        """Whether the command inspects an externally managed connector or slot, and must not write to it."""
+        """Whether the command is read-only because it inspects an externally managed connector or slot."""
         return bool(self.connector or self.slot or (self.url and self.command not in ("connectors", "adopt")))
 
     def observer(self) -> Observer:
@@ -254,9 +254,10 @@ class Invocation:
 
     @cached_property
     def definition_for_logins(self) -> Definition | None:
-        """The definition, for commands that do not require a file but use its connection settings.
+        """The definition that supplies connection settings to commands that do not require a file.
 
-        None if there is no file. If the file is invalid, a warning is printed and the value is None.
+        The value is None if there is no file. If the file is invalid, a warning is printed and the value is
+        None.
         """
         from outbox_connectors.definition_file import loading
 
@@ -284,7 +285,6 @@ def project_of(context: click.Context) -> Project | None:
 
 
 def _refuse_unsupported(definition: Definition, what: str) -> None:
-    """Raise an error if the command or option `what` is not supported by the pipeline's destination."""
     from outbox_pipeline.destinations import destination_of
     from outbox_pipeline.destinations.protocol import NEED_KAFKA
 
@@ -499,7 +499,10 @@ def _as_usage_error(error: click.ClickException) -> UsageError:
 
 
 def main(argv: list[str] | None = None) -> None:
-    """Run `outboxctl` and raise SystemExit. Use this if the process may keep running afterwards."""
+    """Run `outboxctl` and raise SystemExit.
+
+    Use this entry point if the process may keep running after the command.
+    """
     sys.exit(run(sys.argv[1:] if argv is None else argv, Interruption()))
 
 
@@ -542,7 +545,7 @@ def report_interruption(*, as_json: bool) -> int:
 
 
 def as_own_error(error: Exception) -> Exception:
-    """Convert a psycopg or confluent-kafka exception to an OutboxError. Return others unchanged.
+    """Convert a psycopg or confluent-kafka exception to an OutboxError. Other exceptions pass through.
 
     This does not load either library, because a library that has not been imported cannot have raised the
     error.

@@ -114,7 +114,6 @@ def _result_or_error(collect: Callable[[], object]) -> object:
 
 
 def _entry(field: str, value: object) -> tuple[str, object]:
-    """Return a field and its value, using the key from the definition file (such as `kafka`)."""
     names = {"captured": "outbox", "login": "connector", "destination": type(value).__name__.lower()}
     return names.get(field, field), value
 

@@ -72,7 +72,10 @@ class AuditedInbox:
             self.subscription = replace(stored, ignored=stored.ignored - stored.types)
 
     def find_refusal(self) -> str | None:
-        """Return why the application's code would not start, for example after a handler was moved to it."""
+        """Return the reason why the application would refuse to start, or None.
+
+        This can happen after a handler was moved from another consumer, for example.
+        """
         name, reference = self._consumer.consumer_name, self._consumer.reference
         if name is None:
             return None
@@ -104,7 +107,7 @@ class AuditedInbox:
             return account.read_entries(self._conn, self._consumer.table, self._consumer.names, ids)
 
     def read_progress(self, topics: Collection[str]) -> ConsumerProgress:
-        """Read the consumer's progress in these topics. If it has several groups, use the highest offset."""
+        """Read the consumer's progress in these topics, using the highest offset among its groups."""
         return self._read_progress(self._consumer.name, self.groups, topics)
 
     def read_consumers(self, topics: Collection[str]) -> list[StoredConsumer]:
@@ -194,7 +197,10 @@ class _DeliveredEvent:
 
 
 class DeliveredEvents:
-    """Stores the events that an audit finds on disk (see `audit.Deliveries`), and counts them by state."""
+    """An on-disk store that collects the delivered events during an audit and counts them by state.
+
+    Implements `audit.Deliveries`.
+    """
 
     def __init__(self, inbox: AuditedInbox, spool: Spool) -> None:
         self.ids_valid_since = -inf
@@ -270,10 +276,10 @@ class DeliveredEvents:
         return bool(entries) and all(entry.since.timestamp() < self.ids_valid_since for entry in entries)
 
     def _settled_kinds(self) -> list[tuple[Interest, bytes | None, str]]:
-        """Return the interest, type and topic of each kind of record, now that all kinds are known.
+        """Return the interest, type and topic of each kind of record. Call this after all records are added.
 
-        A type such as "Created" can occur in many topics. If the consumer reads one of them, its handler is
-        in use, and the events in the other topics are meant for other consumers.
+        A type such as "Created" can occur in many topics. If the consumer reads one of those topics, the
+        handler is in use, and the events in the other topics are meant for other consumers.
         """
         in_use = {event_type for interest, event_type, _ in self._kinds if interest is Interest.HANDLED}
         kinds = []
@@ -283,7 +289,7 @@ class DeliveredEvents:
         return kinds
 
     def _read_batches(self) -> Iterator[dict[bytes, _DeliveredEvent]]:
-        """Yield the events by their ids in the outbox. All records of an event are in the same batch."""
+        """Yield batches of events, keyed by outbox id. All records of an event are in the same batch."""
         kinds = self._settled_kinds()
         events: dict[bytes, _DeliveredEvent] = {}
         for bucket in self._spool.buckets(_SPOOLED.size):

@@ -49,7 +49,7 @@ _ADVICE: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Repairs:
-    """Builds the findings about an inbox. `reference` is the consumer as MODULE:APP, if that is known."""
+    """Builds the findings about an inbox. `reference` is the consumer's MODULE:APP string, if known."""
 
     options: InboxOptions
     groups: Sequence[StoredGroup]
@@ -77,7 +77,7 @@ class Repairs:
     def of_tables(
         self, counts: Iterable[EntryCount], find_reference: Callable[[str], str | None]
     ) -> Iterator[Finding]:
-        """Yield the findings that can be derived from the tables alone. Waiting jobs are not a problem.
+        """Yield the findings that can be derived from the consumer's tables. Waiting jobs are not reported.
 
         `find_reference` returns MODULE:APP for a consumer's name, if that is known.
         """
@@ -183,7 +183,7 @@ class Repairs:
 
 
 def unread_topic_advice(topics: Collection[str]) -> str:
-    """Return advice for a handler whose event type occurs only in `topics`, which are not consumed."""
+    """Return advice for a handler that is never called because the consumer does not read `topics`."""
     return (
         f"add {some_of(sorted(topics), TYPES_SHOWN)} to topics=[...] and deploy the consumer, "
         "or remove the handler if these events are not meant for it"
@@ -205,7 +205,7 @@ def rewind_reminder(
 
 
 def _rewind(since: datetime, groups: Iterable[StoredGroup], now: datetime, reference: str | None) -> str:
-    """Return one rewind command that covers `since`, and also the groups' skipped events and lost commits."""
+    """Return a command that rewinds to `since`, or further to cover skipped events and lost commits."""
     times = [since]
     for group in groups:
         times += [rewind_time(milliseconds, now) for milliseconds in group.unknown_types.values()]

@@ -91,8 +91,8 @@ def audit_(
     With --inbox, also reports what the consumer did with each delivered event. Exits 5 if an event is missing
     from the inbox. Exits 4 if an event is a dead letter, has an unknown type or has not been processed yet.
 
-    If the missing events may still arrive, because the publisher or the consumer may only be behind, the exit
-    code is 4.
+    The exit code is also 4 if the missing events may still arrive because the publisher or the consumer is
+    lagging.
 
     The audit records which events are missing from the topics, so that outboxctl status reports them until
     they are found or written off.
@@ -174,7 +174,6 @@ def _open_inbox(consumer: AuditedConsumer, definition: Definition, opened: ExitS
 
 
 def _read_listed_ids(pipeline: Pipeline, account: Account) -> dict[EventState, list[str]]:
-    """Return the event ids to list for each state that needs attention, in the outbox's id format."""
     shape = outbox_shape.read(pipeline.conn, pipeline.definition.outbox)
     return {
         state: audit.read_id_texts(pipeline.conn, shape, account.listed.get(state, ()))
@@ -229,7 +228,7 @@ def _account_warnings(inbox: AuditedInbox, account: Account) -> Iterator[str]:
 
 
 def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
-    """Yield the audit's counts, preceded by `prefix`, followed by the first ids and any warnings."""
+    """Yield the lines of an audit report: `prefix` and the counts, then the first ids and any warnings."""
     always = {"written": report.written, "delivered": report.delivered, "missing": report.missing}
     if not report.limits:
         always |= {"duplicated": report.duplicated, "unexpected": report.unexpected}
@@ -277,7 +276,7 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
 
 
 def id_lines(what: str, ids: Sequence[str], count: int, shown: int = SHOWN) -> Lines:
-    """Yield the first `shown` of `count` ids, one per line."""
+    """Yield one line for each of the first `shown` ids. `count` is the total number of ids."""
     yield from (f"{what} {one}" for one in ids[:shown])
     if len(ids) > shown:
         yield f"and {count - shown:,} more {what}. Use --json to list them"

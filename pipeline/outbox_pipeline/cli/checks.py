@@ -1,4 +1,4 @@
-"""`outboxctl doctor` and `failover-check`: findings about the live system."""
+"""`outboxctl doctor` and `failover-check`: check the live system for problems."""
 
 from __future__ import annotations
 
@@ -61,7 +61,6 @@ def doctor(invocation: Invocation, everything: bool) -> CommandResult:
 
 
 def _examine_setup(definition: Definition) -> Report:
-    """Run the setup checks that apply to this pipeline's outbox (if any) and publisher."""
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
     with open_for_provisioning(definition, waits_for_locks=False) as pipeline:
@@ -82,7 +81,7 @@ def _lines(findings: Iterable[Finding]) -> Lines:
 
 
 def _addressed(findings: Iterable[Finding], definition: Definition) -> tuple[Finding, ...]:
-    """Return the findings with the pipeline and the server added to the commands that they suggest."""
+    """Add the pipeline and the server to the commands that the findings suggest."""
     address = CommandTarget.of(definition).address
     return tuple(replace(finding, next_step=address(finding.next_step)) for finding in findings)
 

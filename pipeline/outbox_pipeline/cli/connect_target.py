@@ -25,13 +25,13 @@ from outbox_pipeline.connect.control import Target
 
 @dataclass(frozen=True, slots=True)
 class ConnectTarget:
-    """The Kafka Connect cluster that a command acts on. If `url` is None, the definition has the address."""
+    """The Kafka Connect cluster that a command acts on. `url` overrides the address in the definition."""
 
     invocation: Invocation
     url: str | None
 
     def load_definition(self) -> Definition | None:
-        """Return the definition, or None if --connector is given, or if `url` is set and no file exists."""
+        """Load the definition. Returns None with --connector, or if `url` is set and there is no file."""
         if self.invocation.connector or (self.url is not None and not self.invocation.file.exists()):
             return None
         return self.invocation.load_definition()
@@ -46,7 +46,7 @@ class ConnectTarget:
         return ConnectClient(Connect(url=login.url, auth=login.auth))
 
     def options(self) -> tuple[str, ...]:
-        """Return the options that select this cluster in a suggested command. They contain no password."""
+        """Return the command-line options that select this cluster, without any password."""
         definition = self.load_definition() or self.invocation.definition_for_logins
         options = definition.selected_by if definition else ()
         if self.url is None or without_passwords(self.url) != self.url:

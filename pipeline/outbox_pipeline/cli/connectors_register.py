@@ -101,10 +101,9 @@ def _validate(
 ) -> CommandResult:
     """Validate one connector, print its findings, and return the result with a summary line.
 
-    If `config` is None, it is taken from the definition for the pipeline's own connector, and from Kafka
-    Connect for any other connector. Connect's own validation is skipped if its address is unknown, or if its
-    REST API is unavailable or read-only. The connector's database is checked in either case, if it is
-    reachable.
+    If `config` is None, the pipeline's own connector is read from the definition, and any other connector is
+    read from Kafka Connect. Connect's own validation is skipped if its address is unknown, or if its REST API
+    is unavailable or read-only. The connector's database is checked in either case, if it is reachable.
     """
     if name and config and connect.url is None and not connect.invocation.file.exists():
         plan = connector_review.review_without_connect(name, config)
@@ -232,10 +231,10 @@ def _prepare(
 ) -> ConnectorDeployment:
     """Review one connector's configuration. Changes nothing.
 
-    If `config` is None, it comes from the definition for the pipeline's own connector, and from Kafka Connect
-    for any other. An error from `check` is stored in the result instead of being raised, so that the other
-    connectors are still reviewed. Raises Refused if the database is a copy. The review includes Kafka
-    Connect's validation, and checks the connector's database if it is reachable.
+    If `config` is None, the pipeline's own connector is read from the definition, and any other connector is
+    read from Kafka Connect. An error from `check` is stored in the result instead of being raised, so that
+    the other connectors are still reviewed. Raises Refused if the database is a copy. The review includes
+    Kafka Connect's validation, and checks the connector's database if it is reachable.
     """
     config = config or connector_update.read_wanted_config(target, output.print_warning)
     target.refuse_copy(output.print_warning)
@@ -267,7 +266,6 @@ def _ask_status(connect: ConnectTarget, target: Target) -> StatusAnswer:
 
 
 def _outcome(deployment: ConnectorDeployment, dry_run: bool, wait_seconds: float) -> CommandResult:
-    """Return one connector's result: its summary line, JSON document and findings."""
     plan, status = deployment.plan, deployment.status
     plan = replace(plan, findings=(*deployment.start_findings, *plan.findings))
     changes = [asdict(change) for change in plan.changes]
@@ -371,7 +369,7 @@ def _problem_lines(
     everything: bool = False,
     marks_advice: bool = False,
 ) -> Lines:
-    """Yield Connect's errors, the findings about the task's start, and then the rest by importance.
+    """Yield Connect's errors, then the task's startup findings, then other findings by importance.
 
     Harmless differences from our settings are included only with `everything`. With `marks_advice`, a
     heading precedes the warnings that do not affect the exit code of `register`.
@@ -392,7 +390,6 @@ def _problem_lines(
 
 
 def _importance(finding: Finding) -> tuple[int, bool, bool]:
-    """Return a sort key: by severity, then findings that affect the exit code, with general advice last."""
     is_general = finding.kind in (FindingKind.EXPOSES, FindingKind.SLOW, FindingKind.DIFFERS)
     return -rank(finding.severity), is_advice(finding), is_general
 
@@ -406,7 +403,6 @@ def _finding_lines(finding: Finding) -> Lines:
 
 
 def _problems_document(plan: Registration) -> dict[str, Any]:
-    """Return the JSON document of a connector's validation errors and findings."""
     return {
         "connector": plan.name,
         "errors": [asdict(error) for error in plan.errors],

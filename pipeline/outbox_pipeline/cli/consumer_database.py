@@ -133,7 +133,10 @@ def application_options(reference: str, *, dsn: str = "", table: str | None = No
 
 
 def inbox_options(dsn: str, table: str, given: str = "") -> InboxOptions:
-    """Return --dsn and --table if they differ from the defaults. `given` is the DSN or @FILE as typed."""
+    """Return the --dsn and --table options for a suggested command, omitting default values.
+
+    `given` is the DSN or @FILE that the user typed.
+    """
     project = project_of(click.get_current_context())
     default_table = (project.inbox if project else None) or DEFAULT_TABLE
     arguments = () if table == default_table else ("--table", table)
@@ -156,7 +159,7 @@ class InboxTarget:
     app: application.Application | None = None
 
     def includes(self, consumer: str) -> bool:
-        """Return whether the rows of this consumer name are selected. Without an application, all are."""
+        """Return whether `consumer` is selected. Every consumer is selected if no application was given."""
         return self.app is None or consumer in (self.app.name, self.app._database.consumer)
 
 
@@ -193,7 +196,7 @@ def _find_target(reference: str | None, dsn: str, table: str) -> InboxTarget:
 
 
 def find_reference(target: InboxTarget, name: str) -> str | None:
-    """Return MODULE:APP of the consumer with this name, if it was given or manage.py lists it."""
+    """Return the MODULE:APP string of a consumer, from the command line or the Django settings."""
     if target.reference:
         return target.reference
 

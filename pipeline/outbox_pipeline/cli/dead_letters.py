@@ -161,11 +161,11 @@ def show(invocation: Invocation, selection: _Selection) -> CommandResult:
 )
 @_dry_run_events
 def retry(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
-    """Retry dead letters. They keep their event ids and their order per key.
+    """Retry dead letters.
 
-    A running consumer or worker handles the retried events within about a second. An event that fails again
-    becomes a dead letter again. With --parked, the events are retried immediately instead of at their next
-    scheduled attempt.
+    The events keep their ids and their order within each key. A running consumer or worker handles the
+    retried events within about a second. An event that fails again becomes a dead letter again. With
+    --parked, the events are retried immediately instead of at their next scheduled attempt.
     """
     if selection.parked:
         return _retry_parked(selection, rate, dry_run)

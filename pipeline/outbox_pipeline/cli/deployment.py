@@ -117,8 +117,8 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
 def _pipeline_topics(app: Application, definition: Definition | None) -> Callable[[str], bool]:
     """Return a function that tells whether a topic belongs to a pipeline that the consumer reads from.
 
-    A consumer's project often has no definition file. A topic with the usual name PIPELINE.event.TYPE then
-    still identifies its pipeline.
+    A consumer's project often has no definition file. In that case, the pipeline is inferred from topic names
+    of the form PIPELINE.event.TYPE.
     """
     receiver = receiver_of(app)
     own = () if receiver is None else receiver.topics
@@ -141,7 +141,6 @@ def _pipeline_topics(app: Application, definition: Definition | None) -> Callabl
 def _examine_name(
     app: Application, conn: Connection, reference: str
 ) -> tuple[dict[str, Any] | None, str | None]:
-    """Return a report entry if the consumer could not start, and otherwise any startup warning."""
     try:
         return None, examine_name(app, conn, reference)
     except RenamedConsumer as refusal:
@@ -149,7 +148,10 @@ def _examine_name(
 
 
 def _needed_rewind(app: Application, conn: Connection, reference: str) -> str | None:
-    """Return a reminder to rewind. It does not affect the exit code, or CI would block the new handler."""
+    """Return a reminder to rewind the consumer, or None if no rewind is needed.
+
+    The reminder does not affect the exit code, so that CI does not block a new handler.
+    """
     receiver = receiver_of(app)
     if receiver is None:
         return None
@@ -159,7 +161,6 @@ def _needed_rewind(app: Application, conn: Connection, reference: str) -> str | 
 
 
 def _findings(rehearsal: Rehearsal) -> Entries:
-    """Return one entry for each forecast and event type, the worst first, with its most frequent reasons."""
     order = list(Forecast)
     predictions = sorted(
         rehearsal.counts, key=lambda p: (order.index(p.forecast), p.event_type, -rehearsal.counts[p])

@@ -50,7 +50,6 @@ def _parse_option(option: str) -> tuple[str, int]:
 
 
 def _server(definition: Definition) -> str:
-    """Return the pipeline's database server as HOST:PORT, or a description of it if that is not known."""
     config, login = definition.connect.config, definition.postgres.login
     if "database.hostname" in config:
         return f"{config['database.hostname']}:{config.get('database.port', '5432')}"
@@ -58,7 +57,7 @@ def _server(definition: Definition) -> str:
 
 
 def _spelling_in(servers: Iterable[str], server: str) -> str:
-    """Return the entry in `servers` that refers to the same HOST:PORT as `server`, defaulting to `server`."""
+    """Return the entry in `servers` with the same HOST:PORT as `server`, or else `server` itself."""
     from outbox_pipeline.connect.source_server import is_same_server  # slow, and rarely needed
 
     def properties(address: str) -> dict[str, str]:

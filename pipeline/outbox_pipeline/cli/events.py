@@ -149,7 +149,10 @@ def _content(file: BinaryIO) -> bytes:
 
 
 def _json(name: str, raw: str | bytes) -> JsonText | None:
-    """Return valid JSON as it was written, so that numbers keep their precision, or None for null."""
+    """Validate JSON and return its original text, so that numbers keep their precision.
+
+    Returns None for JSON null.
+    """
     try:
         text = raw if isinstance(raw, str) else raw.decode("utf-8-sig")
         value = json.loads(text, parse_int=str, parse_float=str)

@@ -184,7 +184,6 @@ def status(target: InboxTarget) -> CommandResult:
 
 
 def _consumers(claims: Entries, counts: Sequence[EntryCount], groups: Sequence[StoredGroup]) -> Entries:
-    """Describe each consumer that has a claim, a job or a group."""
     claimed = {row["consumer"]: row for row in claims}
     consumers = []
     for name in sorted({entries.consumer for entries in counts} | {group.consumer for group in groups}):

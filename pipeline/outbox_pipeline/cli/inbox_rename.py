@@ -41,9 +41,10 @@ def rename_(
 ) -> CommandResult:
     """Let a consumer resume where another name stopped.
 
-    MODULE:APP is a consumer that was renamed, or into which another one was merged. It gets the event ids,
-    dead letters, parked events, jobs and offsets of the former name. After that, a consumer with the former
-    name can no longer start. Asks for confirmation if the names may belong to two different consumers.
+    Use this command after renaming the consumer MODULE:APP, or after merging another consumer into it. The
+    consumer inherits the event ids, dead letters, parked events, jobs and offsets of the former name. After
+    that, a consumer with the former name can no longer start. Asks for confirmation if the names may belong
+    to two different consumers.
 
     With --split, MODULE:APP takes over only the event types and topics that it handles for the first time.
     The other consumer continues with the rest, and keeps their dead letters, parked events and jobs.
@@ -131,7 +132,7 @@ def _split(
 
 
 def _find_obstacle(app: Application, conn: Connection, reference: str) -> str | None:
-    """Return why the consumer still cannot start, for example because it takes events from a third name."""
+    """Return a message if the consumer still cannot start, for example because another rename is needed."""
     try:
         with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
             examine_name(app, conn, reference)

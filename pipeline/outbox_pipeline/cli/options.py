@@ -1,4 +1,4 @@
-"""Options and types of values that several commands share."""
+"""Options and parameter types that several commands share."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ _EXIT_CODES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line that begins with a highlighted label, or that goes to stderr."""
+    """A line of output, with an optional highlighted label and a choice of stdout or stderr."""
 
     text: str
     label: str = ""
@@ -74,7 +74,11 @@ class CommandResult:
 
     @property
     def exit_code(self) -> int:
-        """The error's code if the command failed, or else the most important of outcome and findings."""
+        """The exit code of the command.
+
+        This is the error's code if the command failed. Otherwise it is the most important code among the
+        outcome and the findings.
+        """
         if self.outcome in _ERRORS:
             return self.outcome
 
@@ -90,8 +94,6 @@ _LEVELS: Final = {"warning: ": logging.WARNING, "error: ": logging.ERROR}
 
 @dataclass(slots=True)
 class _Stream:
-    """How the running command prints its lines."""
-
     json_log: bool = False
     total_printed_at: float | None = None  # set while the last line is a running total
 
@@ -106,7 +108,7 @@ def begin() -> None:
 
 
 def set_log_format(form: str) -> None:
-    """With `json`, print every further line as a JSON object on stderr, the command's error included."""
+    """Set the log format. With `json`, all further output, including errors, goes to stderr as JSON."""
     _stream.json_log = form == "json"
     if _stream.json_log:  # libraries, such as psycopg, log their warnings themselves
         handler = logging.StreamHandler(sys.stderr)
@@ -193,8 +195,8 @@ def error_line(text: str) -> Line:
 def print_progress(text: str) -> None:
     """Print progress on stderr now.
 
-    On a terminal, each RunningTotal overwrites the previous one. Elsewhere, consecutive totals are printed at
-    most once in TOTAL_SECONDS, and the others are dropped.
+    On a terminal, each RunningTotal overwrites the previous one. If stderr is not a terminal, consecutive
+    totals are limited to one every TOTAL_SECONDS.
     """
     if not isinstance(text, RunningTotal):
         _print([hint(text)])

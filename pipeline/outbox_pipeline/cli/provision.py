@@ -241,9 +241,10 @@ def _note_newer_servers(pipeline: Pipeline, *, ask_connect: bool = True) -> None
 
 
 def _needs_configuration(definition: Definition, done: Plan) -> bool:
-    """Return whether an external connector is not running, or does not capture the heartbeat table yet.
+    """Return whether the configuration of an external connector has to be deployed.
 
-    `done` has the states from before `apply`, so a missing heartbeat table has only just been created.
+    This is the case if the connector is not running or the heartbeat table is new. `done` holds the states
+    from before `apply`, so a table listed there as missing has just been created.
     """
     new_heartbeat_table = any(
         planned.kind == auxiliary.HEARTBEAT and planned.state is State.MISSING for planned in done.objects
@@ -396,13 +397,12 @@ def destroy(
 
 
 def _removes_outside_postgres(definition: Definition, skip: tuple[str, ...]) -> bool:
-    """Return whether `destroy` may remove something that a copy of the database shares with its original."""
+    """Return whether `destroy` may remove connectors or broker objects, which database copies share."""
     skips_connect = destruction.CONNECT in skip or not definition.has_kafka
     return not (skips_connect and definition.destination.name in skip)
 
 
 def _destroyed_lines(planned: Sequence[Removal], done: Sequence[Removal]) -> Iterator[str]:
-    """Yield the objects that were kept contrary to the printed plan, and then the number removed."""
     wanted = {(removal.kind, removal.name) for removal in planned if removal.removes}
     for removal in done:
         if removal.action == "keep" and (removal.kind, removal.name) in wanted:
@@ -509,8 +509,8 @@ def _one_or_all(documents: list[dict[str, Any]]) -> object:
 def _render_config(shard: Definition, version: Version, major: int, show_secrets: bool) -> dict[str, str]:
     """Return the configuration of a shard's connector for printing. `major` is PostgreSQL's version.
 
-    Properties that are stored only in Kafka Connect get a placeholder, and secrets are masked unless
-    `show_secrets` is set. In both cases a warning is printed.
+    Properties that are stored only in Kafka Connect are replaced with a placeholder. Secrets are masked
+    unless `show_secrets` is set. A warning is printed in both cases.
     """
     config = render_connector(shard, debezium=version, postgres_major=major)
     preserve = shard.connect.preserve
@@ -535,7 +535,8 @@ def _mask_secrets(config: dict[str, str]) -> dict[str, str]:
 def _find_debezium_version(definition: Definition, text: str | None) -> Version:
     """Parse `text`, the value of --debezium, or query Kafka Connect for the version if it is None.
 
-    Without Connect's REST API, return ASSUMED. Raises Unreachable if the connector's plugin is not installed.
+    Returns ASSUMED if Kafka Connect has no REST API. Raises Unreachable if the connector's plugin is not
+    installed.
     """
     if text is not None:
         try:
@@ -563,7 +564,6 @@ def _read_postgres_major(definition: Definition) -> int:
 
 
 def _explanation_result(definition: Definition, version: Version, major: int) -> CommandResult:
-    """Return the result of `render --explain`: the properties of each shard's connector, with reasons."""
     documents, lines = [], []
     for shard in definition.shards:
         name = shard.connect.connector

@@ -138,7 +138,7 @@ def recover_(
 
 
 def _left_behind(definition: Definition) -> str:
-    """Return the warning about the slots that stay on the former server after a move."""
+    """Return a warning that the slots remain on the old server after a database move."""
     slots = ", ".join(shard.postgres.slot for shard in definition.shards)
     return (
         f"if the former server is still running, slot {slots} remains there unused and keeps all its WAL. "
@@ -220,9 +220,10 @@ def _write_off(
         raise missing_rows.out_of_date()
 
     def write_off_in_database(*, dry_run: bool, shown: WriteOff | None = None) -> WriteOff:
-        """Write off the losses in the database, unless it is only observed or is outside the scope.
+        """Write off the losses recorded in the database.
 
-        Even in a dry run, this waits for the pipeline's lock and may compare all rows with Kafka.
+        Does nothing if the pipeline is only observed, or if the scope includes none of these losses.
+        Otherwise, even a dry run waits for the pipeline's lock and may compare all rows with Kafka.
         """
         if invocation.observes or (parts and not database_parts):
             return WriteOff()
@@ -267,7 +268,6 @@ def _write_off(
 def _write_off_lines(
     invocation: Invocation, done: WriteOff, local_gaps: tuple[Gap, ...], *, dry_run: bool
 ) -> list[str | output.Line]:
-    """List what was or would be written off in the database (`done`) and on this machine (`local_gaps`)."""
     gaps = (*done.gaps, *local_gaps)
     what = f"{done.events:,} events"
     if gaps and done.events:
@@ -287,10 +287,10 @@ def _write_off_lines(
 
 
 def _read_local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict[GapFiles, tuple[Gap, ...]]:
-    """Read the gaps on this machine that may be written off, by folder. An empty scope selects all.
+    """Return the locally stored gaps that can be written off, grouped by folder.
 
-    A gap that only a recovery can repair is left out, unless the pipeline is only observed. Raises
-    UnknownFormat if the file of a selected gap has a different format version.
+    An empty `scope` selects all gaps. Gaps that require a recovery are omitted, unless the pipeline is only
+    observed. Raises UnknownFormat if the file of a selected gap has a different format version.
     """
     gaps_by_folder = {}
     for shard in definition.shards:
@@ -305,10 +305,10 @@ def _read_local_gaps(definition: Definition, scope: Sequence[ScopePart]) -> dict
 def _write_off_here(
     gaps_by_folder: Mapping[GapFiles, tuple[Gap, ...]], tables: Sequence[ScopePart], reason: str
 ) -> list[Gap]:
-    """Log the write-off in each folder on this machine, and remove its gaps. Raises Failed if it cannot.
+    """Log the write-off in each local folder and remove the gaps. Raises Failed on a file error.
 
-    `tables` identifies the changes without a Kafka record that were shown together with the gaps. Returns the
-    gaps that stay open because they were recorded again after being read.
+    `tables` identifies the reported table changes that are missing from Kafka. Returns the gaps that stay
+    open because they were recorded again after being read.
     """
     newer_gaps: list[Gap] = []
     for files, gaps in gaps_by_folder.items():

@@ -81,7 +81,6 @@ def _selection(
     aggregate_type: str | None,
     aggregate: tuple[str, str] | None,
 ) -> replay.Selection:
-    """Return the selection that the options of `replay` describe. Raises UsageError if they conflict."""
     if aggregate and aggregate_type is not None:
         raise UsageError("--aggregate and --aggregate-type cannot be used together")
     selected_type, aggregate_id = aggregate or (aggregate_type, None)
@@ -104,10 +103,10 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     unless outboxctl watch or the relay already does the maintenance. Only rows older than outbox.retention
     are removed.
 
-    A row is removed only if its record is still in Kafka, if a newer record in a compacted topic supersedes
-    it, or if it was written off. If Kafka has already deleted the record, the row is removed only if the
-    record was found earlier, and either the row is in the relay's history or outbox.prune_expired is set.
-    In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
+    Each row must also be written off, have a record in Kafka, or be superseded by a newer record in a
+    compacted topic. A record that has expired from Kafka counts only if it was verified earlier. In that
+    case, the row must be in the relay's history, or outbox.prune_expired must be set. In a table partitioned
+    by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
 
     The command is refused (exit code 7) if it cannot verify that any of the old rows were delivered. It is
     also refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
@@ -123,7 +122,6 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
 
 
 def _pruned_lines(done: prune.PruneResult, dry_run: bool) -> Lines:
-    """Yield what `prune` has removed, with warnings if it stopped early or kept old rows."""
     verb = "would be removed" if dry_run else "removed"
     yield (
         f"{done.rows:,} rows {verb}, {len(done.partitions)} daily partitions dropped, "

@@ -1,4 +1,4 @@
-"""`outboxctl rewind`: move a consumer's group back to a time."""
+"""`outboxctl rewind`: reset a consumer group's offsets to an earlier time."""
 
 from __future__ import annotations
 

@@ -120,7 +120,7 @@ def assess(definition: Definition) -> Assessment:
 
 
 def _look(definition: Definition, options: _Options, turns: Turns | None = None) -> Assessment:
-    """Assess all shards at once, and return the combined result.
+    """Assess all shards concurrently, and return the combined result.
 
     Where permitted, this also writes the history file, the checkpoint, gaps and heartbeats. `turns` is given
     if several pipelines are assessed.
@@ -148,9 +148,9 @@ def _look(definition: Definition, options: _Options, turns: Turns | None = None)
 
 
 def _assess_several(invocation: Invocation, options: _Options) -> CommandResult:
-    """Assess each pipeline, and return a table with the worst first.
+    """Assess each pipeline, and return a table sorted by severity.
 
-    Without definition files, the next step for each pipeline that has a problem follows the table.
+    If there are no definition files, the table is followed by the next step for each problem.
     """
     results, errors = several_pipelines.run_each(
         invocation, lambda definition, turns: _look(definition, options, turns)
@@ -215,7 +215,7 @@ def _assess_slots(
 
 
 def _steps(assessments: list[Assessment]) -> Lines:
-    """Yield the name, the figures and the next step of each pipeline that has a problem.
+    """Yield the name, details and next step of each pipeline that has a problem.
 
     Pipelines with identical lines are grouped together.
     """
@@ -239,7 +239,6 @@ def _result(assessment: Assessment, report: object = None, lines: Lines = ()) ->
 
 
 def _raw_sample(assessment: Assessment) -> dict[str, Any]:
-    """Return the state of PostgreSQL and Kafka Connect for --evidence; None for an unavailable server."""
     postgres, connect = assessment.facts.postgres, assessment.facts.connect
     if connect and connect.config:
         connect = replace(connect, config=shown_config(connect.config))
@@ -251,7 +250,6 @@ def _raw_sample(assessment: Assessment) -> dict[str, Any]:
 
 
 def _lines(assessment: Assessment, evidence: bool) -> Lines:
-    """Yield the text of `status`: verdict, next step, remarks, stages, shards and, if wanted, evidence."""
     yield from _verdict_lines(assessment.verdict)
     yield from layout.remark_lines(assessment.verdict, output.width())
 
@@ -335,7 +333,7 @@ HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", 
 )
 @pass_invocation
 def slots(invocation: Invocation, interval: float) -> CommandResult:
-    """List every slot on the server: the WAL it keeps, who uses it, and the time left until it is lost.
+    """List every slot on the server with its retained WAL, its user and the time left until it is lost.
 
     The estimate in the `left` column assumes that the slot does not advance from now on. Changes nothing.
     """
@@ -365,7 +363,6 @@ def slots(invocation: Invocation, interval: float) -> CommandResult:
 def _slot_table(
     sample: Sample, buckets: Sequence[Bucket], points: Sequence[Point], ours: Container[str]
 ) -> tuple[list[dict[str, Any]], Lines]:
-    """Return the server's slots as JSON documents and as a table, those in `ours` first."""
     postgres = _require_postgres(sample)
     documents, cells = [], []
     for slot in sorted(postgres.slots, key=lambda slot: (slot.name not in ours, slot.name)):
@@ -377,7 +374,6 @@ def _slot_table(
 
 
 def _require_postgres(sample: Sample) -> PostgresSample:
-    """Return PostgreSQL's part of the sample. Raises Unreachable if the server could not be read."""
     if isinstance(sample.postgres, UnreachableSource):
         raise Unreachable(sample.postgres.reason, remedy=sample.postgres.remedy)
     assert sample.postgres is not None

@@ -137,7 +137,6 @@ def _read_states(
     readers: Sequence[StoredConsumer],
     event: Trace,
 ) -> list[Document]:
-    """Return the event's state for each consumer that has an inbox entry for it or is in `readers`."""
     deliveries = []
     ids: Sequence[bytes] = [event.packed_id]
     if event.message is not None:
