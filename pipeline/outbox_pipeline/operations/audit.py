@@ -59,7 +59,7 @@ _NOT_KEPT = (
 
 @dataclass(slots=True)
 class AuditReport:
-    """The counts that an audit found, and at most MAX_LISTED ids of each kind."""
+    """The result of an audit: event counts, and up to MAX_LISTED ids of each kind."""
 
     written: int = 0
     delivered: int = 0
@@ -137,7 +137,7 @@ class Deliveries(Protocol):
         """Discard the events collected so far."""
 
     def add_records(self, records: Iterable[tuple[Message, bytes]], *, earlier: bool = False) -> None:
-        """Add records with their ids. `earlier` marks records that share a row's id but do not match it."""
+        """Add records with their ids. Set `earlier` if they belong to earlier events with the same ids."""
 
     def add_expired(self, events: Iterable[ExpiredEvent]) -> None:
         """Add events whose records have been deleted from Kafka."""
@@ -158,14 +158,14 @@ def audit(
 ) -> AuditReport:
     """Compare the outbox with Kafka. `since` (a time) and `after` (a position) limit the range.
 
-    Waits up to `settle_seconds` each for open transactions (if there are gaps) and for rows in flight, and up
-    to 15 s for an overdue Kafka transaction. If the role can write, the audit also sends heartbeats and
-    records the missing events. `deliveries` receives every event that is counted as delivered, pruned or
-    unexpected.
+    Waits up to `settle_seconds` for rows in flight. If there are gaps, it waits up to the same time for open
+    transactions. It also waits up to 15 s for an overdue Kafka transaction. If the role can write, the audit
+    also sends heartbeats and records the missing events. `deliveries` receives every event that is counted as
+    delivered, pruned or unexpected.
 
-    A full audit that finds nothing missing also closes gaps, recording `by` as the reason. A gap is closed if
-    it needs no repair, and either rows were being kept at the time or all the events it lists have been
-    found. Raises Unreachable if a server does not respond.
+    A full audit that finds nothing missing also closes gaps, recording `by` as the reason. This applies only
+    to gaps that need no repair. In addition, either rows must have been kept at the time of the gap, or all
+    the events that it lists must have been found. Raises Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -237,7 +237,7 @@ def _close_gaps(pipeline: Pipeline, checked: Sequence[Gap], decided: Sequence[Ga
 
 
 def _is_decided(pipeline: Pipeline, gap: Gap, comparison: Comparison, records: _Records) -> bool:
-    """Return whether a comparison of all rows covers every event that a gap may have lost."""
+    """Return whether a full comparison accounts for every event that may have been lost in the gap."""
     if comparison.status.had_rows_at(gap.seen_at):
         return True
 
@@ -259,7 +259,6 @@ def _read_waiting(pipeline: Pipeline, comparison: Comparison) -> PositionSet:
 
 
 def _explain_waiting(pipeline: Pipeline) -> str:
-    """Return why the relay has not published some rows, and what to do."""
     conn, definition = pipeline.conn, pipeline.definition
     reasons = []
     if not publisher.relay_runs(conn, definition):
@@ -292,9 +291,9 @@ def _read_report(pipeline: Pipeline, comparison: Comparison) -> AuditReport:
 
 
 def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *, complete: bool) -> None:
-    """Store the comparison's result in the checkpoint, or else record its missing events as a gap.
+    """Store the comparison's result in the checkpoint, or record any missing events as a gap instead.
 
-    If the audit is `complete`, this also adds lost events to `report` whose rows have been deleted. Only the
+    If the audit is `complete`, lost events that no longer have rows are also added to `report`. Only the
     checkpoint has a record of those events.
     """
     conn, definition = pipeline.conn, pipeline.definition
@@ -322,7 +321,7 @@ def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *
 
 
 class _Records:
-    """Collects the records that have no row, and passes the delivered events on.
+    """Collects the records that have no row, and forwards delivered events to `deliveries`.
 
     The constructor queries PostgreSQL, and may list Kafka's topics. With `all_topics`, or if a relay deletes
     published rows, topics that have no matching rows are read too.
@@ -412,7 +411,7 @@ class _Records:
             self.deliveries.add_expired(events)
 
     def cover(self, event_ids: list[str]) -> bool:
-        """Return whether each of these events has a row, or a record that was read. Queries the outbox."""
+        """Return whether every given event has either an outbox row or a record that the audit has read."""
         texts = [event_id.encode() for event_id in event_ids]
         remaining = {outbox_shape.packed(self.id_kind, text) for text in texts}
         if None in remaining:
@@ -434,7 +433,7 @@ class _Records:
         )
 
     def count(self, report: AuditReport) -> None:
-        """Add the records without a row to the report.
+        """Add the counts of the records that have no outbox row to `report`.
 
         They are counted as pruned or unexpected. If a relay deletes published rows, they are counted as
         delivered instead.
@@ -519,7 +518,7 @@ def audit_confirms(
 
 
 def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[bytes]:
-    """Count the written, missing and delivered events in `report`, and return some missing ids.
+    """Store the counts of written, missing and delivered events in `report`, and return missing ids.
 
     A written event is missing if it is still `waiting`. At most MAX_LISTED ids are returned.
     """
@@ -535,7 +534,6 @@ def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[
 
 
 def _pass_on_confirmed(deliveries: Deliveries, written: Spool, waiting: Spool, handled: Spool) -> None:
-    """Add the published events to `deliveries`. `handled` holds the ids that the consumer handles."""
     buckets = (map(set, ids.buckets()) for ids in (written, waiting, handled))
     for written_ids, waiting_ids, handled_ids in zip(*buckets, strict=True):
         confirmed = written_ids - waiting_ids

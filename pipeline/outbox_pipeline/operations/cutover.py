@@ -51,7 +51,7 @@ BATCH_ROWS = 5000
 
 
 def await_writers(pipeline: Pipeline, *, new_slot: bool) -> None:
-    """Wait for the open transactions that a cutover would wait for. Call it before changing anything.
+    """Wait for the open transactions that would delay a cutover. Call this before changing anything.
 
     Normally these are the transactions that write to the outbox. With `new_slot`, transactions on the whole
     server are included, because creating a slot waits for all of them. Raises TransactionStaysOpen after two
@@ -172,10 +172,10 @@ def refuse_operator(definition: Definition) -> None:
 
 
 def wait_for_canary(pipeline: Pipeline) -> None:
-    """Send a canary through each connector, and wait for it. Without a heartbeat table, wait for the task.
+    """Send a canary through each connector, and wait for it to reach Kafka.
 
-    Waits up to `time_limits.CANARY_AFTER_START` seconds per shard. See `canary.send_and_wait` for the errors
-    raised.
+    If the pipeline has no heartbeat table, this function only waits for the task to run. Waits up to
+    `time_limits.CANARY_AFTER_START` seconds per shard. See `canary.send_and_wait` for the errors raised.
     """
     if not has_heartbeat_table(pipeline.definition):
         delivery_check.check_delivery(pipeline)
@@ -210,11 +210,11 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
 
 
 def stop_if_slot_lacks_failover(shard: Pipeline) -> None:
-    """Stop the connector if its slot should be a failover slot but is not, so that it can be converted.
+    """Stop the connector so that its slot can be converted to a failover slot, if that is necessary.
 
-    This happens when Debezium recreates the slot. Waits until the slot is released, and raises Failed on
-    timeout. The caller must then alter the slot and resume the connector. Does nothing if the slot is idle,
-    if outboxctl does not manage the connector, or if a restart could lose rows.
+    A slot loses its failover setting when Debezium recreates it. Waits until the slot is released, and raises
+    Failed on timeout. The caller must then alter the slot and resume the connector. The connector is stopped
+    only if it is managed by outboxctl, is reading the slot, and can restart without losing rows.
     """
     definition = shard.definition
     slot = catalog.read_slot(shard.conn, shard.slot)
@@ -292,16 +292,15 @@ def _why_records_differ(pipeline: Pipeline) -> str | None:
 
 
 def _read_row_tables(conn: Connection, definition: Definition) -> list[sql.Identifier]:
-    """Return the outbox, and the relay's history if there is one."""
     names = relay_names(definition)
     history = [names.history] if relay_objects.read(conn, names).history else []
     return [names.qualified(table) for table in (names.outbox, *history)]
 
 
 def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
-    """Return why an idle slot may hold an event that has no row, as with `outbox.add(keep=False)`, or None.
+    """Check whether an idle slot may hold an event that has no outbox row. Return the reason, or None.
 
-    Decodes the slot without advancing it.
+    `outbox.add(keep=False)` writes such events. The slot is decoded but not advanced.
     """
     slot = catalog.read_slot(conn, definition.postgres.slot)
     if slot is None or live_table.read(conn, definition.outbox.table) is None:

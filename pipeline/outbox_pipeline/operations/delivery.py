@@ -81,7 +81,7 @@ def catch_up(
 
 
 def read_rows_kept(definition: Definition) -> bool:
-    """Read whether every event that may be undelivered is known to have a row."""
+    """Return whether the outbox is known to have kept the rows of all potentially undelivered events."""
     with Reconciler(definition, store=False) as reconciler:
         return reconciler.status().kept_since is not None
 

@@ -80,7 +80,7 @@ _EXPLAINED_BY: dict[str, set[str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The findings, the worst first, and the objects that could not be read (`unreachable`)."""
+    """The findings, sorted by severity. `unreachable` lists the objects that could not be read."""
 
     findings: tuple[Finding, ...]
     unreachable: tuple[str, ...]
@@ -91,7 +91,7 @@ class Report:
 
     @property
     def is_inconclusive(self) -> bool:
-        """Whether an object could not be read, and nothing critical was found in the others."""
+        """Whether some objects could not be read and there is no critical finding."""
         return bool(self.unreachable) and self.severity is not Severity.CRITICAL
 
     def document(self) -> dict[str, Any]:
@@ -129,7 +129,7 @@ def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence
 
 
 def _is_repeated(of_status: Finding, report: Report) -> bool:
-    """Return whether a finding of `status` only repeats connector checks that the report already has."""
+    """Return whether a finding of `outboxctl status` duplicates a connector check in `report`."""
     if of_status.code == "database_problem":
         codes = of_status.evidence["findings"]
         assert isinstance(codes, list)
@@ -141,7 +141,7 @@ def _is_repeated(of_status: Finding, report: Report) -> bool:
 
 
 def _after_doctor(step: NextStep) -> NextStep:
-    """Return the step without `outboxctl doctor`, which the user has just run."""
+    """Remove the advice to run `outboxctl doctor` from a step, because the user has just run it."""
     others = [command for command in step.commands if command.split()[-1] != "doctor"]
     return replace(step, commands=tuple(others))
 
@@ -256,7 +256,6 @@ def examine_without_outbox(definition: Definition) -> Report:
 
 
 def _inspect_tables(definition: Definition) -> Iterator[Finding]:
-    """Connect to Connect and PostgreSQL, and check the definition's connector and the tables it captures."""
     config, name = definition.connect.config, definition.connect.connector
     with ConnectClient(definition.connect) as client, ExitStack() as stack:
         yield from debezium_connector.check_versions(client, definition)
@@ -302,7 +301,6 @@ def _inspect_slot(definition: Definition) -> Iterator[Finding]:
 
 
 def _report(definition: Definition, findings: list[Finding], unreachable: list[str]) -> Report:
-    """Build the report, without duplicates, and with the pipeline and server named in its commands."""
     target = CommandTarget.of(definition)
     addressed = [replace(finding, next_step=target.address(finding.next_step)) for finding in findings]
     return Report(_worst_first(list(dict.fromkeys(addressed))), tuple(unreachable))
@@ -316,7 +314,7 @@ def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
 
 
 def _plan_findings(planned: ObjectPlan, repair: str = APPLY) -> Iterator[Finding]:
-    """Report an object's warnings and differences. Skip missing objects that `status` reports.
+    """Report an object's warnings and differences, except for missing objects that `status` reports.
 
     `repair` is the command that carries out the plan. The current role's rights affect only the advice.
     """
@@ -348,7 +346,8 @@ def _plan_findings(planned: ObjectPlan, repair: str = APPLY) -> Iterator[Finding
 def _stops_delivery(planned: ObjectPlan) -> bool:
     """Return whether a difference from the definition shows that the pipeline cannot work.
 
-    Most differences do not. If one of them makes a task fail or misroutes events, `status` reports that.
+    Most differences do not stop the pipeline. `outboxctl status` reports any resulting task failure or
+    misrouted events.
     """
     if planned.state is not State.BLOCKED:
         is_missing_connector = planned.kind == debezium_connector.KIND and planned.state is State.MISSING
@@ -436,7 +435,7 @@ def _run_connector_checks(
 def _with_heartbeat_advice(
     findings: list[Finding], database: SourceDatabase, definition: Definition
 ) -> list[Finding]:
-    """Advise a heartbeat query for a connector that cannot use our heartbeat table."""
+    """Recommend a heartbeat query for a connector that cannot use the pipeline's heartbeat table."""
     missing = missing_heartbeat.check(database.tables)
     if missing and database.server.in_recovery:
         missing = replace(missing, next_step=for_standby(missing.next_step))
@@ -457,7 +456,6 @@ def _with_heartbeat_advice(
 
 
 def _check_connector(shard: Pipeline) -> Iterator[Finding]:
-    """Check the connector's definition and, if it is registered, its live configuration and its offset."""
     conn, client, definition = shard.conn, shard.client, shard.definition
     name, major, version = definition.connect.connector, server_major(conn), client.debezium_version()
     if version is not None:

@@ -1,4 +1,4 @@
-"""Decide whether a standby may be promoted without losing a change that a connector has to deliver.
+"""Decide whether a standby can be promoted without losing changes that a connector must deliver.
 
 Three conditions must hold (PostgreSQL docs, "Logical Replication Failover"). The standby must have a usable
 copy of the slot. The connector must not have received any change that the standby lacks. Finally,
@@ -30,7 +30,7 @@ RETRIABLE_ERRORS = "internal.custom.retriable.exception"  # see event_router.yam
 
 @dataclass(frozen=True, slots=True)
 class FailoverServer:
-    """The primary or the standby."""
+    """One of the two servers in a failover check: the primary or the standby."""
 
     system_identifier: int
     major: int

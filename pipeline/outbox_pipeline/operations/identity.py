@@ -1,4 +1,4 @@
-"""Verify the database's identity before a command publishes, or changes a connector, offset or topic."""
+"""Verify the database's identity before a command publishes events or modifies Kafka or Kafka Connect."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from outbox_pipeline.relay import admission
 
 
 def refuse_copy(pipeline: Pipeline, *, ask_connect: bool = True) -> None:
-    """Raise Refused if this database is not the pipeline's, but for example a copy. Changes nothing.
+    """Raise Refused if this is not the pipeline's database, for example if it is a copy. Changes nothing.
 
     Raises Unreachable if `ask_connect` is set and Kafka Connect does not respond.
     """

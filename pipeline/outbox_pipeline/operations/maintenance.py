@@ -1,4 +1,4 @@
-"""Regular maintenance of an outbox in use: create the partitions of the coming days, prune old rows."""
+"""Regular maintenance of an outbox: create upcoming daily partitions and prune old rows."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class MaintenanceResult:
 def run(pipeline: Pipeline, *, dry_run: bool = False) -> MaintenanceResult:
     """Create the daily partitions of the coming days, then prune old rows. This is `outboxctl prune`.
 
-    Creating partitions comes first because it is more urgent: once a row lands in the default partition, the
-    partition for its day can no longer be created. If that fails, rows are still pruned before the error is
-    raised. Each step commits separately, so the next run resumes interrupted work.
+    Partitions are created first, because a day's partition can no longer be created once a row for that day
+    is in the default partition. If creating them fails, rows are still pruned before the error is raised.
+    Each step commits separately, so the next run resumes interrupted work.
 
     Raises OutboxError and psycopg.Error.
     """

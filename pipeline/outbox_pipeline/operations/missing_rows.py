@@ -54,12 +54,12 @@ def find(
     include_unknown: bool = False,
     resume_at: ResumePoint | None = None,
 ) -> list[OutboxRow]:
-    """Return the missing rows of a pipeline or shard, above position `after` and up to `until`, in order.
+    """Return the missing rows of a pipeline or shard in order, optionally limited to a position range.
 
-    Pass `wait` if the publisher is running, to give it that many seconds to confirm its rows. Without `wait`,
-    the caller must have stopped the publisher, and every row that is not in Kafka is treated as missing.
-    `include_unknown` adds the rows that may have been delivered, except those that could overwrite a newer
-    value in a compacted topic. May raise Unreachable.
+    The range excludes `after` and includes `until`. Pass `wait` if the publisher is running, to give it that
+    many seconds to confirm its rows. Without `wait`, the caller must have stopped the publisher, and every
+    row that is not in Kafka is treated as missing. `include_unknown` adds the rows that may have been
+    delivered, except those that could overwrite a newer value in a compacted topic. May raise Unreachable.
 
     Heartbeats are sent during the wait, because an idle slot would not advance otherwise. With `resume_at`,
     rows that are delivered according to the checkpoint are skipped, so the caller must run a full comparison
@@ -83,7 +83,7 @@ def find(
 
 
 def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
-    """Return the rows of a comparison that a recovery publishes, in order.
+    """Select the rows that a recovery should publish from a comparison, and return them in order.
 
     These are the missing rows, plus any unknown rows that the stored checkpoint lists as missing.
     `include_unknown` adds the other unknown rows. In either case, an unknown row is left out if it could
@@ -260,16 +260,17 @@ def write_off(
     shown: WriteOff | None = None,
     dry_run: bool = False,
 ) -> WriteOff:
-    """Write off the events with `ids`, the losses in `scope`, or all missing and unknown events and the gaps.
+    """Write off lost events and gaps.
 
+    `ids` or `scope` selects the losses. By default, all missing and unknown events and all gaps are selected.
     A recovery never publishes written-off events, and their rows may be pruned. `shown` is the dry-run result
     that the user confirmed. Raises Refused, before anything is written off, if the losses no longer match
     `scope` or `shown`, or if one of `ids` is neither missing nor unknown. Writing off only unknown events is
     also refused while there are missing events that a recovery could still publish.
 
-    It waits up to two minutes for the pipeline's lock, and may compare all rows with Kafka, waiting up to
-    SETTLE_SECONDS for those in flight. Rows, checkpoint and gaps are committed separately. A `dry_run`
-    returns what would be written off, and stores nothing.
+    This function waits up to two minutes for the pipeline's lock. It may compare all rows with Kafka,
+    waiting up to SETTLE_SECONDS for rows in flight. Rows, checkpoint and gaps are committed separately. A
+    `dry_run` returns what would be written off, and stores nothing.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not reason.strip():
@@ -326,7 +327,7 @@ def write_off(
 
 
 def _read_newer_gaps(pipeline: Pipeline, closed: Sequence[Gap], before: Sequence[Gap]) -> tuple[Gap, ...]:
-    """Return the gaps recorded since `before` was read that have the same code as a `closed` gap."""
+    """Return the gaps that have recurred: those not in `before` that share a code with a `closed` gap."""
     codes, ids = {gap.code for gap in closed}, {gap.id for gap in before}
     now = gap_table.read_open_gaps(pipeline.conn, pipeline.definition, of_groups=True)
     return tuple(gap for gap in now if gap.code in codes and gap.id not in ids)
@@ -346,7 +347,8 @@ def _read_losses_in_scope(
 ) -> WriteOff:
     """Return the losses in a scope. Raises Refused if any of them has changed since it was shown.
 
-    A part of the kind MISSING stands for events without a row, so it is refused if one of them has a row.
+    A scope part of kind MISSING may cover only events without rows. It is rejected if any of its events has a
+    row.
     """
     named_gaps = tuple(gap for gap in gaps if gap.scope in scope)
     alarms: list[OutcomeGroup] = []
@@ -363,7 +365,7 @@ def _count_with_row(reconciler: Reconciler, losses: Sequence[OutcomeGroup]) -> i
 
 
 def _open_comparison(pipeline: Pipeline, *, dry_run: bool) -> AbstractContextManager[Comparison]:
-    """Compare all rows, waiting for those in flight. Writes heartbeats unless this is a dry run."""
+    """Compare all rows, waiting for rows in flight. Writes heartbeats unless this is a dry run."""
     conn, definition = pipeline.conn, pipeline.definition
     send_heartbeat = None if dry_run else delivery.heartbeat_sender(conn, definition)
     return compare(
@@ -374,7 +376,7 @@ def _open_comparison(pipeline: Pipeline, *, dry_run: bool) -> AbstractContextMan
 def _read_numbers_of(
     losses: Sequence[OutcomeGroup], comparison: Comparison, reconciler: Reconciler
 ) -> PositionSet:
-    """Return the numbers that the rows of the checkpoint's unknown `losses` have in a comparison.
+    """Map the rows of the checkpoint's unknown `losses` to their row numbers in `comparison`.
 
     A row's number is its position, unless the comparison numbers rows by physical location. See `Rows`.
     """
@@ -393,10 +395,10 @@ def _add_rows(
     *,
     only_unknown: bool,
 ) -> WriteOff:
-    """Return `losses` with the rows that have these numbers added. Reads the ids of these rows.
+    """Return a copy of `losses` that also includes the rows with the given `numbers`, and their ids.
 
-    If ids are `wanted`, only their rows are added, and one that is not among `numbers` raises Refused.
-    `only_unknown` only chooses the wording of that error.
+    If `wanted` is not empty, only the rows with those ids are added. Raises Refused if a wanted id is not
+    among the rows. `only_unknown` affects only the wording of that error.
     """
     if wanted:
         numbers &= comparison.session().read_numbers_of(list(wanted))
@@ -428,7 +430,6 @@ def _refuse_without_table(pipeline: Pipeline, comparison: Comparison) -> None:
 
 
 def _refuse_others(ids: Collection[str], *, only_unknown: bool) -> None:
-    """Raise Refused if `ids` is not empty. These are requested events that cannot be written off."""
     if ids:
         raise Refused(
             f"is not {'unknown' if only_unknown else 'missing'}, so it cannot be written off",

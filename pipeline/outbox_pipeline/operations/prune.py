@@ -1,9 +1,9 @@
 """Remove old rows from the outbox after verifying that they were delivered.
 
 A row can be removed if its record has just been found in Kafka, if it is superseded in a compacted topic, or
-if it was written off. If the record has expired but the checkpoint shows that it once existed, a row in the
-relay's history can be removed too, because the broker also confirmed it. Removing such a row from the outbox
-itself requires `outbox.prune_expired`.
+if it was written off. A record may also have expired after the checkpoint recorded its delivery. Its row can
+then be removed from the relay's history, because the broker confirmed the record too. Removing such a row
+from the outbox itself requires `outbox.prune_expired`.
 
 A partitioned outbox is pruned by dropping daily partitions. Otherwise rows are deleted in small batches, to
 avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snapshot exists.
@@ -67,8 +67,8 @@ EXPIRED_REMEDY: Final = (
 class PruneResult:
     """The rows and partitions that were removed, or that a dry run would remove.
 
-    `unverified` counts the old rows that were kept because their records were not found. `expired` counts how
-    many of those once had a record, according to the checkpoint.
+    `unverified` counts the old rows that were kept because their records were not found. `expired` counts the
+    unverified rows that were delivered according to the checkpoint.
     """
 
     rows: int = 0
@@ -143,7 +143,6 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
 
 
 def _prune_tables(run: _Run, old_tables: Sequence[_OldTable]) -> None:
-    """Remove the delivered old rows of these tables. Raises Refused if none is known to be delivered."""
     undelivered = _read_undelivered(run)
     old_tables = [table for table in old_tables if not _keep_partition(run, table, undelivered)]
     if old_tables:
@@ -195,7 +194,7 @@ def _nothing_verified(done: PruneResult, where: str) -> Refused:
 
 @dataclass(frozen=True, slots=True)
 class _OldTable:
-    """A table or partition that has old rows, or a partition whose whole day is old."""
+    """A table or partition that contains old rows, or an expired daily partition."""
 
     name: str
     of_history: bool
@@ -206,14 +205,14 @@ class _OldTable:
 
 @dataclass(frozen=True, slots=True)
 class _Deletable:
-    """The rows that may be deleted, provided that they are still the ones that were compared."""
+    """The rows that may be deleted, as long as their table has not been rewritten since the comparison."""
 
     rows: Rows
     numbers: PositionSet
     snapshot: snapshots.ExportedSnapshot | None
 
     def rows_have_moved(self) -> bool:
-        """Read whether a table that is still there has been rewritten since the comparison."""
+        """Return whether any remaining table has been rewritten since the comparison."""
         if self.snapshot is None:
             return False
         present = snapshots.read_files(self.rows.conn, self.snapshot.tables)
@@ -268,7 +267,6 @@ class _Run:
 
 
 def _find_old_tables(run: _Run, parent: str) -> list[_OldTable]:
-    """Return the parts of the outbox or of the history from which something can be removed now."""
     of_history = parent == run.names.history
     old_tables = []
     for name, end, size in _read_partitions(run, parent):
@@ -303,7 +301,7 @@ def _read_undelivered(run: _Run) -> PositionSet:
 
 
 def _keep_partition(run: _Run, table: _OldTable, undelivered: PositionSet) -> bool:
-    """Return whether a partition cannot be dropped because of an undelivered row, and report it if so."""
+    """Return whether a partition has undelivered rows. If it does, report that it is kept."""
     if table.dropped_bytes is None or not undelivered:
         return False
 
@@ -392,9 +390,10 @@ def _drop(run: _Run, name: str, size: int) -> None:
 
 
 def _drop_empty_partitions(run: _Run) -> None:
-    """Drop the old daily partitions that the relay has emptied. Each one slows down all of its queries.
+    """Drop the old daily partitions that the relay has emptied, because they slow down its queries.
 
-    A later row for such a day, such as a retried dead letter, goes to the default partition.
+    If a row for such a day is inserted later, such as a retried dead letter, it goes to the default
+    partition.
     """
     conn, outbox = run.pipeline.conn, run.pipeline.definition.outbox
     is_daily = outbox.partition is Partitioning.DAILY and outbox.columns is None
@@ -436,7 +435,10 @@ def _find_empty(run: _Run, partitions: Sequence[str]) -> list[str]:
 
 
 def _drop_if_empty(run: _Run, partitions: Sequence[str]) -> list[str]:
-    """Wait for all writers, then drop and return the partitions that are still empty. Needs a transaction."""
+    """Wait for all writers, then drop the partitions that are still empty and return their names.
+
+    Must be called inside a transaction.
+    """
     conn, names = run.pipeline.conn, run.names
     conn.execute(statements.compose("prune_lock_parent", table=names.qualified(names.outbox)))
     partitions = _find_empty(run, partitions)

@@ -64,7 +64,7 @@ def read_newest(kafka: Kafka, topics: Iterable[str]) -> list[Arrival]:
 def compare(
     conn: Connection, row_format: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> SampleComparison:
-    """Check that the relay would write the same Kafka records as those in `sample`, from rows in `tables`.
+    """Check that the relay would reproduce the Kafka records in `sample` from the rows in `tables`.
 
     Records without a row are skipped, but the check fails if no record has a row. An empty sample passes.
     """
@@ -90,7 +90,6 @@ def _written_at(arrived: Arrival) -> datetime:
 def _read_rows_of(
     conn: Connection, row_format: RowFormat, sample: Sequence[Arrival], tables: Sequence[sql.Identifier]
 ) -> dict[str, Row]:
-    """Read the rows that have the ids of the sampled records, by id."""
     ids = []
     for arrived in sample:
         with suppress(UsageError):

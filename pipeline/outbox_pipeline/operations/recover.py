@@ -95,8 +95,9 @@ class RecoveryPlan:
     """The diagnosis of a pipeline and the steps needed to recover it.
 
     `broken` is True if the connector cannot safely resume (for example, its slot is lost), or if its task has
-    failed. A task that failed on a row would fail again after every restart. It is also True if the connector
-    drops its slot when it stops, if a recovery is unfinished, or if an external connector is not reading.
+    failed. A task that failed on a row would fail again after every restart. An unfinished recovery also sets
+    `broken`, as does a connector that drops its slot when it stops, or an external connector that is not
+    reading.
     """
 
     code: str
@@ -158,7 +159,7 @@ class RecoveryResult:
 def check_identity(pipeline: Pipeline, *, moved: bool) -> None:
     """Raise Refused if this is a copy of the pipeline's database and `moved` is not set. Changes nothing.
 
-    With `moved`, it still raises Refused if the definition would point a connector at another database.
+    Even with `moved`, Refused is raised if the definition would point a connector at another database.
     """
     if moved:
         identity.refuse_other_address(pipeline.conn, pipeline.definition, pipeline.client)
@@ -200,7 +201,7 @@ def _with_added_position(pipeline: Pipeline, recovery: RecoveryPlan) -> Recovery
 
 
 def _combined(plans: Sequence[RecoveryPlan]) -> RecoveryPlan:
-    """Merge the plans of the shards. If some are broken, the first of those provides the cause."""
+    """Merge the plans of the shards. The cause is taken from the first broken shard, if there is one."""
     deciding = [shard for shard in plans if shard.broken] or plans
     return replace(
         deciding[0],
@@ -225,7 +226,7 @@ def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
 
 
 def _with_missing_events(pipeline: Pipeline, recovery: RecoveryPlan) -> RecoveryPlan:
-    """Set the plan's cause to the recorded losses, if there are any and nothing is broken."""
+    """Use any recorded losses as the plan's cause, unless the pipeline is broken."""
     if not recovery.broken and (cause := auxiliary.describe_recorded_loss(pipeline)):
         return replace(recovery, code=EVENTS_MISSING, cause=cause)
     return recovery
@@ -336,8 +337,8 @@ def _refusal_to_skip_slot(definition: Definition, cause: str, risk: str) -> Refu
 def _needs_new_config(definition: Definition, config: Mapping[str, str] | None) -> bool:
     """Return whether the recovery must update the connector's configuration before starting it again.
 
-    An update is needed if the connector is adopted, if it cannot deliver the canary that ends the recovery,
-    or if the database has a new address. It is also needed if `slot.drop.on.stop` is true, because the
+    An update is needed for an adopted connector, for a connector that cannot deliver the final canary, and
+    after a change of the database's address. It is also needed if `slot.drop.on.stop` is true, because the
     connector would drop the repaired slot the next time its task stops.
     """
     if config is None:
@@ -401,7 +402,7 @@ def _repair_steps(
 
 @dataclass(slots=True)
 class _MissingRowPublisher:
-    """Finds and publishes missing rows with the options of one recovery, and counts them."""
+    """Finds, publishes and counts the missing rows during one recovery."""
 
     since: datetime | None
     after: int | None
@@ -548,7 +549,7 @@ def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePo
 def _verify(
     pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
 ) -> AuditReport:
-    """Audit all rows. If the first comparison may have overlooked some, publish them and audit again.
+    """Audit all rows. If the audit finds rows that the first comparison missed, publish them and repeat it.
 
     The audit also records the events that are still missing, and may close the gaps.
     """
@@ -607,10 +608,11 @@ def preview(
     after: int | None,
     include_unknown: bool = False,
 ) -> list[EventId]:
-    """Return the ids that a recovery would publish, as far as that is known now. Changes nothing.
+    """Return the ids of the events that a recovery is currently expected to publish. Changes nothing.
 
-    It waits up to PREVIEW_SECONDS for the rows in flight of each working connector. If a shard is broken, the
-    preview prolongs the outage, so it covers only the rows that a recovery would compare first.
+    Waits up to PREVIEW_SECONDS for the rows in flight of each working connector. If a shard is broken, a long
+    preview would prolong the outage. The preview then covers only the rows that a recovery would compare
+    first.
     """
     definition = pipeline.definition
     if live_table.read(pipeline.conn, definition.outbox.table) is None:
@@ -715,7 +717,6 @@ def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
 
 
 def _start_connectors(pipeline: Pipeline) -> None:
-    """Resume the halted connectors, run `apply` if any was missing or not halted, and wait for a canary."""
     for shard in pipeline.shards:
         config = shard.client.config(shard.connector)
         if config is not None and identity.is_readdressed(shard.definition, config):
@@ -724,7 +725,7 @@ def _start_connectors(pipeline: Pipeline) -> None:
 
 
 def _record_unread_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
-    """Record a gap for each slot that cannot be searched for events without a row."""
+    """Record a gap for each slot that cannot be checked for events that have no outbox row."""
     for shard in map(pipeline.of, recovery.broken_shards):
         if shard.definition in recovery.lost_shards:
             _record_gap(shard, Gap(recovery.code, f"slot {shard.slot} was lost or missing"))
@@ -751,7 +752,7 @@ def _record_unseen_fault(pipeline: Pipeline) -> None:
 
 
 def _record_gap(shard: Pipeline, gap: Gap) -> None:
-    """Record a gap, or do nothing if the gap table is missing or untrusted, or the role may not write."""
+    """Record a gap. Does nothing if the gap table is missing, untrusted or not writable by this role."""
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.record(shard.conn, shard.definition, gap)
 
@@ -779,7 +780,7 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
 
 
 def _create_stopped(pipeline: Pipeline) -> None:
-    """Create a missing connector in the stopped state, as Connect keeps a deleted connector's offset."""
+    """Create a missing connector in the stopped state, because Connect may still have its old offset."""
     if pipeline.client.config(pipeline.connector) is None:
         apply_while_stopped(pipeline)
         _stop(pipeline)

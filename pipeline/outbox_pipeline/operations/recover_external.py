@@ -41,9 +41,9 @@ _WITHOUT_OFFSET: Final = (
 def diagnose(shard: Pipeline) -> Finding:
     """Return the result of `judge_slot`, after checking that a repair is safe. Changes nothing.
 
-    Raises Refused if the repair would skip events that cannot be published from the table. To find out, it
-    decodes the idle slot and, for an adopted connector, compares records on Kafka with their rows. This check
-    is skipped if the slot is missing or lost.
+    Raises Refused if the repair would skip events that cannot be published from the table. The check decodes
+    the idle slot. For an adopted connector, it also compares Kafka records with their rows. This check is
+    skipped if the slot is missing or lost.
     """
     diagnosis = judge_slot(shard)
     if diagnosis.code == NOT_READ:
@@ -71,7 +71,7 @@ def judge_slot(shard: Pipeline) -> Finding:
 
 
 def steps(shard: Pipeline, diagnosis: Finding) -> Iterator[str]:
-    """Describe what `repair` does after a critical diagnosis, and what it leaves to the owner."""
+    """Yield the steps that `repair` and the connector's owner must take after a critical diagnosis."""
     if diagnosis.code == PositionCode.SLOT_LOST:
         yield f"drop slot {shard.slot}, which is lost"
     yield "create what is missing in PostgreSQL: publication, slot"

@@ -1,7 +1,8 @@
 """Measure how long rows have been waiting for the relay, and count its dead letters.
 
-The wait is observed, not computed from a time column. An adopted table may have no such column, an
-application may backdate its events, and a dead letter keeps its time when it is retried.
+The waiting time is measured by polling, because a timestamp column would be unreliable. An adopted table may
+have no such column, an application may backdate its events, and a dead letter keeps its time when it is
+retried.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ STATEMENT_MS: Final = 20_000
 
 @dataclass(frozen=True, slots=True)
 class BacklogReading:
-    """One reading. `oldest_seconds` ignores rows that wait behind a dead letter."""
+    """A measurement of the backlog. `oldest_seconds` ignores rows that are blocked by a dead letter."""
 
     oldest_seconds: float
     dead_letters: int
 
 
 class WaitTimer:
-    """Derives the wait of the oldest row from successive readings of the waiting positions."""
+    """Estimates how long the oldest row has been waiting, from successive readings of the row positions."""
 
     def __init__(self) -> None:
         self._seen_at: dict[int, float] = {}  # highest position of a reading -> time of that reading

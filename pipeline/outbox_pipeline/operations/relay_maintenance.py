@@ -67,9 +67,10 @@ class LogLine:
 
 
 def settle_seconds(previous: ReconciliationStatus | None) -> float:
-    """Return how long the next comparison waits for rows in flight. Pure.
+    """Return how many seconds the next comparison should wait for rows in flight.
 
-    Waiting repeats the queries ten times a second, which is wasted while a row is blocked.
+    The result is 0 while a row is blocked, because waiting would needlessly repeat the queries ten times a
+    second.
     """
     if previous is None or not previous.in_flight:
         return SETTLE_SECONDS
@@ -280,7 +281,7 @@ def _work(definition: Definition, channel: Channel) -> None:
 class _Child:
     """The child process.
 
-    The parent never writes to `channel`, so it becomes readable only when the parent's end is closed.
+    The parent never writes to `channel`, so the channel becomes readable only when the parent closes its end.
     """
 
     def __init__(self, definition: Definition, channel: Channel) -> None:
@@ -292,7 +293,7 @@ class _Child:
     def run(self) -> int:
         """Run the jobs in a thread whenever this process has the lock.
 
-        Returns the exit code when the lock's session is lost, the thread has crashed or the parent is gone.
+        Returns an exit code if the lock is lost, the thread crashes or the parent exits.
         """
         while conn := self._wait_for_lock():
             gave_up = Event()
@@ -309,7 +310,6 @@ class _Child:
         return 0
 
     def _wait_for_lock(self) -> Connection | None:
-        """Return a session that holds the lock, or None if the parent is gone."""
         while True:
             with suppress(OutboxError, psycopg.Error), ExitStack() as opened:  # the workers log any outage
                 conn = opened.enter_context(postgres.connect_as_admin(self._definition, APPLICATION_NAME))

@@ -1,4 +1,4 @@
-"""The relay's metrics about its backlog, its comparison and its pruning. Pure.
+"""The relay's metrics for its backlog, reconciliation and pruning. No I/O.
 
 Unknown values are omitted instead of being reported as 0. The names differ from those of the watch, because
 one Prometheus may scrape both.
@@ -58,7 +58,7 @@ def is_comparison_current(report: MaintenanceReport, backlog: BacklogReading | N
 def collect(
     pipeline: str, report: MaintenanceReport, backlog: BacklogReading | None, now: float, *, compares: bool
 ) -> Iterator[Metric]:
-    """Yield the metrics. `compares` is false for a pipeline that has no comparison at all."""
+    """Yield the metrics. `compares` is false if the pipeline's events are never compared with Kafka."""
     text = "Comparisons with Kafka and pruning runs that failed."
     failures = CounterMetricFamily("outbox_relay_maintenance_failures", text, labels=["pipeline"])
     failures.add_metric([pipeline], report.failures)

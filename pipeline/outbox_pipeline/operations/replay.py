@@ -51,7 +51,7 @@ FLUSH_SECONDS = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Which events to publish again: an event must match every condition that is set."""
+    """The filter that selects the events to republish. An event must match every condition that is set."""
 
     ids: Sequence[EventId] | None = None
     since: datetime | None = None
@@ -167,10 +167,10 @@ def check_ids(pipeline: Pipeline, ids: Sequence[EventId]) -> None:
 
 
 def add_newest_of_keys(pipeline: Pipeline, selection: Selection) -> Selection:
-    """Extend a selection of ids with the newest event for each of its keys in a compacted topic.
+    """Extend a selection by id so that it includes the newest event of each key in a compacted topic.
 
-    Otherwise the replay would leave such a key with an older value. A selection without ids is returned as it
-    is. Queries PostgreSQL and Kafka, and raises Refused if a privilege or a topic is missing.
+    Otherwise the replay would revert the key to an older value. A selection without ids is returned as it is.
+    Queries PostgreSQL and Kafka, and raises Refused if a privilege or a topic is missing.
     """
     conn, definition = pipeline.conn, pipeline.definition
     if not selection.ids:
@@ -227,7 +227,6 @@ def _check_and_read_types(
 def _find_tables_with_published_events(
     conn: Connection, definition: Definition, names: RelayNames
 ) -> list[str]:
-    """Return the relay's history if there is one, and then the outbox unless a relay publishes it."""
     live = relay_objects.read(conn, names)
     tables = [names.history] if live.history else []
     if not live.settings or publisher.read_current(conn, definition) is not Publisher.RELAY:
@@ -243,7 +242,7 @@ def _query_parameters(selection: Selection) -> dict[str, Any]:
 def _read_chunks(
     conn: Connection, record_format: RowFormat, names: RelayNames, selection: Selection, *, by_time: bool
 ) -> Iterator[list[Row]]:
-    """Yield the selected rows, up to CHUNK at a time: first those of the history, then those of the outbox.
+    """Yield the selected rows in chunks of up to CHUNK, reading the history table before the outbox.
 
     The rows of each table are ordered by position, or by `occurred_at` if `by_time` is set. Sets the
     session's time zone to UTC and its date style to ISO.
@@ -266,7 +265,7 @@ def _fail(event_id: str, cause: str) -> None:
 
 
 class _RowProducer:
-    """Publishes rows to Kafka in order, and singles out those that can never be published."""
+    """Publishes rows to Kafka in order, and identifies the rows that can never be published."""
 
     def __init__(self, record_format: RowFormat, undeliverable: Undeliverable) -> None:
         self._format, self._undeliverable = record_format, undeliverable
@@ -308,7 +307,7 @@ class _RowProducer:
         return published
 
     def _make_record(self, row: Row) -> Record | None:
-        """Return a row's record. If it cannot have one, pass the row to `undeliverable` and return None."""
+        """Build a row's Kafka record. If that fails, pass the row to `undeliverable` and return None."""
         cause = self._format.why_undeliverable(row)
         try:
             if not cause:
@@ -323,8 +322,8 @@ class _RowProducer:
     def _open_producer(self, *, gapless: bool) -> Producer:
         """Create a producer. A `gapless` producer stops before any record can overtake a rejected one.
 
-        It stops with a fatal error, after which confluent-kafka was observed to drop delivery reports. Only a
-        producer that is not `gapless` reliably reports why a record was rejected.
+        Such a producer stops with a fatal error, after which confluent-kafka may drop delivery reports. Only
+        a producer that is not `gapless` reliably reports why a record was rejected.
         """
         settings = {"enable.gapless.guarantee": gapless, "max.in.flight.requests.per.connection": 1}
         return new_client(Producer, self._config | settings)
@@ -366,7 +365,7 @@ def _send(producer: Producer, records: Sequence[Record]) -> tuple[set[int], Kafk
 
 
 def _await_reports(producer: Producer) -> None:
-    """Wait until the delivery of every record has been reported, but at most for FLUSH_SECONDS."""
+    """Wait up to FLUSH_SECONDS for the delivery reports of all records."""
     deadline, has_stopped = time.monotonic() + FLUSH_SECONDS, False
     while len(producer) and time.monotonic() < deadline:
         try:

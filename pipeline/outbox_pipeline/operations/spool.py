@@ -69,7 +69,6 @@ class Spool:
             self._flush(bucket, buffer)
 
     def _flush(self, number: int, buffer: bytearray) -> None:
-        """Append a bucket's buffer to its file, and empty the buffer. Raises Failed."""
         try:
             with self._files[number].open("ab") as file:
                 file.write(buffer)
@@ -116,7 +115,10 @@ def read_events(
 
 
 def _read(conn: Connection, queries: Mapping[str, sql.Composed], values: dict[str, Any], into: Spool) -> None:
-    """Run each table's query on its pages. All share one snapshot, so that no row is read twice or missed."""
+    """Run each table's query, a range of pages at a time.
+
+    All queries share one snapshot, so that no row is read twice or missed.
+    """
     with snapshots.locked_snapshot(conn, queries), conn.cursor(binary=True) as cursor:
         for table, query in queries.items():
             for pages in read_page_ranges(conn, table, PAGES):

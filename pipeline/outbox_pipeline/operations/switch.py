@@ -128,7 +128,7 @@ def move_to_relay(pipeline: Pipeline, *, delivered_until: int | None = None) -> 
 
 
 def _record_events_without_rows(shard: Pipeline) -> None:
-    """Record a gap if the slot, which is about to be dropped, may have held events that have no row."""
+    """Record a gap before the slot is dropped, if it may have held events that have no outbox row."""
     conn, definition = shard.conn, shard.definition
     if delivery.read_rows_kept(definition):
         return
@@ -294,10 +294,11 @@ def _archive_while_connector_runs(pipeline: Pipeline) -> tuple[int, _Offsets | N
 
 
 def _read_topic_ends(pipeline: Pipeline) -> _Offsets | None:
-    """Return offsets up to which every record's row is visible, or None if a writer stays open.
+    """Return the end offsets of the topics, after waiting until the rows of all their records are visible.
 
-    A pass that starts afterwards finds all these records. The stored checkpoint has similar offsets, but they
-    are not used, because an incorrect checkpoint would make the relay publish events twice.
+    Returns None if a writer's transaction stays open. A pass that starts afterwards finds all these records.
+    The checkpoint's offsets are not used, because an incorrect checkpoint would make the relay publish events
+    twice.
     """
     definition = pipeline.definition
     names = preflight.list_existing_topics(open_administrator(definition.kafka), definition)
@@ -512,7 +513,7 @@ def _set_cutover(pipeline: Pipeline) -> int:
 
 
 def _return_to_relay(pipeline: Pipeline) -> None:
-    """Cancel a switch that has no cutover yet. No connector has read its slots."""
+    """Cancel a switch to the connector before its cutover, when no connector has read the slots yet."""
     _drop_slot(pipeline)
     publisher.write(pipeline.conn, pipeline.definition, Publisher.RELAY, publisher.Why.SWITCH_ABANDONED)
     _write_cutover(pipeline, None)

@@ -36,7 +36,7 @@ QUIET_SECONDS = 5.0  # how long the table is watched for a poller that still run
 
 @dataclass(frozen=True, slots=True)
 class RowCounts:
-    """How a condition divides the rows of the outbox."""
+    """The numbers of outbox rows that do and do not match the user's condition."""
 
     published: int = 0
     pending: int = 0

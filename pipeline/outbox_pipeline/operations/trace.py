@@ -74,7 +74,11 @@ class Written:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """One event. `groups` shows whether each group has read it (None: no offsets for the topic)."""
+    """The trace of one event.
+
+    `groups` maps each consumer group to whether it has read the event. The value is None if the group has no
+    offsets for the topic.
+    """
 
     id: str
     packed_id: bytes
@@ -122,7 +126,10 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
 
 
 def _read_rows(conn: Connection, definition: Definition, shape: OutboxShape, wanted: Wanted) -> list[Written]:
-    """Read the wanted rows. Tables are read in the order the relay moves rows, so that none is missed."""
+    """Read the requested rows.
+
+    The tables are read in the order in which the relay moves rows, so that no row is missed.
+    """
     names, null, found = relay_names(definition), sql.NULL, dict[str, Written]()
     standard = {name: sql.Identifier(name) for name in ("aggregate_type", "aggregate_id", "event_type")}
     standard |= {name: sql.Identifier(name) for name in ("id", "occurred_at", "position", "cause")}
@@ -148,7 +155,7 @@ def _read_rows(conn: Connection, definition: Definition, shape: OutboxShape, wan
 
 
 def _time_in(packed: bytes, shown: str) -> datetime | None:
-    """Return the time in an id that is a UUIDv7, unless it lies in the future."""
+    """Return the timestamp of a UUIDv7 id. Returns None for other ids and for timestamps in the future."""
     if str(UUID(bytes=packed)) != shown or packed[6] >> 4 != 7:
         return None
     seconds = int.from_bytes(packed[:6], "big") / 1000

@@ -33,7 +33,10 @@ def adopt_connector(
     resolve: Sequence[str],
     table: str | None,
 ) -> tuple[Description, AdoptionReport]:
-    """Describe the connector given by `file` or `name`, defaulting to the only one. Changes nothing."""
+    """Generate a definition and an adoption report for an existing connector. Changes nothing.
+
+    `file` and `name` select the connector. They can be omitted if the cluster has only one.
+    """
     resolved = {key: value for key, _, value in (entry.partition("=") for entry in resolve)}
     if not all(resolved.values()):
         raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")

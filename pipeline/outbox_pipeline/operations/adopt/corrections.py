@@ -115,7 +115,7 @@ def has_own_heartbeat(survey: Survey) -> bool:
 
 
 def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str | None:
-    """Return why this connector should not capture the pipeline's heartbeat table, or None if it can."""
+    """Return the reason why the connector must not capture the heartbeat table, or None."""
     record, publication, table = definition.record, survey.publication, definition.heartbeat_table
     if survey.debezium is None or survey.debezium < PROVISIONING.debezium:
         return f"Debezium is older than {PROVISIONING.debezium.release}"
@@ -158,10 +158,10 @@ def _bypassing_router(view: View, topics: Sequence[str]) -> dict[str, str]:
 
 
 def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction]:
-    """Yield a predicate for a router that would fail on the rows of other listed tables.
+    """Yield a correction that adds a predicate, so that the router does not fail on rows of other tables.
 
-    No correction is made if the connector tolerates errors, because it currently drops those rows. Without an
-    include list, other tables may be captured by accident, so they are not published either.
+    No correction is made if the connector tolerates errors, because it currently drops those rows. Tables
+    that are not in an include list get no predicate either, because they may be captured by accident.
     """
     view = survey.connector.view
     if survey.connector.option("predicate") or view.get("errors.tolerance").lower() == "all":
@@ -217,7 +217,7 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
 def refuse_own_tables(survey: Survey, definition: Definition) -> None:
     """Raise Refused if the connector, as it is now, would fail on the rows of outboxctl's own tables.
 
-    This is for external connectors, which `apply` cannot correct before it creates those tables.
+    External connectors need this check, because `apply` cannot correct them before it creates the tables.
     """
     config = survey.connector.config
     captures_heartbeats = has_heartbeat_table(definition) and passes_filters(

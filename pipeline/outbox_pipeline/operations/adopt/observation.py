@@ -60,7 +60,7 @@ class _ObservedLogin:
 
 @dataclass(frozen=True, slots=True)
 class Observer:
-    """Derives definitions for one command of outboxctl. Changes nothing on any server.
+    """Derives definitions from the live servers for an outboxctl command. Changes nothing.
 
     `definition` comes from the user's definition file, if there is one. It supplies the credentials for the
     Kafka Connect cluster in that file, and the TLS settings for PostgreSQL.
@@ -74,17 +74,16 @@ class Observer:
 
     @property
     def _file_options(self) -> tuple[str, ...]:
-        """The options that select the definition file in a suggested command, if it has credentials."""
         definition = self.definition
         if definition and (definition.postgres.admin or definition.connect.auth != ConnectAuth()):
             return definition.selected_by
         return ()
 
     def fetch_definition(self, name: str | None, slot: str | None) -> Definition:
-        """Return the definition of a connector, of a slot alone, or of the cluster's only connector.
+        """Derive a definition from the connector `name`, or from `slot` if only a slot is given.
 
-        Raises UsageError if the command does not support that connector or slot, and Unreachable if a server
-        does not respond.
+        By default, the cluster's only connector is used. Raises UsageError if the command does not support
+        that connector or slot, and Unreachable if a server does not respond.
         """
         if slot and not name:
             return self._observe_slot(slot)
@@ -105,9 +104,10 @@ class Observer:
         )
 
     def fetch_definitions(self) -> DefinitionSet:
-        """Return a definition for each connector for PostgreSQL. Raises UsageError if there is none.
+        """Return a definition for each PostgreSQL connector. Raises UsageError if there are none.
 
-        For `status` it adds the slots that no connector reads, or all slots if Kafka Connect is down.
+        For `outboxctl status`, the result also covers the slots that no connector reads. If Kafka Connect is
+        down, it covers all slots.
         """
         access = access_from(self.environ, self.url, definition=self.definition)
         try:
@@ -271,7 +271,8 @@ class Observer:
     ) -> _ObservedLogin:
         """Return the first connection string that is verified to reach the connector's server.
 
-        If there is none, falls back to the first one that reached any server, and then to the user's own.
+        If no candidate can be verified, the first candidate that reached any server is used. The last resort
+        is the user's own connection string.
         """
         connect = replace(access.connect, connector=connector.name, config=connector.config)
         candidates = source_login.list_candidates(
@@ -303,7 +304,6 @@ class Observer:
 
 
 def _why_not_own(chosen: source_login.ChosenLogin) -> str:
-    """Return the reason why the connector's own credentials could not be used."""
     errors = [error for login, error in chosen.failures if login.source is LoginSource.CONNECTOR]
     if not errors:
         return "only Kafka Connect can resolve its login"
@@ -328,7 +328,6 @@ def _open_session(conninfo: Secret, database: str | None) -> Connection:
 
 
 def _result(answer: Future[Definition]) -> Definition:
-    """Return a connector's definition from its future, converting any failure to an OutboxError."""
     try:
         return answer.result(timeout=0)
     except OutboxError:
@@ -344,7 +343,7 @@ def _result(answer: Future[Definition]) -> Definition:
 
 
 def _find_unread_slots(connectors: Sequence[Definition]) -> list[Definition]:
-    """Return a definition for each slot on the connectors' servers that none of them reads."""
+    """Return a definition for each slot that is on a connector's server but is not read by any connector."""
     read = {one.postgres.slot for one in connectors}
     by_login = {one.postgres.admin.value: one for one in connectors if not one.unverified_server}
     found: dict[str, Definition] = {}
@@ -390,14 +389,12 @@ def _open_any_database(login: Secret) -> Connection:
 
 
 def _locate(admin: str, slot: str) -> tuple[str, str]:
-    """Return the slot's server and database. The database defaults to that of the session."""
     with _open_any_database(Secret(admin)) as conn:
         live = catalog.read_slot(conn, slot)
         return f"{conn.info.host}:{conn.info.port}", (live and live.database) or conn.info.dbname
 
 
 def _bare(name: str, admin: str, slot: str, database: str) -> Definition:
-    """Return a minimal definition, with default limits, for a slot about which nothing else is known."""
     base = loading.loads(json.dumps(_DEFAULTS), source=name, environ={})
     login = replace(base.postgres.connector, database=database, user="")
     return replace(

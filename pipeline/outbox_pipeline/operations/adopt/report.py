@@ -1,4 +1,4 @@
-"""Report what stays the same when a pipeline is adopted, what is unsafe, and what merely differs."""
+"""Report the unchanged behaviour, the risks and the harmless differences of a pipeline being adopted."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class AdoptionReport:
 
 
 def refuse_foreign_code(report: AdoptionReport) -> None:
-    """Raise Refused if a definition file would make commands run code that the connector's author chose."""
+    """Raise Refused if the report warns that commands could run untrusted database code."""
     for finding in report.unsafe:
         if finding.code == FOREIGN_CODE:
             raise Refused(finding.cause, remedy=f"no file was written; {finding.next_step}")
@@ -113,7 +113,7 @@ def limits_of_deleted_rows(definition: Definition, lacking: str) -> Iterator[str
 
 
 def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator[Finding]:
-    """Report untrusted database code that could run with a definition file, but not with `--connector`."""
+    """Report untrusted database code that commands could run once a definition file exists."""
     for untrusted in trust.find_untrusted_of_outbox(conn, survey.table_name, trust.NAMED_BY_CONNECTOR):
         if untrusted.what:
             yield Finding(
@@ -129,7 +129,7 @@ def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator
 
 
 def _left_to_service(planned: ObjectPlan, description: Description) -> Iterator[Finding]:
-    """Yield the corrections of an external connector, which `apply` cannot make."""
+    """Yield findings for an external connector. Its owner must fix them, because `apply` cannot."""
     if planned.state is not State.PRESENT:
         cause = f"connector {planned.name} {planned.why}"
         yield Finding("connector_down", Severity.CRITICAL, cause, NextStep(planned.remedy))

@@ -99,7 +99,7 @@ class Survey:
 def existing_connector(
     name: str, stored: Mapping[str, str], resolved: Mapping[str, str]
 ) -> ExistingConnector:
-    """Check that a connector can be adopted, and return it as an ExistingConnector. Pure.
+    """Check that a connector can be adopted, and return it as an ExistingConnector. No I/O.
 
     Raises UsageError if `resolved` lacks a required value, or includes a property that is secret or contains
     no reference. Raises Refused if the connector is not supported.
@@ -126,7 +126,7 @@ def existing_connector(
 
 
 def with_defaults(name: str, stored: Mapping[str, str], resolved: Mapping[str, str]) -> ExistingConnector:
-    """Return a connector with Debezium's defaults and the `resolved` references filled in. Pure."""
+    """Return a connector with Debezium's defaults and the `resolved` references filled in."""
     prefix = {"topic.prefix": topic_prefix(stored)}
     return ExistingConnector(name, stored, {**_DEBEZIUM_DEFAULTS, **prefix, **stored, **resolved})
 
@@ -176,7 +176,7 @@ def read(
 
 
 def read_untrusted_owner(conn: Connection, table: TableName) -> str:
-    """Return the table's owner, or "" if that role is trusted anyway."""
+    """Return the table's owner, or "" if the owner is already trusted."""
     quoted = outbox_shape.OutboxShape(table).places()["table"].as_string(conn)
     return next((one.owner for one in trust.find_untrusted(conn, [quoted]) if not one.what), "")
 
