@@ -1,4 +1,4 @@
-"""The Pipeline object, which gives provisioning and operations a definition and its connections."""
+"""The Pipeline object, which bundles a definition with its server connections."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def lock_key(pipeline_name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class LockHolder:
-    """The session that holds a pipeline's lock, as the statement `read_pipeline_lock_holder` returns it."""
+    """The database session that holds a pipeline's lock."""
 
     pid: int
     user: str
@@ -80,7 +80,7 @@ class Pipeline:
         return tuple(map(self.of, self.definition.shards))
 
     def of(self, definition: Definition) -> Pipeline:
-        """Return a handle on the same connections for a shard, or for another number of shards."""
+        """Return a Pipeline that uses the same connections with another definition, such as a shard's."""
         return replace(self, definition=definition)
 
     def read_positions(self, config: Mapping[str, str] | None) -> offsets.Positions:
@@ -106,10 +106,11 @@ class Pipeline:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> Iterator[None]:
-        """Hold the advisory lock that serializes changes to the pipeline. It is a session-level lock.
+        """Hold the session-level advisory lock that serializes changes to the pipeline.
 
-        If another session holds the lock, this reports that session, waits, and raises `error` after
-        `timeout_seconds`. All shards share the lock. Calls may be nested; the outermost releases it.
+        If another session holds the lock, this method reports that session and waits. It raises `error` after
+        `timeout_seconds`. All shards share the lock. Calls may be nested, and the outermost call releases the
+        lock.
         """
         conn, name = self.conn, self.definition.pipeline
         key = {"key": lock_key(name)}

@@ -26,9 +26,9 @@ class MemoryOutbox:
     Events and transactions are checked as usual, and a session is flushed. On SQLite, through Django or
     SQLAlchemy, no row is written. On PostgreSQL the row is written as well, so no event is ever withheld.
 
-    `events` is a list of OutboxEvent objects in the order in which they were written, with payloads as
-    `written` returns them. A rollback does not remove an event. On SQLite, a `dedup_key` is remembered for as
-    long as its event is in the list.
+    `events` is a list of OutboxEvent objects in the order in which they were written, with payloads in the
+    same form as in `testing.written`. A rollback does not remove an event. On SQLite, a `dedup_key` is
+    remembered for as long as its event is in the list.
     """
 
     def __init__(self) -> None:

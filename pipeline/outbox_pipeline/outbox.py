@@ -399,7 +399,6 @@ def statement(
 
 
 def _transaction_rules(allow_autocommit: bool) -> dict[str, bool]:
-    """Return the options of `join_transaction` for a transaction that writes events."""
     return {
         "allow_autocommit": allow_autocommit,
         "allow_sqlite": memory_outbox.is_started(),  # only while a test collects the events
@@ -424,7 +423,7 @@ def _in_context(event: OutboxEvent, table: Table) -> OutboxEvent:
 
 
 def _with_known_schema(table: Table) -> Table:
-    """Qualify a bare table name with the schema in which the running consumer found the table, if any."""
+    """Qualify a bare table name with its schema, if the running consumer has already looked it up."""
     if isinstance(table, str):
         return with_schema(table)
     if isinstance(table, OutboxTable) and isinstance(table.name, str):
@@ -579,7 +578,6 @@ def _chunks(checked: list[tuple[OutboxEvent, Encoded]]) -> Iterator[list[tuple[O
 
 
 def _columns(chunk: list[tuple[OutboxEvent, Encoded]], header_columns: Iterable[str]) -> dict[str, Any]:
-    """Return the parameters of a bulk INSERT: for each column, the list of its values."""
     rows = (_fields(event) for event, _ in chunk)
     columns = dict(zip(_COLUMNS, map(list, zip(*rows, strict=True)), strict=True))
     columns["payload"] = [encoded.payload for _, encoded in chunk]

@@ -78,7 +78,7 @@ def name_parts(table: str | TableName) -> tuple[str, ...]:
 
 
 def relay_settings_name(outbox: str) -> str:
-    """Return the name of the table that holds the relay's settings for the outbox table `outbox`."""
+    """Return the name of the relay's settings table for the given outbox table."""
     return f"{outbox}_relay"
 
 

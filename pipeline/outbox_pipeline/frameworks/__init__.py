@@ -1,1 +1,1 @@
-"""Create our tables in an application's migrations, with plain SQL, Alembic or Django (both optional)."""
+"""Create the outbox and inbox tables in an application's migrations, using SQL, Alembic or Django."""

@@ -27,7 +27,7 @@ NameFilter = Callable[[str | None, str, Mapping[Any, str | None]], bool]
 
 
 def create_outbox(definition: str | os.PathLike[str] = "outbox.yaml") -> None:
-    """Create the outbox that the definition file describes and its related tables, if they are missing.
+    """Create the outbox and its related tables from the definition file, if they are missing.
 
     Raises DefinitionError if the file cannot be read, and UsageError on a database such as MySQL.
     """

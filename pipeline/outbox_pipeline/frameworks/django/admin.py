@@ -94,7 +94,7 @@ class FailedEventAdmin(_ModelAdmin):
         return False
 
     def list_view(self, request: HttpRequest) -> HttpResponse:
-        """Show a page of events, or apply an action to those that were selected on it."""
+        """Show a page of events, or apply an action to the selected events."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         form = FilterForm(request.GET)
@@ -144,7 +144,7 @@ class FailedEventAdmin(_ModelAdmin):
         return self._render(request, "event", {"title": title, "event": _details(entry)})
 
     def _act(self, request: HttpRequest, wanted: DeadLetterFilter, return_to: str) -> HttpResponse:
-        """Apply the posted action, but only to events of this kind that match the page's filter."""
+        """Apply the posted action to the selected events of this kind that match the page's filter."""
         action = request.POST.get("action", "")
         if action not in _ACTIONS:
             self.message_user(request, "No action is selected.", messages.WARNING)
@@ -215,7 +215,7 @@ class FailedEventAdmin(_ModelAdmin):
 
 
 def _find_selected(events: FailedEvents, wanted: DeadLetterFilter, request: HttpRequest) -> list[Entry]:
-    """Return the selected entries. A confirmation applies only to the entries that it was shown for."""
+    """Return the selected entries. After a confirmation, only the confirmed entries are returned."""
     all_pages = request.POST.get("select_across") == "1"
     entries = events.find(
         replace(wanted, after=ListCursor() if all_pages else wanted.after, limit=MAX_CHANGED)
@@ -261,7 +261,7 @@ def _details(entry: Entry) -> dict[str, object]:
 
 
 def _for_templates(moment: datetime) -> datetime:
-    """Convert to local time (TIME_ZONE), because templates do not convert times without USE_TZ."""
+    """Convert a time to TIME_ZONE, because templates do not convert times when USE_TZ is off."""
     return moment.astimezone()
 
 

@@ -38,10 +38,11 @@ def load_listed_consumers() -> list[ConsumerName]:
 
 
 def check_project(databases: Sequence[str] | None = None, **_: object) -> list[checks.CheckMessage]:
-    """Report the first error in the setting (E001), database (E002), definition (E003) or a consumer (E004).
+    """Check the project's configuration, and report the first error.
 
-    The definition is loaded only when databases are checked, because it may need environment variables that
-    are set only in deployment.
+    The checks cover the OUTBOX setting (E001), the database (E002), the definition (E003) and the consumers
+    (E004). The definition is loaded only when databases are checked, because it may need environment
+    variables that are set only in deployment.
     """
     code = "E001"
     try:
@@ -61,7 +62,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[c
 
 
 def check_driver(**_: object) -> list[checks.CheckMessage]:
-    """Warn (W001) if psycopg2 is installed, because Django prefers the psycopg 3 that we install."""
+    """Warn (W001) if psycopg2 is installed, because Django will use psycopg 3 instead."""
     if find_spec("psycopg2") is None:
         return []
     hint = (

@@ -1,4 +1,4 @@
-"""Read and change failed events on Django's connection, with the functions of `outboxctl dead-letters`."""
+"""Read and change failed events on Django's connection, using the same code as `outboxctl dead-letters`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _LIMIT_LOCK_WAIT: Final = "SET LOCAL lock_timeout = '5s'"  # a request must not 
 
 @dataclass(frozen=True, slots=True)
 class FailedEvents:
-    """The dead letters, the parked events or the dead jobs of an inbox, in an open transaction."""
+    """Provides access to an inbox's dead letters, parked events or dead jobs within a transaction."""
 
     conn: psycopg.Connection[Any]
     table: str

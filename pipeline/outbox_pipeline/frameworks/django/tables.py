@@ -80,7 +80,10 @@ def require_postgresql(connection: BaseDatabaseWrapper) -> None:
 
 
 def takes_tables(connection: BaseDatabaseWrapper) -> bool:
-    """Return True on PostgreSQL, and False on SQLite, where tests may run. Raises UsageError elsewhere."""
+    """Return whether the tables can be created in this database.
+
+    Returns True for PostgreSQL and False for SQLite, which tests may use. Raises UsageError otherwise.
+    """
     if connection.vendor == "sqlite":
         return False
     require_postgresql(connection)
@@ -98,7 +101,7 @@ def _scripts(connection: BaseDatabaseWrapper) -> Iterator[str]:
 
 
 def _is_unapplied(label: str, connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the app has migrations, and none is applied. Test runners can turn migrations off."""
+    """Return whether the app's migrations are enabled but unapplied. Test runners can disable them."""
     modules = django.conf.settings.MIGRATION_MODULES
     if label in modules and modules[label] is None:
         return False
