@@ -46,7 +46,7 @@ class LockHolder:
 
 
 def _no_client() -> ConnectClient:
-    raise AssertionError("this handle was made without Kafka Connect")
+    raise AssertionError("this Pipeline was created without a Kafka Connect client")
 
 
 @dataclass(frozen=True, slots=True)

@@ -147,13 +147,16 @@ def event(
     if "event_type" not in given:
         if not is_payload_class(type(payload)):
             raise InvalidField(
-                "event_type is missing", remedy="pass it, or use a payload class named after the event type"
+                "event_type is missing",
+                remedy="pass event_type, or use a payload class named after the event type",
             )
         given["event_type"] = type(payload).__name__
 
     aggregate_id = given.get("aggregate_id", "")
     if aggregate_id is None:
-        raise InvalidField("aggregate_id is None", remedy="if the database assigns it, flush or save first")
+        raise InvalidField(
+            "aggregate_id is None", remedy="if the database assigns the id, flush or save the object first"
+        )
     if isinstance(aggregate_id, int | UUID) and not isinstance(aggregate_id, bool):
         given["aggregate_id"] = str(aggregate_id)
 
@@ -505,7 +508,7 @@ def _key_hash(event: OutboxEvent, key: object) -> bytes:
         what = "empty" if isinstance(key, str) else f"a {type(key).__name__}"
         raise InvalidField(
             f"dedup_key is {what}",
-            remedy="pass a string or UUID that only the retries of this request share, or None",
+            remedy="pass None, or a string or UUID that identifies this request and its retries",
         )
 
     scoped = f"{event.aggregate_type}\0{event.event_type}\0{key}"
@@ -547,8 +550,8 @@ def _build_bulk_inserts(events: list[OutboxEvent], table: str | TableName) -> It
     has_bytes = any(isinstance(encoded.payload, bytes) for _, encoded in checked)
     if has_text and has_bytes:
         raise EventError(
-            "some payloads are JSON and some are bytes, but a table holds one kind",
-            remedy="write them with one call for each table",
+            "some payloads are JSON and some are bytes, but a table stores only one kind",
+            remedy="make a separate call for each table",
         )
 
     payload = None  # only tombstones
@@ -614,7 +617,8 @@ def _execute_insert(insert: _Statement) -> Steps[Rows]:
 
         if state == errors.UndefinedColumn.sqlstate and _has_header_columns(insert):
             remedy = (
-                "roll back; declare it in outbox.header_columns, and run outboxctl apply or your migrations"
+                "roll back, declare the column in outbox.header_columns, "
+                "and run outboxctl apply or your migrations"
             )
             raise UsageError(f"a header column is missing: {message}", remedy=remedy) from error
 

@@ -74,7 +74,9 @@ def _read_events(table: str) -> Steps[list[OutboxEvent]]:
     except Exception as error:
         if sqlstate_of(error) != errors.UndefinedTable.sqlstate:
             raise
-        raise UsageError(f"there is no table {table}", remedy="run your migrations in tests too") from None
+        raise UsageError(
+            f"there is no table {table}", remedy="run your migrations on the test database"
+        ) from None
     return [_event(*row) for row in rows]
 
 

@@ -442,7 +442,7 @@ def cli(
     ctx.obj = invocation
 
     if project is not None and (invocation.several or invocation.observes or command == "adopt"):
-        raise UsageError("manage.py works on the project's own pipeline", remedy="run outboxctl directly")
+        raise UsageError("manage.py supports only the project's pipeline", remedy="run outboxctl directly")
     if invocation.observes:
         from outbox_pipeline.servers.postgres.shell_commands import WITHOUT_FILE
 
@@ -591,7 +591,9 @@ def _report_error(error: Exception, as_json: bool) -> int:
         error = _as_usage_error(error)
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
         # Python decodes invalid UTF-8 input to lone surrogates, which cannot be encoded again later.
-        error = UsageError("an argument, a variable or a name is not UTF-8 text", remedy="write it in UTF-8")
+        error = UsageError(
+            "an argument, environment variable or name is not UTF-8 text", remedy="write it in UTF-8"
+        )
     error = as_own_error(error)
 
     if isinstance(error, OutboxError):

@@ -110,7 +110,7 @@ class Repairs:
 
     def _step_for(self, reason: StateReason, account: Account) -> NextStep:
         if self.refusal and reason not in (StateReason.DEAD_LETTER, StateReason.PARKED):
-            return NextStep(as_invoked(f"first resolve why this code would not start: {self.refusal}"))
+            return NextStep(as_invoked(f"first fix the consumer's startup error: {self.refusal}"))
         if reason is StateReason.NOT_READ_YET and not self.groups:
             return NextStep(self._unless_renamed("start the consumer"))
         if reason is StateReason.TOPIC_NOT_READ:
@@ -122,8 +122,8 @@ class Repairs:
         if reason is StateReason.NOT_IN_THE_INBOX and not (self.groups or self.reference):
             return NextStep(
                 f"{_MAY_BE_BEHIND}. If it has caught up and should handle these events, publish them again, "
-                "for example with outboxctl replay --id ID --reason TEXT. If this is the name of a task that "
-                "a handler sends, that would not send the task again: see docs/how-to/celery.md"
+                "for example with outboxctl replay --id ID --reason TEXT. Replaying does not resend a "
+                "task from a handler. If this is the name of a task, see docs/how-to/celery.md"
             )
 
         since = rewind_time(account.earliest[reason], self.now)

@@ -20,7 +20,9 @@ from outbox_pipeline.operations.adopt import adoption, report
 from outbox_pipeline.operations.adopt.description import AdoptionChoices, access_from
 from outbox_pipeline.operations.adopt.report import AdoptionReport
 
-_URL_OR_TABLE = "pass --url. Use --file if it has no REST API, or --table if no connector reads the outbox"
+_URL_OR_TABLE = (
+    "pass --url. Use --file if Connect has no REST API, or --table if no connector reads the outbox"
+)
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
 

@@ -82,7 +82,9 @@ class ConnectTarget:
             name or self.invocation.connector or (definition.connect.connector if definition else None)
         )
         if not connector:
-            raise UsageError("no connector is given", remedy="pass its name, or a definition file with -f")
+            raise UsageError(
+                "no connector is given", remedy="pass a connector name, or a definition file with -f"
+            )
 
         with self.open_client() as client:
             yield Target(

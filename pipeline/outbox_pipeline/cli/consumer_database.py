@@ -78,7 +78,9 @@ def connect(dsn: str, command: str, table: str) -> Connection:
     `dsn` may point to a connection pooler. If `table` has no schema, it is looked up in the search_path.
     """
     if "%" in table:  # psycopg would take it for a placeholder, even within a quoted name
-        raise UsageError(f"{table!r} cannot be the name of an inbox", remedy="use one without a percent sign")
+        raise UsageError(
+            f"{table!r} cannot be the name of an inbox", remedy="use a name without a percent sign"
+        )
 
     conn = postgres.connect(
         Secret(dsn), application_name=f"outboxctl {command}", pooler=True, given_as=postgres.CONSUMER_DSN
@@ -110,7 +112,9 @@ def explaining_inbox_errors(conn: Connection, table: str) -> Iterator[None]:
             raise inbox_missing(table, location(conn)) from None
         raise inbox_incomplete(table, error, location(conn)) from None
     except psycopg.errors.InsufficientPrivilege as error:
-        raise AccessDenied(str(error).splitlines()[0], remedy="run it as the owner of the inbox") from None
+        raise AccessDenied(
+            str(error).splitlines()[0], remedy="run the command as the owner of the inbox"
+        ) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,5 +312,5 @@ def _check_pattern(topic: str) -> None:
     except re.error as error:
         raise UsageError(
             f"topic {topic!r} is neither a name nor a regular expression: {error}",
-            remedy="write --topic orders, or --topic '^shop[.]'",
+            remedy="use a value such as --topic orders or --topic '^shop[.]'",
         ) from None

@@ -69,7 +69,7 @@ def switch_(
         raise UsageError("--delivered-until requires --to relay")
     if published is not None:
         if publisher != "relay" or delivered_until is not None:
-            raise UsageError("--published requires --to relay, and excludes --delivered-until")
+            raise UsageError("--published requires --to relay, and cannot be used with --delivered-until")
         return _take_over_from_poller(invocation, published, dry_run)
     with invocation.open_pipeline() as pipeline:
         try:

@@ -365,7 +365,7 @@ def _change(
     yes: bool,
 ) -> CommandResult:
     if not (event_id or key or every):
-        raise UsageError("no dead letters are selected", remedy="give --id, --key or --all")
+        raise UsageError("no dead letters are selected", remedy="pass --id, --key or --all")
     with invocation.open_pipeline() as pipeline:
         found = unpublishable.find(pipeline.conn, pipeline.definition, event_id=event_id, aggregate_id=key)
         ids = [letter["id"] for letter in found]

@@ -120,7 +120,7 @@ def _read_payload(argument: str | None, tombstone: bool, kind: Payload) -> JsonT
     if tombstone != (argument is None):
         raise UsageError(
             "a payload and --null cannot be used together" if tombstone else "the payload is missing",
-            remedy="give JSON, @FILE, - for standard input, or --null for a tombstone",
+            remedy="pass JSON, @FILE, - for standard input, or --null for a tombstone",
         )
     if argument is None:
         return None

@@ -95,7 +95,7 @@ def init(
 ) -> CommandResult:
     """Create the inbox table in the consumer's database. Running the command again changes nothing."""
     if consumers and not roles:
-        raise UsageError("--consumer restricts a role, but no role is given", remedy="add --grant ROLE")
+        raise UsageError("--consumer requires --grant", remedy="add --grant ROLE")
 
     table = target.table
     webhooks = webhooks or isinstance(target.app, Webhooks)
@@ -230,7 +230,7 @@ def _status_lines(status: dict[str, Any]) -> Lines:
     if percent < 100:
         yield (
             f"EVENTS, APPLIED, FIRST and LAST come from a sample of {percent:.0f}% of the inbox, "
-            "which may miss a consumer that has few ids"
+            "so consumers with few events may be missing"
         )
     yield ""
     rows = [
@@ -369,9 +369,11 @@ def forget(
             raise UsageError("no consumer is selected", remedy="give MODULE:APP or --consumer NAME")
         consumer = target.app.name
     if ids and (since or until):
-        raise UsageError("--id cannot be combined with --since or --until", remedy="give either ids or times")
+        raise UsageError(
+            "--id cannot be combined with --since or --until", remedy="select events by id or by time"
+        )
     if not (ids or since or until):
-        raise UsageError("no events are selected", remedy="give --id, or --since and --until")
+        raise UsageError("no events are selected", remedy="pass --id, or --since and --until")
     limits = {"since": moment(since), "until": moment(until, "--until")}
     invocation.confirm(f"Let {consumer} handle these events again?", "inbox forget", yes=yes or dry_run)
     with (

@@ -31,7 +31,7 @@ _UNCHANGED: Final = "nothing was changed"
 
 @click.command("rename")
 @click.argument("reference", metavar="MODULE:APP")
-@click.option("--from", "former_name", required=True, metavar="NAME", help="The name to take over from.")
+@click.option("--from", "former_name", required=True, metavar="NAME", help="Former name of the consumer.")
 @click.option("--split", "is_split", is_flag=True, help="Take over only the events that MODULE:APP handles.")
 @yes_option
 @dry_run_option()
@@ -55,7 +55,7 @@ def rename_(
         app = consumer_database.load_application(reference)
     if app.name == former_name:
         raise UsageError(
-            f"{reference} is still called {app.name}", remedy="change the name in its code first"
+            f"{reference} is still called {app.name}", remedy="change the name in the consumer's code first"
         )
 
     with consumer_database.open_inbox_session(app.dsn.value, "inbox rename", app.table) as conn:
@@ -95,7 +95,7 @@ def _rename(
     if plan.replaced_group is not None:
         former_group = plan.replaced_group.group_id
         lines.append(
-            output.hint(f"if watch.groups in outbox.yaml lists {former_group}, write {_group(app)} there")
+            output.hint(f"if watch.groups in outbox.yaml lists {former_group}, replace it with {_group(app)}")
         )
     return CommandResult(document | {"applied": True}, lines)
 
@@ -123,7 +123,7 @@ def _split(
     output.print_progress("copying and moving the rows, in one transaction")
     split(app, conn, plan)
 
-    next_step = _find_obstacle(app, conn, reference) or "start both with their new code"
+    next_step = _find_obstacle(app, conn, reference) or "start both consumers with their new code"
     lines: list[str | Line] = [
         f"{app.name} has taken over these events from {former_name}: {next_step}",
         output.hint(f"if outbox.yaml has watch.groups, make sure that it lists {_group(app)}"),
@@ -158,7 +158,10 @@ def _dry_run_lines(app: Application, conn: Connection, plan: RenamePlan | SplitP
     try:
         refuse_running(app, conn, plan.former_name, plan.former_groups)
     except Refused as refusal:
-        return [_UNCHANGED, output.hint(f"{refusal.problem}: stop it before you run this without --dry-run")]
+        return [
+            _UNCHANGED,
+            output.hint(f"{refusal.problem}: stop it before you run this command without --dry-run"),
+        ]
     return [_UNCHANGED]
 
 
@@ -170,7 +173,7 @@ def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
     if plan.common:
         yield output.warning_line(
             f"both names handle {describe_events(plan.common)}; "
-            "if one was started by mistake, renaming does not undo an effect that was applied twice"
+            "if one consumer was started by mistake, renaming does not undo any duplicate effects"
         )
     if not plan.is_level:
         yield output.warning_line(
@@ -183,12 +186,12 @@ def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
     if plan.left_out:
         yield output.warning_line(
             f"{app.name} does not handle {describe_events(plan.left_out)}; "
-            f"if {plan.former_name} is to continue with these events, add --split"
+            f"if {plan.former_name} should keep handling these events, add --split"
         )
     if plan.doubt:
         yield output.warning_line(
-            f"these may be two different consumers: {plan.doubt}. After the renaming, {app.name} skips what "
-            f"{plan.former_name} has applied, and {plan.former_name} no longer starts"
+            f"these may be two different consumers: {plan.doubt}. After the rename, {app.name} will skip "
+            f"the events that {plan.former_name} has applied, and {plan.former_name} will no longer start"
         )
 
 
@@ -203,7 +206,7 @@ def _split_lines(app: Application, plan: SplitPlan) -> Lines:
 
 def _reading_again_line(app: Application, former_name: str) -> Line:
     return output.warning_line(
-        f"{former_name} may have passed some of these events without a handler, so {app.name} "
+        f"{former_name} may have skipped some of these events because it had no handler, so {app.name} "
         "will read the topics again, and apply every such event that has not been applied"
     )
 

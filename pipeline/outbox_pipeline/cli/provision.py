@@ -553,7 +553,7 @@ def _find_debezium_version(definition: Definition, text: str | None) -> Version:
             raise Unreachable(
                 "no Debezium PostgreSQL connector is installed",
                 where=client.where,
-                remedy="install it, or give --debezium VERSION",
+                remedy="install it, or pass --debezium VERSION",
             )
     return version
 

@@ -186,7 +186,7 @@ def write_off_(
     if invocation.observes and (ids or only_unknown):
         raise UsageError("--id and --only-unknown need a definition file", remedy="leave them out")
     if scope is not None and (ids or only_unknown):
-        raise UsageError("--scope excludes --id and --only-unknown", remedy="leave them out")
+        raise UsageError("--scope cannot be used with --id or --only-unknown", remedy="leave them out")
 
     parts = () if scope is None else parse_scope(scope)
     return _write_off(invocation, reason, parts, ids, only_unknown=only_unknown, yes=yes, dry_run=dry_run)
@@ -258,8 +258,8 @@ def _write_off(
     lines = _write_off_lines(invocation, done, local_gaps, dry_run=dry_run)
     if table_parts:
         lines.append(
-            f"this includes the reported changes to {count(len(table_parts), 'table')} that have no record "
-            "in Kafka, unless more such changes have been counted since"
+            f"the write-off includes the reported changes to {count(len(table_parts), 'table')} that have "
+            "no record in Kafka. They are excluded if more such changes have been counted since the report"
         )
     code = ExitCode.WARNING if done.newer_gaps else ExitCode.OK
     return CommandResult({**document, "dry_run": dry_run}, lines, code)

@@ -138,9 +138,9 @@ def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
         if consumer._routes.trusts_stale:
             fate = "they will be handled, perhaps for the second time"
         elif consumer._routes.stale is None:
-            fate = "those with a UUIDv7 will be skipped. The rest will be handled, possibly a second time"
+            fate = "events with UUIDv7 ids will be skipped. The rest will be handled, possibly a second time"
         else:
-            fate = "those with a UUIDv7 will become dead letters. The rest will be handled, possibly again"
+            fate = "events with UUIDv7 ids will become dead letters. The rest will be handled, possibly twice"
         yield f"the inbox cannot tell whether {plan.too_old:,} events were applied: {fate}"
     if plan.too_old_to_forget:
         yield (

@@ -61,12 +61,12 @@ def connection_string(given: str, option: str) -> str:
         settings = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeError):
         remedy = "write host=… port=… user=… or postgresql://user@host:port/database"
-        raise UsageError(f"{option} is not a connection string that libpq can read", remedy=remedy) from None
+        raise UsageError(f"{option} is not a valid libpq connection string", remedy=remedy) from None
 
     if not from_file and any(settings.get(name) for name in _LIBPQ_SECRETS):
         raise UsageError(
             f"{option} contains a password that every user of this machine can read",
-            remedy=f"put the connection string into a file and give {option} @FILE, or use PGPASSWORD",
+            remedy=f"put the connection string into a file and pass {option} @FILE, or use PGPASSWORD",
         )
     return dsn
 
@@ -107,7 +107,7 @@ def _webhook(context: click.Context, parameter: click.Parameter, given: str) -> 
     if context.get_parameter_source("notify") is ParameterSource.COMMANDLINE and _URL_SECRET.search(given):
         raise UsageError(
             "--notify seems to contain a token that every user of this machine can read",
-            remedy="put the URL into a file and give --notify @FILE, or set OUTBOX_NOTIFY_URL",
+            remedy="put the URL into a file and pass --notify @FILE, or set OUTBOX_NOTIFY_URL",
         )
     return given
 

@@ -82,7 +82,7 @@ def run_each(
 def _as_outbox_error(error: Exception) -> OutboxError:
     if isinstance(error, OutboxError):
         return error
-    remedy = "run again for this file with --debug and report it"
+    remedy = "rerun the command for this file with --debug, and report the error"
     return Failed(f"internal error: {type(error).__name__}: {error}", remedy=remedy)
 
 

@@ -86,7 +86,7 @@ def trace_(
     Kafka does not respond.
     """
     if (event_id is None) == (conditions["key"] is None):
-        raise UsageError("give either the id of an event or --key")
+        raise UsageError("pass either an event id or --key")
     if inbox_table and not inbox:
         raise UsageError("--inbox-table needs --inbox", remedy="add --inbox DSN")
     if not _is_text(event_id, *conditions.values()):
@@ -207,7 +207,7 @@ def _lines(events: Sequence[Document], no_record: str) -> Lines:
 def _stages(event: Document, no_record: str) -> Iterator[tuple[str, str]]:
     row = event["row"]
     if row is None:
-        yield "written", "its row is gone: pruned, erased, or deleted when it was published"
+        yield "written", "the row no longer exists: it was pruned, erased, or deleted when it was published"
     else:
         parts = [row["occurred_at"], row["transaction"] and f"transaction {row['transaction']}"]
         yield "written", ", ".join(filter(None, [*parts, f"in {row['table']}"]))

@@ -169,7 +169,7 @@ def watch(
 def _observes(invocation: Invocation, given: bool | None, *, writes: bool) -> bool | None:
     if invocation.observes and (given is False or writes):
         raise UsageError(
-            "without a definition file, watch only observes", remedy="omit the options that make changes"
+            "watch is read-only without a definition file", remedy="omit the options that make changes"
         )
     return invocation.observes or given
 
@@ -272,7 +272,7 @@ def _watch_one(invocation: Invocation, definition: Definition, options: WatchOpt
 def _run(watch: RunningWatch, show: Callable[[Assessment], None]) -> None:
     watch.run(show)
     if watch.failure:
-        remedy = "run it again, as a service that restarts automatically"
+        remedy = "run outboxctl watch as a service that restarts automatically"
         raise Failed(f"the watch ended: {watch.failure}", remedy=remedy)
 
 

@@ -26,7 +26,7 @@ _secret = click.option(
     "--secret",
     required=True,
     metavar="REFERENCE",
-    help="Where the workers find the signing secret: '${env:NAME}' or '${file:/path}'.",
+    help="Reference to the signing secret: '${env:NAME}' or '${file:/path}'.",
 )
 
 

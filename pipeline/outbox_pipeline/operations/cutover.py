@@ -307,7 +307,7 @@ def why_slot_has_more(conn: Connection, definition: Definition) -> str | None:
         return None
     # If all events are known to have rows, a slot that uses another plugin is accepted and treated as empty.
     if slot.plugin != PLUGIN and not delivery.read_rows_kept(definition):
-        return f"rows may have been deleted, and the events in a slot of {slot.plugin} cannot be listed"
+        return f"rows may have been deleted, and the events in a {slot.plugin} slot cannot be listed"
 
     try:
         ids_in_slot = list(slot_events.read_held_ids(conn, definition))

@@ -397,7 +397,7 @@ def _check_heartbeat_sender(
     if reason:
         cause += f"; outboxctl watch would not send it either: {reason}"
         remedy = (
-            "run outboxctl doctor again when Kafka Connect answers"
+            "run outboxctl doctor again when Kafka Connect is reachable"
             if client is None
             else "see outboxctl plan, and docs/explanation/slots.md for connectors that apply did not create"
         )
@@ -447,7 +447,7 @@ def _with_heartbeat_advice(
     if missing is None or definition.observed or has_heartbeat_table(definition):
         return findings
 
-    advice = f"{missing.next_step.advice}. Properties belong in connect.config of the definition"
+    advice = f"{missing.next_step.advice}. Set the properties under connect.config in the definition"
     step = replace(missing.next_step, advice=advice)
     return [
         replace(finding, next_step=step) if finding.code in ("no_heartbeat", "bare_heartbeat") else finding

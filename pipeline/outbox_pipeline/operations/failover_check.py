@@ -189,7 +189,7 @@ def _follows(live: Slot, copy: Slot) -> bool:
 
 def _not_awaited(primary: FailoverServer, standby: FailoverServer, name: str) -> tuple[str, NextStep]:
     cause = f"the reader of slot {name} can get ahead of the standby at any moment"
-    advice = "stop the connector for the failover"
+    advice = "stop the connector during the failover"
     if primary.major >= SYNCS_SLOTS and standby.primary_slot in primary.standbys:
         advice += f", or list {standby.primary_slot} in synchronized_standby_slots of the primary"
     return cause, NextStep(advice, ("outboxctl connectors stop",))

@@ -127,7 +127,7 @@ def prevent_overtaking(
     relayed = publisher.read_current(pipeline.conn, definition) is Publisher.RELAY
     if not (relayed or definition.connect.has_api):
         raise Refused(
-            "must not run while rows are published to a compacted topic: they could overwrite newer ones",
+            "must not run while rows are published to a compacted topic, or newer records may be overwritten",
             where=f"connector {pipeline.connector}",
             remedy="stop or delete it in the service that runs it, then run outboxctl recover again",
         )

@@ -188,7 +188,7 @@ def _nothing_verified(done: PruneResult, where: str) -> Refused:
             f"{old}, but their records have expired, and the checkpoint is the only evidence of delivery"
         )
         return Refused(problem, where=where, remedy=EXPIRED_REMEDY)
-    remedy = "run outboxctl audit to see why; outboxctl recover publishes those that are missing"
+    remedy = "run outboxctl audit to see why; outboxctl recover publishes any missing rows"
     return Refused(f"{old}, and none of them is known to be delivered", where=where, remedy=remedy)
 
 
@@ -508,4 +508,6 @@ def _check_snapshots(run: _Run) -> None:
         run.done.stopped = problem
         run.pipeline.on_progress(f"stopped: {problem}")
         return
-    raise Refused(problem, remedy="wait for that session or end it, then run outboxctl prune again")
+    raise Refused(
+        problem, remedy="wait for that session to finish or terminate it, then run outboxctl prune again"
+    )

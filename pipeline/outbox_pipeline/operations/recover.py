@@ -87,7 +87,7 @@ _RESUMED = (
     "nothing is verified until you run outboxctl recover again"
 )
 _PUBLISH_STEP = "publish the rows that are missing"
-_AUDIT_STEP = "while events flow, compare all rows with the topics to verify that no event is missing"
+_AUDIT_STEP = "while delivery continues, compare all rows with the topics to verify that no event is missing"
 
 
 @dataclass(frozen=True, slots=True)
@@ -393,8 +393,8 @@ def _repair_steps(
         steps.append(f"drop slot {slot}, which is lost" if positions.slot.lost else f"keep slot {slot}")
     return (
         *steps,
-        "create what is missing in PostgreSQL: publication, slot",
-        "wait for the transactions that are open, and advance the slot to the end of the WAL",
+        "create the publication and the slot if they are missing",
+        "wait for open transactions, and advance the slot to the end of the WAL",
         "publish, in order, the rows before that position that are missing from Kafka",
         f"start connector {name} and wait for a canary",
     )
@@ -564,7 +564,7 @@ def _verify(
     if was_complete or not (has_missing_rows or has_wanted_unknown_rows):
         return report
 
-    pipeline.on_progress("the audit has found further rows that are not on Kafka")
+    pipeline.on_progress("the audit has found further rows that are missing from Kafka")
     missing.resume_at = None
     _publish_beside_publisher(pipeline, recovery, missing, settle_seconds)
     return audit_all(by="recover")

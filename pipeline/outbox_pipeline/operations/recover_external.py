@@ -74,10 +74,10 @@ def steps(shard: Pipeline, diagnosis: Finding) -> Iterator[str]:
     """Yield the steps that `repair` and the connector's owner must take after a critical diagnosis."""
     if diagnosis.code == PositionCode.SLOT_LOST:
         yield f"drop slot {shard.slot}, which is lost"
-    yield "create what is missing in PostgreSQL: publication, slot"
-    yield "wait for the transactions that are open, and advance the slot to the end of the WAL"
+    yield "create the publication and the slot if they are missing"
+    yield "wait for open transactions, and advance the slot to the end of the WAL"
     yield "publish, in order, the rows before that position that are missing from Kafka"
-    yield f"you start connector {shard.connector} without its stored offset, and run recover again"
+    yield f"you must then start connector {shard.connector} without its stored offset, and run recover again"
 
 
 def repair(
@@ -134,7 +134,7 @@ def _skip_slot(shard: Pipeline) -> int:
 def _refuse_to_skip(shard: Pipeline, reason: str | None) -> None:
     if reason:
         raise Refused(
-            f"nothing reads it, and publishing its events from the table instead could lose some: {reason}",
+            f"nothing reads it, and publishing from the table instead could lose events: {reason}",
             where=f"slot {shard.slot}",
             remedy="nothing was changed; start the connector. If it reports that its offset is 'no longer "
             "available', start it without the offset. If it fails on a row, see docs/how-to/recover.md",
@@ -147,8 +147,10 @@ def instructions(definition: Definition) -> list[str]:
     lines = [
         f"next: start connector {name} without its stored offset, which no longer matches the slot",
         *(f"  {how}" for how in _WITHOUT_OFFSET),
-        "  give it the properties that outboxctl render prints",
+        "  configure it with the properties that outboxctl render prints",
     ]
     if render_for_oldest(definition).get("snapshot.mode") not in MODES_WITHOUT_SNAPSHOT:
-        lines.append("  but set snapshot.mode=no_data, or it publishes every row of the outbox again")
+        lines.append(
+            "  but set snapshot.mode=no_data, or the connector will publish every row of the outbox again"
+        )
     return [*lines, "then: once it is running, run outboxctl recover again to verify that nothing is missing"]

@@ -20,9 +20,9 @@ SILENT_SECONDS: Final = 60.0  # a comparison that has given no result for this l
 STALLED_SECONDS: Final = 60.0  # the threshold of the alert OutboxRelayStopped
 _IN_CHARGE: Final = "Served only by the relay that compares and prunes."
 HELP: Final = {
-    "oldest_waiting_seconds": "How long this relay has seen the oldest row of the outbox waiting; 0 if there "
-    "is none. Rows behind a dead letter are ignored.",
-    "waiting_dead_letters": "Dead letters that wait to be retried or discarded. Counting stops at 10000.",
+    "oldest_waiting_seconds": "How long the oldest outbox row has been waiting, as observed by this "
+    "relay; 0 if there is none. Rows behind a dead letter are ignored.",
+    "waiting_dead_letters": "Dead letters waiting to be retried or discarded. Counting stops at 10000.",
     "comparison_current": "1 if this relay compares the published events with Kafka and is less than five "
     "minutes behind. Not served for RabbitMQ or without a history table.",
     "pruning_failed": f"1 if the last pruning run failed or stopped early. {_IN_CHARGE}",

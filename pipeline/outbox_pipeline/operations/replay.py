@@ -159,7 +159,7 @@ def check_ids(pipeline: Pipeline, ids: Sequence[EventId]) -> None:
 
     if unknown:
         raise Failed(
-            f"no published row is kept for {some_of(unknown)}, so nothing was replayed",
+            f"no published row was found for {some_of(unknown)}, so nothing was replayed",
             where=f"outbox {definition.outbox.table}",
             remedy="check each id with outboxctl trace. The row may have been deleted, or the event may "
             "not have been published yet",

@@ -170,7 +170,7 @@ def _check_old(live: Pipeline) -> None:
             raise Refused(
                 "cannot be replaced: it belongs to another role, or publishes other tables too",
                 where=f"publication {name}",
-                remedy="run as its owner, with a publication that contains only the outbox",
+                remedy="connect as the publication's owner, and make sure it contains only the outbox",
             )
     planned = [step.plan() for step in steps(live)]
     for one in planned:
@@ -294,7 +294,7 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
         began, alone = table_locks.run(conn, [table], lambda: move(other), on_progress=live.on_progress)
     if not alone:
         live.on_progress(
-            "events of the transactions that are open now may be delivered twice; an inbox skips duplicates"
+            "events from currently open transactions may be delivered twice; an inbox skips duplicates"
         )
     return time.monotonic() - began
 

@@ -69,6 +69,8 @@ def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -
         )
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
         return AccessDenied(
-            problem, where=place, remedy="connect as a role in outbox.writers, or add this role to it"
+            problem,
+            where=place,
+            remedy="connect as a role listed in outbox.writers, or add this role to the list",
         )
     return Failed(problem, where=place)

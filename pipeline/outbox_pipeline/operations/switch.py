@@ -133,7 +133,7 @@ def _record_events_without_rows(shard: Pipeline) -> None:
     if delivery.read_rows_kept(definition):
         return
     if _find_lost_slots(shard) or cutover.why_slot_has_more(conn, definition):
-        cause = f"slot {shard.slot} was given up while it may have held events without a row"
+        cause = f"slot {shard.slot} was abandoned, and may have held events that have no outbox row"
         gap_table.record(conn, definition, gap_table.Gap(gap_table.EVENTS_MISSING, cause))
 
 
@@ -170,7 +170,7 @@ def check_to_relay(pipeline: Pipeline) -> None:
         )
     if not delete_trigger.is_enabled(pipeline.conn, definition.outbox.table):
         raise Refused(
-            "the application may delete rows, and a relay cannot publish a row that is gone",
+            "the application may delete rows, and a relay cannot publish deleted rows",
             where=f"table {definition.outbox.table}",
             remedy=f"nothing was changed; {delete_trigger.OPT_IN} and run outboxctl apply",
         )
@@ -363,7 +363,7 @@ def _refuse_unknown(pipeline: Pipeline, shape: OutboxShape, found: Comparison) -
             f"{positions[-1]}) are in no topic, but may have been delivered; see outboxctl audit for details",
             where=f"table {shape.table}",
             remedy="run the command again with --delivered-until N, where N is the position of the last "
-            "row that your consumers have received; publish later ones with outboxctl replay first",
+            "row that your consumers have received; publish any later rows with outboxctl replay first",
         )
 
 
@@ -542,7 +542,7 @@ def _refuse_waiting_rows(pipeline: Pipeline, count: LiteralString, **values: int
     ((waiting,),) = pipeline.conn.execute(_statement(pipeline, count, **places), values)
     if waiting:
         raise Refused(
-            f"{waiting} rows wait behind dead letters, and the connector would never publish them",
+            f"{waiting} rows are blocked by dead letters, and the connector would never publish them",
             remedy="retry or discard the dead letters (outboxctl dead-letters outbox), then switch again",
         )
 

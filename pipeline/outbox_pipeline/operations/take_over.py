@@ -73,7 +73,7 @@ def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
         raise Refused(
             f"the condition is NULL for {found.unknown:,} rows, which may or may not be published",
             where=where,
-            remedy="make it true or false for every row, for example with IS TRUE or IS NOT NULL",
+            remedy="make the condition true or false for every row, for example with IS TRUE or IS NOT NULL",
         )
     return found
 
@@ -152,7 +152,7 @@ def _count(conn: Connection, shape: OutboxShape, condition: str, last: int) -> R
     except (psycopg.ProgrammingError, psycopg.DataError, psycopg.NotSupportedError) as error:
         raise UsageError(
             f"--published: {error.diag.message_primary or error}",
-            remedy=f"write a condition as in a WHERE clause, on the columns {', '.join(shape.live)}",
+            remedy=f"write the condition as in a WHERE clause, using the columns {', '.join(shape.live)}",
         ) from None
 
 

@@ -115,9 +115,7 @@ def trace(conn: Connection, definition: Definition, wanted: Wanted, seconds: flo
     try:
         with open_record_search(definition.kafka, seconds) as search:
             found = _Finder(definition, shape, search, wanted, events).run()
-        no_record = (
-            "no record" if search.complete else "unknown: not among the records that were read in time"
-        )
+        no_record = "no record" if search.complete else "unknown: not found before the search timed out"
         return Traces(
             _look_up_groups(definition, _look_up_outcomes(definition, found)), no_record, search.complete
         )

@@ -51,7 +51,7 @@ Tree = dict[str, Any]
 
 KAFKA_PORT: Final = 9092
 ROWS_COMMENT: Final = (
-    "With kept, a trigger lets only outboxctl delete rows, and status can report healthy. Choose kept "
+    "If set to kept, only outboxctl may delete rows, and outboxctl status can report healthy. Choose kept "
     "only if neither your application nor a clean-up job deletes rows."
 )
 _COMMENTS: Final = {
@@ -62,13 +62,13 @@ _COMMENTS: Final = {
     "rights of postgres.admin.",
     "outbox.columns": "From the Event Router's options. event_type and occurred_at are guessed by name.",
     "outbox.rows": ROWS_COMMENT,
-    "outbox.add_position": "relay, switch and recover need to sort the rows, by a numeric id or by this "
-    "column. Adding it blocks readers and writers; outboxctl plan estimates for how long.",
+    "outbox.add_position": "The relay, switch and recover commands sort rows by a numeric id or by this "
+    "column. Adding it blocks readers and writers; outboxctl plan estimates the duration.",
     "outbox.add_constraints": "Reject new rows that Kafka cannot store; such a row stops the connector.",
     "record": "The format of the records that consumers receive today. apply refuses to change it.",
     "kafka.aggregates": "The existing topics that hold events.",
-    "connect.preserve": "Properties that apply does not change: unset ones, references, and values that "
-    "may be secrets. If a property is not a secret, move it to config with its value.",
+    "connect.preserve": "outboxctl apply does not change these properties. They are unset, contain "
+    "references or may be secrets. If a property is not a secret, move it to config with its value.",
     "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
     "watch.heartbeat_interval": "How often outboxctl watch advances an idle slot; off: never.",
 }

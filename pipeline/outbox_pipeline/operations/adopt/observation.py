@@ -306,10 +306,10 @@ class Observer:
 def _why_not_own(chosen: source_login.ChosenLogin) -> str:
     errors = [error for login, error in chosen.failures if login.source is LoginSource.CONNECTOR]
     if not errors:
-        return "only Kafka Connect can resolve its login"
+        return "only Kafka Connect can resolve the connector's credentials"
     if isinstance(errors[0], UnknownServer):
-        return "its own login may reach a different server from this machine"
-    return f"its own login does not work from this machine ({errors[0].problem})"
+        return "the connector's address may lead to a different server from this machine"
+    return f"the connector's credentials do not work from this machine ({errors[0].problem})"
 
 
 def _reads_postgres(config: Mapping[str, str]) -> bool:
@@ -333,7 +333,7 @@ def _result(answer: Future[Definition]) -> Definition:
     except OutboxError:
         raise
     except TimeoutError:
-        problem = f"its servers did not answer within {time_limits.FLEET_LOOKUP:g} s"
+        problem = f"the connector's servers did not respond within {time_limits.FLEET_LOOKUP:g} s"
         raise Unreachable(problem, remedy="inspect it separately with --connector") from None
     except psycopg.Error as error:
         raise postgres.failure(error) from error

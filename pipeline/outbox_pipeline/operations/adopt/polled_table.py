@@ -51,7 +51,7 @@ _COMMENTS: Final = {
     "postgres.connector": "The relay needs only the database name. The other settings tell Kafka Connect "
     "how to connect after outboxctl switch --to cdc.",
     "outbox.rows": ROWS_COMMENT,
-    "outbox.columns": "Guessed by name. aggregate_id becomes the record's key, payload its value.",
+    "outbox.columns": "Guessed from column names. The record's key is aggregate_id and its value is payload.",
     "kafka.topic": "Must match the topics that the poller writes to.",
 }
 

@@ -120,7 +120,7 @@ def _find_code_trusted_by_the_file(conn: Connection, survey: Survey) -> Iterator
                 FOREIGN_CODE,
                 Severity.CRITICAL,
                 f"{untrusted.object}: {untrusted.what}, which belongs to role {untrusted.owner}; with a "
-                "definition file, even status may run that code with your rights",
+                "definition file, even outboxctl status may run that code with your privileges",
                 NextStep(
                     "review the code and make a superuser its owner, or run outboxctl as its current owner"
                 ),
@@ -135,7 +135,9 @@ def _left_to_service(planned: ObjectPlan, description: Description) -> Iterator[
         yield Finding("connector_down", Severity.CRITICAL, cause, NextStep(planned.remedy))
     for correction in description.corrections:
         properties = ", ".join(f"{key}={value}" for key, value in correction.properties.items())
-        step = NextStep(f"after outboxctl apply, set in the connector's service: {properties}")
+        step = NextStep(
+            f"after outboxctl apply, set these properties in the connector's service: {properties}"
+        )
         yield Finding(correction.code, Severity.WARNING, correction.cause, step)
 
 
@@ -213,7 +215,7 @@ def _find_limits(conn: Connection, survey: Survey, definition: Definition) -> tu
             "prune, --since: no column with the event's time was found; set outbox.columns.occurred_at"
         )
     if reason := corrections.why_no_heartbeat_table(survey, definition):
-        found.append(f"heartbeats and canaries: they stay off, because {reason}")
+        found.append(f"heartbeats and canaries: disabled, because {reason}")
     if not definition.connect.has_api:
-        found.append("connectors, switch, reshard: they need Kafka Connect's REST API")
+        found.append("connectors, switch, reshard: these commands need Kafka Connect's REST API")
     return equal, tuple(found)

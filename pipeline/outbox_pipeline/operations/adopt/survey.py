@@ -112,7 +112,7 @@ def existing_connector(
             raise UsageError(problem, where=where, remedy="leave it out")
     found = with_defaults(name, stored, resolved)
     for problem in _obstacles(found.view):
-        remedy = "status, watch, doctor, slots and connectors work with any connector for PostgreSQL"
+        remedy = "the status, watch, doctor, slots and connectors commands support any PostgreSQL connector"
         raise Refused(f"has no outbox that can be adopted: {problem}", where=where, remedy=remedy)
     router = f"transforms.{found.view.routers[0]}."
     if unknown := [key for key in found.view.references if key in _RESOLVED or key.startswith(router)]:
