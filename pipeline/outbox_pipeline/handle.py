@@ -150,12 +150,12 @@ def open_pipeline(
 ) -> Iterator[Pipeline]:
     """Open a pipeline's session in autocommit mode, without taking its lock.
 
-    Raises Refused if the outbox or a related table would run code written by an untrusted role. With
-    `only_look`, or for a connector that is only observed, the error is deferred until a statement uses such a
+    Raises Refused if the outbox or a related table would run code written by an untrusted role. If
+    `only_look` is set or the connector is only observed, this error is deferred until a statement uses the
     table.
 
-    If `impatient`, requests to Kafka Connect use the short timeouts of `plan`. A command that only reads
-    passes `waits_for_locks=False`; see `postgres.administer`.
+    If `impatient` is set, requests to Kafka Connect use the short timeouts of `plan`. A command that only
+    reads passes `waits_for_locks=False`; see `postgres.administer`.
     """
 
     @cache

@@ -544,7 +544,6 @@ def _steps_for_many(
 
 
 def _build_bulk_inserts(events: list[OutboxEvent], table: str | TableName) -> Iterator[_Statement]:
-    """Validate all events at once, and return one INSERT for each chunk of them."""
     checked = [(event, encode(event)) for event in events]
     has_text = any(isinstance(encoded.payload, str) for _, encoded in checked)
     has_bytes = any(isinstance(encoded.payload, bytes) for _, encoded in checked)

@@ -339,7 +339,6 @@ def _combined(results: Sequence[CommandResult], files: Sequence[Path]) -> Comman
 
 
 def _detail_lines(deployments: Sequence[ConnectorDeployment], dry_run: bool) -> Lines:
-    """Yield the problems and the changed properties of each connector, starting with those that failed."""
     for deployment in sorted(deployments, key=lambda deployment: deployment.error is None):
         plan = deployment.plan
         lines = [*_problem_lines(plan, deployment.start_findings, marks_advice=True)]

@@ -114,7 +114,6 @@ def plan(invocation: Invocation, as_sql: bool, add_partitions: bool) -> CommandR
 
 
 def _plan(definition: Definition, add_partitions: bool) -> Plan:
-    """Compare the definition with the objects of the current publisher (the connector or the relay)."""
     with open_for_provisioning(definition, only_look=definition.has_kafka, waits_for_locks=False) as pipeline:
         if not definition.has_kafka or _is_relayed(pipeline):
             return set_up_relay(pipeline, dry_run=True, add_partitions=add_partitions)
@@ -523,7 +522,6 @@ def _render_config(shard: Definition, version: Version, major: int, show_secrets
 
 
 def _mask_secrets(config: dict[str, str]) -> dict[str, str]:
-    """Mask every value that is not known to be harmless, and print a warning listing the masked keys."""
     masked = shown_config(config)
     if hidden := [key for key in masked if masked[key] != config.get(key)]:
         output.print_warning(

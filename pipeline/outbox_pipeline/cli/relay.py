@@ -156,7 +156,6 @@ def _log(line: relay_maintenance.LogLine) -> None:
 def _read_undelivered(
     invocation: Invocation, settings: relay.RelaySettings, done: RelayCounters, began: float
 ) -> tuple[str, ExitCode]:
-    """Return a summary of the rows left undelivered after --until-empty, and the exit code."""
     with invocation.open_pipeline() as pipeline:
         blocked = dead_letters.count_blocked(pipeline.conn, pipeline.definition)
         # The table also contains dead letters from other relays and from killed workers.

@@ -286,7 +286,6 @@ def finding_lines(finding: Finding) -> Lines:
 
 
 def _evidence(value: object, path: str) -> Lines:
-    """Yield a line `path = value` for each value in nested dictionaries and lists, with a dotted path."""
     if isinstance(value, dict):
         for name, inner in value.items():
             yield from _evidence(inner, f"{path}.{name}" if path else str(name))

@@ -257,7 +257,6 @@ def retry(name: str, ids: tuple[UUID, ...], dsn: str, table: str, dry_run: bool)
 
 @contextmanager
 def _open_endpoints(dsn: str, table: str, dry_run: bool = False) -> Iterator[Endpoints]:
-    """Yield an Endpoints object inside a transaction that is rolled back if `dry_run` is set."""
     with consumer_database.connect(dsn, "webhooks", table) as conn, conn.transaction(force_rollback=dry_run):
         yield Endpoints(conn, table)
 

@@ -278,7 +278,6 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
 
 
 def _why_records_differ(pipeline: Pipeline) -> str | None:
-    """Check that Kafka's newest records can be rebuilt from their rows. Return the problem, or None."""
     conn, client, definition = pipeline.conn, pipeline.client, pipeline.definition
     used = filter(topic_pattern(definition.kafka.topic).fullmatch, client.used_topics(pipeline.connector))
     sample = record_sample.read_newest(

@@ -150,7 +150,6 @@ def prevent_overtaking(
 
 
 def _pause(pipeline: Pipeline, name: str) -> None:
-    """Pause a connector and wait until none of its tasks runs. Raises Failed if that takes too long."""
     pipeline.client.pause(name)
     awaited = f"the task of connector {name} to pause"
     for _ in time_limits.poll(time_limits.SLOT_DETACH, POLL_SECONDS, awaited, pipeline.on_progress):

@@ -154,7 +154,6 @@ def _prune_tables(run: _Run, old_tables: Sequence[_OldTable]) -> None:
 
 
 def _remove_old_rows(run: _Run, old_tables: Sequence[_OldTable], undelivered: PositionSet) -> None:
-    """Compare the old rows of these tables with Kafka, and remove the deletable ones."""
     pipeline, definition, dry_run = run.pipeline, run.pipeline.definition, run.dry_run
     old = OldRows(
         run.before,

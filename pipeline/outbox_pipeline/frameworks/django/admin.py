@@ -180,7 +180,6 @@ class FailedEventAdmin(_ModelAdmin):
         return self._render(request, "discard", context)
 
     def _log(self, request: HttpRequest, action: str, entries: Sequence[Entry]) -> None:
-        """Record the action and the user in Django's admin log."""
         content_type = get_content_type_for_model(self.model)
         rows = [
             LogEntry(
