@@ -55,7 +55,7 @@ class Partitioning(StrEnum):
 
 
 class RowPolicy(StrEnum):
-    """Whether published rows are kept until `outbox.retention` is over, or may be deleted before."""
+    """Whether published rows must be kept for `outbox.retention`, or may be deleted earlier."""
 
     KEPT = "kept"
     DELETED = "deleted"
@@ -115,12 +115,15 @@ class CaptureShard:
 
     @property
     def suffix(self) -> str:
-        """The suffix of names, such as `1of4`: during a reshard, old and new shards coexist."""
+        """The name suffix, such as `1of4`. The count keeps old and new shards distinct during a reshard."""
         return f"{self.number}of{self.count}"
 
     @classmethod
     def named(cls, name: str, base: str) -> Self | None:
-        """Return the shard of a slot or publication: `BASE_1of4` is 1 of 4, `BASE` 1 of 1; else None."""
+        """Parse the shard from a slot or publication name, or return None if the name does not match.
+
+        `BASE_1of4` is shard 1 of 4, and `BASE` is shard 1 of 1.
+        """
         if name == base:
             return cls(1, 1)
         match = re.fullmatch(rf"{re.escape(base)}_([1-9]\d?)of([1-9]\d?)", name)
@@ -210,7 +213,7 @@ class ConnectorLogin:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Postgres:
-    """The section `postgres`. `database` is always filled in; `login` is None without Kafka."""
+    """The section `postgres`. `database` is always set. `login` is None if the destination is not Kafka."""
 
     admin: Secret = key(SECRET, "",
         "libpq connection string of a role that may create the objects. If it is empty, libpq's PG* "
@@ -338,7 +341,7 @@ class TopicSpec:
 
 @dataclass(frozen=True, slots=True)
 class Kafka:
-    """The section `kafka`. `client` may contain secrets. `aggregates` have the defaults applied."""
+    """The section `kafka`. `client` may contain secrets. Defaults are already applied to `aggregates`."""
 
     name: ClassVar[str] = "kafka"
     title: ClassVar[str] = "Kafka"
@@ -475,7 +478,7 @@ class _Relay:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disk:
-    """The section `watch.disk`. `size` is in bytes, None for unknown."""
+    """The section `watch.disk`. `size` is in bytes, or None if unknown."""
 
     size: int | None = key(types.DISK_SIZE, "unknown",
         "Size of the server's disk, such as 200GB. Free space is this size minus the databases and the WAL.")
@@ -485,7 +488,7 @@ class Disk:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchSection:
-    """The section `watch`. `heartbeat_interval` is None for off."""
+    """The section `watch`. `heartbeat_interval` is None if the file sets it to `off`."""
 
     heartbeat_interval: timedelta | None = key(types.HEARTBEAT_INTERVAL, "10s",
         "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
@@ -561,7 +564,7 @@ class Definition:
 
     @property
     def shards(self) -> tuple[Definition, ...]:
-        """One definition per shard; `(self,)` if this one is unsharded or describes a single shard."""
+        """One definition per shard, or `(self,)` if this definition is unsharded or is itself a shard."""
         count = self.postgres.shards
         if count == 1 or self.shard is not None:
             return (self,)

@@ -65,7 +65,7 @@ class NextStep:
 
 
 class Detail(NamedTuple):
-    """A figure, or a server's message, that is shown on its own line. A label has at most ten characters."""
+    """A figure or a server message, shown on a separate line. `label` has at most ten characters."""
 
     label: str
     text: str

@@ -49,7 +49,7 @@ class Column:
 
     @property
     def unset(self) -> LiteralString | None:
-        """The text of an optional header that the writer did not set; None for every other column."""
+        """The text that is sent if this optional header is not set, or None for other kinds of column."""
         if self.place is not Place.HEADER or not self.nullable:
             return None
         return "{}" if self.sql_type == "jsonb" else ""
@@ -205,8 +205,8 @@ class Row(NamedTuple):
     """An outbox row as text, as PostgreSQL prints it with `TimeZone=UTC` and `DateStyle=ISO`.
 
     `payload` is a string for a jsonb column and bytes for a bytea column. The table's `position` column is
-    left out, because it does not appear in the Kafka record. `header_values` are those of the columns in
-    `outbox.header_columns`, in that order.
+    left out, because it does not appear in the Kafka record. `header_values` holds the values of
+    `outbox.header_columns`, in order.
     """
 
     id: str

@@ -73,8 +73,8 @@ def key(
 ) -> Any:
     """Declare a dataclass field as a key, for the loader, the JSON Schema and the reference page.
 
-    The key has the field's name, or `name`. `inside` is the name and meaning of a section that holds only
-    this key. A key that is not kept in the data is declared on a ClassVar. `options` are those of `field`.
+    `name` defaults to the name of the field. `inside` is the name and meaning of a section that holds only
+    this key. Use a ClassVar for a key that is not stored in the dataclass. `options` are passed to `field`.
     """
     declared = Key(name, kind, default, meaning, unless)
     if inside:
@@ -111,13 +111,13 @@ def keys_of(cls: type) -> dict[str, Key]:
 
 
 def section(*classes: type) -> ValueType:
-    """Build the type of a mapping with the keys of `classes`, which is read into the first of them."""
+    """Build the type of a section that has the keys of all `classes`. It is parsed into the first class."""
     keys = {declared.name: declared for cls in classes for declared in keys_of(cls).values()}
     return ValueType(("object",), {}, section=next(iter(classes), None), keys=keys)
 
 
 def by_aggregate_type(cls: type, defaults: str) -> ValueType:
-    """Build the type of one section for each aggregate type, with defaults from the section `defaults`."""
+    """Build the type of a mapping from aggregate types to sections, which inherit from `defaults`."""
     keys = {
         name: replace(declared, default=declared.default and f"<{defaults}.{name}>")
         for name, declared in keys_of(cls).items()

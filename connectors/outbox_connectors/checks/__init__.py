@@ -134,7 +134,6 @@ _OF_MESSAGES: Final = frozenset(("excluded_heartbeats", "no_heartbeat", "foreign
 
 
 def _applies_to_version(finding: Finding, debezium: Version | None) -> bool:
-    """Return whether this version of Debezium has every property that the finding is based on."""
     return all(has_property(debezium, key) for key in finding.assumes)
 
 
@@ -174,7 +173,7 @@ def _references(view: View) -> Iterator[Finding]:
 
 
 def releases(*, debezium: Version | None, connect: Version | None, has_outbox: bool) -> list[Finding]:
-    """Return at most one warning, about an unsupported server version or a Debezium that can lose rows."""
+    """Return at most one warning, if a server version is unsupported or Debezium is known to lose rows."""
     floors = (WATCHING, PROVISIONING) if has_outbox else (WATCHING,)
     for floor in floors:
         if shortfall := floor.shortfall(debezium, connect):
@@ -199,9 +198,9 @@ def retention(
 ) -> list[Finding]:
     """Return a warning for each topic that may not keep records longer than the outbox keeps rows.
 
-    `outboxctl prune` deletes a row once it is older than `outbox.retention`, but only after finding its
-    record in the topic, unless `outbox.prune_expired` is set. If the outbox is `relayed`, it is enough that
-    the record was found before it expired. The `live` topics have their settings from the broker.
+    `outboxctl prune` deletes a row once it is older than `outbox.retention`. Unless `outbox.prune_expired` is
+    set, it must first find the row's record in the topic. If the outbox is `relayed`, it is enough that the
+    record was found before it expired. `live` contains the topic settings that were read from the broker.
     """
     if definition.outbox.prune_expired or (relayed and not definition.keeps_history):
         return []

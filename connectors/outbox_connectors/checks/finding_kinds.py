@@ -122,11 +122,11 @@ def mistake(
     assumes: tuple[str, ...] = (),
     any_format: bool = False,
 ) -> Finding:
-    """Build a finding about a configuration. `kind` defaults to that of its code.
+    """Build a finding about a configuration. By default, `kind` is derived from `code`.
 
-    `check` lowers the severity of the kind DIFFERS to OK. It drops the finding if a property in `assumes` is
-    a `${provider:...}` reference, or does not exist in that Debezium. With `any_format`, the finding holds
-    unchanged for a custom record format, and for a connector without an outbox.
+    `check` lowers findings of the kind DIFFERS to the severity OK. It drops a finding if a property in
+    `assumes` is a `${provider:...}` reference, or does not exist in the given Debezium version. Set
+    `any_format` if the finding also applies to custom record formats and to connectors without an outbox.
     """
     kind = kind or KINDS.get(code)
     return Finding(code, severity, cause, NextStep(advice), source, {}, kind, assumes, any_format)

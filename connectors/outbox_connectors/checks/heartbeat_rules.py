@@ -39,7 +39,6 @@ _NEED_A_FIELD: Final = {
 
 
 def _rejected_heartbeats(view: View) -> Iterator[Finding]:
-    """Report the first transformation or converter that is known to fail on a heartbeat it receives."""
     if (
         not view.heartbeats
         or not view.streams

@@ -28,7 +28,6 @@ _TABLE: Final = (
 
 
 def _bare_heartbeat(view: View) -> Iterator[Finding]:
-    """Report Debezium's own heartbeats if they have no query."""
     if not view.heartbeats or view.get(_QUERY):
         return
     if view.older_than(FIXES_COMMIT_OFFSETS):
@@ -83,7 +82,7 @@ def _often(view: View) -> Iterator[Finding]:
 
 
 def _nothing_moves(view: View) -> Iterator[Finding]:
-    """Report a connector that has nothing to advance its slot while no events are written."""
+    """Report a connector that cannot advance its slot while the outbox is idle."""
     if view.heartbeats or view.names_heartbeat_table:
         return
 

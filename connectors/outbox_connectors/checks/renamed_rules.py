@@ -99,7 +99,7 @@ def _classes(view: View) -> Iterator[Finding]:
 
 
 def _finding(view: View, key: str, release: str, new: str) -> Finding:
-    """Build the finding for a property that is ignored since `release`. `new` replaces it, or is empty."""
+    """Report a property that Debezium has ignored since `release`. `new` is its replacement, if any."""
     cause = f"{key} is ignored since Debezium {release}"
     if not new or new in view.config:
         remedy = f"remove it: its replacement {new} is already set" if new else "remove it"

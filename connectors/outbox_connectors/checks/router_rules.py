@@ -2,8 +2,9 @@
 
 Kafka Connect's own validation misses most typos in these properties.
 
-The severities here are not final. `check` lowers that of the kind DIFFERS to OK. For a custom record format,
-`finding_kinds.adapt_remedy` may change the severity and advice of a finding that does not set `any_format`.
+The severities here are not final. `check` lowers findings of the kind DIFFERS to OK. For a custom record
+format, `finding_kinds.adapt_remedy` may change the severity and advice of a finding that does not set
+`any_format`.
 """
 
 from __future__ import annotations
@@ -261,7 +262,7 @@ def _enums(view: View) -> Iterator[Finding]:
 
 
 def _routing(view: View) -> Iterator[Finding]:
-    """Report a faulty pattern or replacement for topics, and columns other than the standard ones."""
+    """Report an invalid topic pattern or replacement, and the use of non-standard columns."""
     for alias in view.routers:
         regex = view.option(alias, "route.topic.regex") or "(?<routedByValue>.*)"
         if is_invalid_pattern(regex):
@@ -293,7 +294,7 @@ def _routing(view: View) -> Iterator[Finding]:
 
 
 def _shapes(view: View) -> Iterator[Finding]:
-    """Report the expansion of JSON payloads, and a timestamp column whose type fails the task."""
+    """Report JSON payload expansion, and a timestamp column of an unsupported type."""
     for alias in view.routers:
         if view.option(alias, "table.expand.json.payload").lower() == "true":
             cause = "table.expand.json.payload drops null members and empty arrays, and fails on mixed arrays"
@@ -381,7 +382,7 @@ def _value_converter(view: View) -> Iterator[Finding]:
 
 
 def _bytea(shown: str, converter: str) -> Iterator[Finding]:
-    """Report a converter that alters a bytea payload. `shown` is the setting as the finding quotes it."""
+    """Report a converter that alters a bytea payload. `shown` is the setting to quote in the finding."""
     if converter == STRING_CONVERTER:
         cause = f"{shown} cannot write a bytea payload unchanged"
         kind = FindingKind.LOSES_EVENTS

@@ -106,7 +106,7 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
 
 
 def router_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
-    """Yield a finding for each column that the Event Router needs, and that is missing or of a wrong type."""
+    """Yield a finding for each column required by the Event Router that is missing or has the wrong type."""
     alias = router_of(view, table.name) if table.name else next(iter(view.routers), None)
     if alias is None:
         return
@@ -136,7 +136,10 @@ def router_columns(view: View, table: CapturedTable) -> Iterator[Finding]:
 
 
 def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[str, ...]]]:
-    """Yield (option, column, allowed types) for each column that the router reads. No types means any."""
+    """Yield (option, column, allowed types) for each column that the router reads.
+
+    An empty tuple of types allows any type.
+    """
     for option, default in COLUMN_OPTIONS.values():
         yield option, view.option(alias, option) or default, _STRINGS if option == "route.by.field" else ()
     if name := view.option(alias, _TIMESTAMP):
@@ -157,16 +160,12 @@ def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[st
 
 
 def _is_other_type(column: TableColumn, types: tuple[str, ...]) -> bool:
-    """Return whether a column is known to have none of these types.
-
-    A domain, an enum or the type of an extension is given the benefit of the doubt.
-    """
+    """Return whether a column has none of these types. Domains, enums and extension types return False."""
     is_known = column.base_type in (*_STRINGS, *_NO_STRINGS) or column.base_type.endswith("[]")
     return is_known and column.base_type not in types
 
 
 def _other_column(key: str, missing: str, table: CapturedTable) -> str:
-    """Return the advice for a `missing` column that is specified in the property `key`."""
     names = [column.name for column in table.columns]
     alike = [name for name in names if name.replace("_", "").lower() == missing.replace("_", "").lower()]
     if not alike:

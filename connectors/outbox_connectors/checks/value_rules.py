@@ -274,7 +274,7 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
 
 
 def _flush_by_driver(view: View) -> Iterator[Finding]:
-    """Warn that the driver may move the slot past the stored offset, unless the connector accepts that."""
+    """Warn if the driver may move the slot past the stored offset, which would make a restart fail."""
     keys = ("lsn.flush.mode", "offset.mismatch.strategy")
     mode, strategy = (view.get(key).lower() for key in keys)
     if (
@@ -294,7 +294,6 @@ def _flush_by_driver(view: View) -> Iterator[Finding]:
 
 
 def _limits(view: View) -> Iterator[Finding]:
-    """Report unsuitable delays, intervals, and limits of retries, queues and captured tables."""
     key = "slot.retry.delay.ms"
     if (delay := view.number(key, 10_000)) > 2000:
         cause = (
@@ -412,7 +411,7 @@ def _overridden_streams(view: View) -> Iterator[Finding]:
 
 
 def _misspelt(view: View) -> Iterator[Finding]:
-    """Report an invalid `read.only`, and properties that look like a misspelling of one of ours."""
+    """Report an invalid `read.only` value, and property names that appear to be misspelled."""
     if (value := view.get("read.only")).lower() not in ("", "true", "false"):
         cause = f"read.only={value} is neither true nor false; Connect's validation does not report this"
         yield mistake("misspelt_value", W, cause, "set read.only=false")
@@ -438,7 +437,7 @@ def _letters(key: str) -> str:
 
 
 def _all_tables(view: View) -> Iterator[Finding]:
-    """Warn of Debezium's default publication. For an outbox, EXPECTATIONS has a stricter rule."""
+    """Warn about Debezium's default publication mode. EXPECTATIONS has a stricter rule for outboxes."""
     may_use_publication = view.get("plugin.name") == "pgoutput" or "plugin.name" in view.references
     if (
         view.streams

@@ -1,7 +1,7 @@
-"""Compare two configurations of a connector: do they read the same source, and write the same records?
+"""Check whether two connector configurations read the same source and write the same records.
 
-A property that is absent equals one that is set to its default, if this module knows that default. No server
-is contacted.
+A missing property is treated as having its default value, where that default is known. No server is
+contacted.
 """
 
 from __future__ import annotations
@@ -65,12 +65,15 @@ def server_of(config: Mapping[str, str]) -> str:
 
 
 def source_changes(live: Mapping[str, str], wanted: Mapping[str, str]) -> list[str]:
-    """List the changed properties that determine what the stored offset refers to, except host and port."""
+    """List the changed properties that identify the connector's source, other than host and port.
+
+    A stored offset is only valid for the source that it was read from.
+    """
     return _differing_keys(_source_properties(live), _source_properties(wanted))
 
 
 def _source_properties(config: Mapping[str, str]) -> dict[str, str]:
-    """Return the properties that determine what the stored offset refers to, with defaults filled in."""
+    """Return the properties that identify the connector's source, with defaults filled in."""
     return {
         "connector.class": config.get("connector.class", "").rpartition(".")[2].removesuffix("Connector"),
         "database.dbname": config.get("database.dbname", ""),
@@ -134,7 +137,7 @@ def _format_properties(config: Mapping[str, str], other: Mapping[str, str]) -> d
 
 
 def _entries_in_common(entries: Sequence[str], other: Mapping[str, str]) -> str:
-    """Join the entries of a list of columns, without those of tables that `other` does not capture."""
+    """Join a list of columns, omitting the columns of tables that `other` does not capture."""
     kept = []
     for entry in entries:
         plain = entry.strip().replace("\\.", ".")
@@ -151,8 +154,8 @@ def _transform_properties(config: Mapping[str, str]) -> dict[str, str]:
 def _transform_changes(live: View, wanted: View, table: str) -> list[str]:
     """List the changed options of the transformations that one table's records go through.
 
-    The transformations are paired by their order, whatever their aliases are. The result is just
-    `["transforms"]` if their number or one of their types differs.
+    Transformations are matched by position, not by alias. Returns `["transforms"]` if the number or the types
+    of the transformations differ.
     """
     changed = []
     for old, new in zip_longest(transforms_of(live, table), transforms_of(wanted, table)):
@@ -166,7 +169,6 @@ def _transform_changes(live: View, wanted: View, table: str) -> list[str]:
 
 
 def _options(view: View, step: AppliedTransform) -> dict[str, str]:
-    """Return the options of a transformation that affect its output."""
     options = _with_prefix(view.config, f"transforms.{step.alias}.")
     predicate, negate = options.pop("predicate", ""), options.pop("negate", "false")
 

@@ -101,7 +101,7 @@ class View:
         return self.get(key, str(default)).lower() == "true"
 
     def names(self, key: str) -> tuple[str, ...]:
-        """Split a comma-separated property into its entries; none if it is absent or holds a reference."""
+        """Split a comma-separated property. An unset property or a reference gives an empty tuple."""
         return _entries(self.config.get(key, ""))
 
     def older_than(self, version: Version) -> bool:
@@ -132,7 +132,7 @@ class View:
         return mode != "initial_only"
 
     def takes_snapshot(self, *, has_offset: bool) -> bool:
-        """Return whether the connector reads the rows of its tables when its task starts, or may do so."""
+        """Return whether the connector may take a snapshot of its tables when its task starts."""
         mode = self.get("snapshot.mode", "initial").lower()
         if mode == "configuration_based":
             return self.true("snapshot.mode.configuration.based.snapshot.data")
@@ -165,7 +165,7 @@ class View:
 
     @property
     def heartbeats(self) -> bool:
-        """Whether Debezium sends heartbeats of its own."""
+        """Whether Debezium's built-in heartbeats are enabled."""
         return self.number("heartbeat.interval.ms", 0) > 0
 
     @property
@@ -175,7 +175,7 @@ class View:
 
     @property
     def names_heartbeat_table(self) -> bool:
-        """Whether the include list or a predicate names a heartbeat table, as `apply` and `adopt` do."""
+        """Whether the include list or a predicate refers to a heartbeat table."""
         predicates = (self.get(f"predicates.{name}.pattern") for name in self.names("predicates"))
         return any(HEARTBEAT_SUFFIX in text for text in (self.get("table.include.list"), *predicates))
 
@@ -223,7 +223,7 @@ def _is_listed(text: str, name: str) -> bool:
 def _split_list(text: str) -> tuple[Mapping[str, list[str]], list[str]]:
     """Split a comma-separated list into its plain names and its regular expressions.
 
-    The plain names, which may be thousands, are grouped by what follows their last dot, in lower case.
+    There may be thousands of plain names, so they are grouped by their last component, in lower case.
     """
     plain: dict[str, list[str]] = {}
     for entry in filter(is_plain_name, _entries(text)):
@@ -305,7 +305,7 @@ def is_invalid_pattern(pattern: str) -> bool:
 
 
 def replaced(pattern: str, replacement: str, text: str) -> str | None:
-    """Apply a Java pattern and its replacement to `text`, which is returned as is unless all of it matches.
+    """Apply a Java pattern and replacement to `text`. The text is unchanged unless it matches in full.
 
     Returns None if matching could be slow, or if the pattern or the replacement uses Java-only syntax.
     """

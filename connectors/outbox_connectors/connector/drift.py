@@ -134,10 +134,10 @@ def _property_drifts(
 
 
 def _corrected_by_adoption(keys: list[str], live: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the properties whose drift does not count as misrouting on an adopted connector.
+    """Return the predicate properties among `keys`, if the live connector has no predicate at all.
 
-    If the connector has no predicate at all, these are the predicate's properties among `keys`. Without any
-    predicate every event is routed; `apply` adds the predicate along with the heartbeats.
+    On an adopted connector, their drift is not misrouting: without a predicate, every event is routed.
+    `apply` adds the predicate along with the heartbeats.
     """
     routes_all = not any("predicate" in key for key in live)
     return tuple(key for key in keys if routes_all and "predicate" in key)

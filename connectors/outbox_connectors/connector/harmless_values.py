@@ -108,7 +108,7 @@ def shown_name(key: str) -> str:
 
 
 def with_shown_names(config: Mapping[str, str]) -> dict[str, str]:
-    """Apply `shown_name` to every name. Names that differ only in their salt get more asterisks."""
+    """Apply `shown_name` to every property name, adding asterisks to keep the masked names unique."""
     renamed: dict[str, str] = {}
     for key, value in config.items():
         name = shown_name(key)
@@ -124,7 +124,7 @@ def shown_config(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def shown_values(config: Mapping[str, str]) -> dict[str, str]:
-    """Mask a configuration's values. For other connector classes, only class and name are shown."""
+    """Mask a configuration's values. If the connector class is unknown, show only class and name."""
     is_known = View(config).reads_postgres
     return {
         key: shown(key, value) if is_known or key in ("connector.class", "name") else _hidden(value)

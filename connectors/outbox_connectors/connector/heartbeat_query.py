@@ -59,7 +59,7 @@ def _writes_of_statement(statement: str) -> Iterator[TableWrite]:
 
 
 def _privileges(verb: str, clauses: str) -> tuple[str, ...]:
-    """Return the privileges for a statement, given what follows the name of its table, in upper case."""
+    """Return the privileges that a statement needs. `clauses` is the upper-case text after the table name."""
     if verb == "MERGE":
         return ("SELECT", *re.findall(r"\bTHEN (INSERT|UPDATE|DELETE)\b", clauses))
 

@@ -92,8 +92,8 @@ def why_no_heartbeat(
 def heartbeat_topics(definition: Definition) -> list[str]:
     """List the topics that `apply` creates for the heartbeat table and for Debezium's own heartbeats.
 
-    An adopted connector keeps its own settings. The list is empty if that connector does not capture the
-    heartbeat table, may fail on its rows, or refers to the table in its own heartbeat query.
+    An adopted connector keeps its own settings. The list is empty if such a connector cannot deliver the rows
+    of the heartbeat table, or if its heartbeat query refers to that table.
     """
     topics = []
     if definition.ownership.our_connector:

@@ -123,7 +123,7 @@ class _Parts:
 
 
 def _parts(definition: Definition, debezium: Version, postgres_major: int) -> _Parts:
-    """Collect the generated properties; for an adopted connector, only those for its source and format."""
+    """Collect the generated properties. An adopted connector gets only source and format properties."""
     ownership = definition.ownership
     table = definition.outbox.table
     if ownership.our_connector:

@@ -73,9 +73,8 @@ def headers_of(definition: Definition) -> tuple[Placement, ...]:
 def later_headers(definition: Definition) -> tuple[Placement, ...]:
     """Return the headers that an existing connector may lack until `apply` adds them.
 
-    These are the headers of `outbox.header_columns`. The aggregate type's header precedes them, unless the
-    connector is adopted or the table or the record format is a custom one. Records that were published before
-    the headers were added do not have them.
+    These are the headers of `outbox.header_columns`. If `ownership.all_ours` is true, the aggregate type
+    header is listed before them. Records that were published before the headers were added do not have them.
     """
     names = definition.outbox.header_columns
     if definition.ownership.all_ours:

@@ -137,7 +137,7 @@ def _item_schema(items: Sequence[Any], path: str) -> ConnectSchema:
 
 
 def _inner_array_schema(arrays: Sequence[list[Any]]) -> ConnectSchema:
-    """Return the schema of the first array. Raises NoRecord unless the others match it or are empty.
+    """Return the schema of the first array. Raises NoRecord if another non-empty array does not match it.
 
     Debezium 3.7 derives the schema from the first array and 3.8 from all arrays, so their output differs.
     """
@@ -293,7 +293,6 @@ class RouterRecords:
             yield placed.name, values[placed.column]
 
     def _is_tombstone(self, payload: str | bytes | None) -> bool:
-        """Return whether the router leaves the record without a value, before a converter sees it."""
         record = self.definition.record
         if record.tombstone_on_empty:
             return payload is None or (isinstance(payload, str) and not payload.strip(_BLANK))

@@ -70,7 +70,7 @@ class TableTopics:
     may_drop: bool  # even a change in `operations` may be dropped on purpose
 
     def topic_of(self, table: str) -> str | None:
-        """Return the topic for changes that are sent as `schema.table`; None if a route is not understood."""
+        """Return the topic for `schema.table`, or None if a routing rule cannot be evaluated."""
         topic = _NOT_IN_A_TOPIC.sub("_", self.prefix + table.replace(".", self.delimiter, 1))
         for pattern, replacement in self.routes:
             routed = replaced(pattern, replacement, topic)
@@ -127,10 +127,9 @@ def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
 
 
 def _heartbeat_topic(view: View, routes: tuple[tuple[str, str], ...]) -> str:
-    """Return the topic of Debezium's own heartbeats, or an empty string.
+    """Return the topic of Debezium's built-in heartbeats.
 
-    It is empty if Debezium sends none, if the name does not have the usual form, or if one of `routes` may
-    change it.
+    Returns "" if heartbeats are disabled, if the topic naming is customized, or if `routes` may rename it.
     """
     heartbeat_prefix = view.get("topic.heartbeat.prefix", DEFAULT_HEARTBEAT_PREFIX)
     topic_prefix = view.get("topic.prefix")
@@ -166,8 +165,8 @@ def transforms_of(view: View, table: str) -> list[AppliedTransform]:
 def transforms_of_topic(view: View, topic: str | None) -> list[AppliedTransform]:
     """List, in order, the transformations that Debezium's records for a topic may go through.
 
-    The topic is followed from step to step, and a transformation that is known to ignore that topic is left
-    out. Once the topic is unknown, all the remaining transformations are listed.
+    A transformation may rename the topic. Transformations that are known to ignore the current topic are
+    omitted. If the topic can no longer be determined, all remaining transformations are listed.
     """
     applied = []
     for alias in view.names("transforms"):

@@ -57,7 +57,7 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class Floor:
-    """The oldest versions with which a part of outboxctl works."""
+    """The minimum Debezium and Kafka Connect versions that a feature of outboxctl requires."""
 
     purpose: str
     debezium: Version
@@ -142,7 +142,7 @@ def has_property(debezium: Version | None, key: str) -> bool:
 
 
 def mode_without_snapshot(debezium: Version | None) -> str:
-    """Return the value of `snapshot.mode` with which this version reads no existing row."""
+    """Return the value of `snapshot.mode` that skips existing rows in this Debezium version."""
     return "never" if debezium is not None and debezium < HAS_NO_DATA_MODE else "no_data"
 
 
@@ -178,10 +178,10 @@ def topic_prefix(config: Mapping[str, str]) -> str:
 
 
 def kafka_version(reported: str) -> Version | None:
-    """Return the version of Kafka that a Connect worker reports as `reported`; None if it is not known.
+    """Convert the version that a Connect worker reports to a Kafka version, or None if it is invalid.
 
-    Confluent's builds report the version of their platform, such as `7.4.1-ccs`. Its 7.x is Kafka 3.x, and
-    8.x is 4.x (Confluent's documentation, "Supported Versions"). 6.0 is Kafka 2.6, and 5.0 is 2.0.
+    Confluent's builds report a platform version, such as `7.4.1-ccs`. Platform 8.x is Kafka 4.x, 7.x is Kafka
+    3.x, 6.0 is Kafka 2.6, and 5.0 is Kafka 2.0 (Confluent's documentation, "Supported Versions").
     """
     try:
         version = Version.parse(reported)

@@ -54,8 +54,8 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
     """Return the properties that make a connector's records differ from the format in the definition.
 
     The value behind a `${provider:...}` reference is unknown here. A property with such a value is therefore
-    reported if it could affect the records. A connector may lack the content type and the `later_headers`,
-    since no reader can rely on these in older records either. Performs no I/O.
+    reported if it could affect the records. Missing `later_headers` and a missing content type are not
+    reported, because older records lack them too. Performs no I/O.
     """
     # Preserved secrets exist only in Kafka Connect and are missing from `config`, but may affect records.
     view = View({**dict.fromkeys(definition.connect.unknown_properties, HIDDEN), **config})
@@ -192,7 +192,7 @@ def _chain(view: View, _: Definition) -> _Mismatches:
 
 
 def _predicate(view: View, definition: Definition) -> _Mismatches:
-    """Report a router's predicate unless it is known to let the rows of the outbox through."""
+    """Report a router predicate that may exclude the outbox rows."""
     for alias in view.routers:
         name = view.option(alias, "predicate")
         if not name:

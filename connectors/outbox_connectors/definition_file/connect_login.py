@@ -20,13 +20,13 @@ _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 
 def choose(url: str | None, defined: Connect | None, environ: Mapping[str, str]) -> Connect:
-    """Return the Kafka Connect settings for `url`, or else the definition's URL or $OUTBOX_CONNECT_URL.
+    """Return the Kafka Connect settings. The address is `url`, the definition's URL or $OUTBOX_CONNECT_URL.
 
-    `defined` is the definition's `connect` section, if any. Its `auth` is used if scheme, host and port
-    match. If it has no user or token, the credentials in $OUTBOX_CONNECT_URL are used, on the same condition.
-    The returned URL contains no credentials, and is empty if no address is known.
+    `defined` is the definition's `connect` section, if any. Its `auth` takes precedence over the credentials
+    in $OUTBOX_CONNECT_URL. Credentials are used only if their scheme, host and port match the address.
 
-    Raises UsageError for an invalid address.
+    The returned URL contains no credentials, and is empty if no address is known. Raises UsageError for an
+    invalid address.
     """
     connect = defined or Connect(url="", auth=ConnectAuth())
     from_variable = environ.get(URL_VARIABLE, "")

@@ -141,7 +141,7 @@ class _Tree:
         return f"{self._source}:{node.start_mark.line + 1}"
 
     def node(self, node: yaml.Node) -> Node:
-        """Convert a PyYAML node and all below it, replacing the variables in values.
+        """Convert a PyYAML node and its children, expanding the variables in values.
 
         Raises DefinitionError, for example for a tag, a duplicate key or a variable that is not set.
         """
@@ -174,7 +174,7 @@ class _Tree:
     def _members(self, node: yaml.MappingNode, where: str) -> Members:
         """Convert a mapping, including the mappings that it merges with `<<`.
 
-        Its own keys take precedence over merged ones, and an earlier merge over a later one.
+        Explicit keys override merged keys, and earlier merges override later ones.
         """
         merged: list[Members] = []
         members: dict[str, Node] = {}
@@ -199,7 +199,6 @@ class _Tree:
         return Members(where, members, places)
 
     def _merge_sources(self, value: yaml.Node) -> list[Members]:
-        """Return the mappings that the value of a `<<` key names: one mapping, or a list of them."""
         converted = self.node(value)
         sources = list(converted.items) if isinstance(converted, Items) else [converted]
         mappings = [source for source in sources if isinstance(source, Members)]
@@ -254,9 +253,9 @@ def load_all(paths: Iterable[Path], environ: Mapping[str, str]) -> DefinitionSet
 
 
 def _files_in(folder: Path) -> list[Path]:
-    """List the YAML files directly in a folder, without hidden ones such as an editor's lock files.
+    """List the YAML files in a folder, skipping hidden files such as an editor's lock files.
 
-    Raises DefinitionError if there is none, or if the folder cannot be read.
+    Raises DefinitionError if the folder is unreadable or contains no YAML file.
     """
     try:
         files = [

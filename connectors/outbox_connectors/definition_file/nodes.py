@@ -106,9 +106,9 @@ class Section:
         return cls(**given)
 
     def value(self, key: str, *, required: bool = True) -> Any:
-        """Return the checked and parsed value of a key, or else of its default.
+        """Validate, parse and return the value of a key, using its default if it is not set.
 
-        A subsection is returned as its dataclass, any other mapping as a dict, and a list as a tuple. Raises
+        Subsections become dataclasses, other mappings become dicts, and lists become tuples. Raises
         DefinitionError if the value is invalid, or is missing and has no default. With `required=False`, a
         missing string is returned as "" instead.
         """
@@ -182,10 +182,9 @@ class Section:
         return DefinitionError(f"{self._name(key)} is missing", where=self._node.where, remedy="add it")
 
     def _text(self, key: str, required: bool) -> str:
-        """Return the text of a single value, or else the key's default with each `<other.key>` filled in.
+        """Return the text of a scalar. If the key is unset, return its default with `<other.key>` expanded.
 
-        With `required`, a key that has no default raises DefinitionError if it is missing or is an empty
-        text.
+        If `required` is set and the key has no default, a missing or empty value raises DefinitionError.
         """
         node = self._get(key)
         default = self.keys[key].default
@@ -215,7 +214,6 @@ class Section:
         return scalar.text
 
     def _items(self, key: str) -> Iterator[str]:
-        """Yield the checked text of each entry of a list; nothing if the key is absent."""
         node = self._get(key) or Items("", ())
         name = self._name(key)
         if not isinstance(node, Items):
@@ -232,7 +230,6 @@ class Section:
             yield item.text
 
     def _members(self, key: str) -> Members:
-        """Return the mapping at `key`, which is empty if the key is absent."""
         node = self._get(key) or Members(self._node.where, {}, {})
         if not isinstance(node, Members):
             raise self.fault(key, f"must be a mapping, not {_kind_of(node)}")

@@ -162,7 +162,7 @@ def _named_database(conninfo: str) -> str | None:
 
 
 def with_passfile_in(folder: Path, postgres: Postgres, file_text: str) -> Postgres:
-    """Return `postgres` with a relative `passfile` in `admin` made absolute, starting at `folder`.
+    """Resolve a relative `passfile` in `postgres.admin` against `folder`, and return the updated settings.
 
     libpq would otherwise look for it in the working directory. A `passfile` that is not written in
     `file_text` has come from a variable, and is left as it is. A connection URI is never changed.
@@ -346,7 +346,7 @@ def _other_destination(section: Section) -> DestinationSettings | None:
 
 
 def _rabbitmq(section: Section) -> RabbitMQ:
-    """Build RabbitMQ's settings from the section `relay`. Its `password` wins over the one in `url`."""
+    """Build RabbitMQ's settings from the section `relay`. `password` overrides the password in `url`."""
     url = _amqp_url(section)
     rabbitmq = section.read(
         RabbitMQ,

@@ -216,7 +216,8 @@ def json_text(name: str, value: object, limit: int) -> str:
     more than `limit` bytes as PostgreSQL prints it, which is how it is sent to Kafka. `name` is the field
     name to use in these errors.
 
-    An instance of a payload class is also decoded again, and raises InvalidJson if that fails or changes it.
+    If the value is an instance of a payload class, InvalidJson is also raised unless it survives a round trip
+    through JSON.
     """
     try:
         if isinstance(value, JsonText):

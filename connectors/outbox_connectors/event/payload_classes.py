@@ -73,7 +73,6 @@ def _foreign_json(value: Any) -> str:
 
 
 def _jsonable(value: Any) -> object:
-    """Convert a value that the JSON encoder does not know to one that it does, or raise TypeError."""
     if isinstance(value, Decimal | UUID):
         return str(value)
     if isinstance(value, date | time):
@@ -129,7 +128,7 @@ def reader_of(cls: type) -> Callable[[str | bytes], Any]:
 
 
 def check_round_trip(value: object, text: str) -> None:
-    """Raise InvalidPayload unless decoding `text`, the JSON of `value`, gives the same value again.
+    """Raise InvalidPayload unless the JSON string `text` decodes back to `value`.
 
     Nothing is checked for a plain value, or for a dataclass with a field that cannot be read from JSON.
     """
@@ -180,7 +179,7 @@ def _written(value: Any) -> Iterable[str]:
 
 
 def _read_foreign(cls: Any, text: str | bytes, path: str = "$") -> Any:
-    """Let msgspec or pydantic decode JSON as `cls`. Raises InvalidPayload, with paths below `path`."""
+    """Decode JSON as `cls` with msgspec or pydantic. Field paths in InvalidPayload start with `path`."""
     if hasattr(cls, "__struct_fields__"):
         msgspec = import_module("msgspec")
         try:
@@ -311,10 +310,6 @@ def _untyped(value: Any, path: str) -> Any:
 def _parsed(
     hint: type, kinds: tuple[type, ...], parse: Callable[[Any], object], value: Any, path: str
 ) -> Any:
-    """Return `parse(value)` if the value's exact type is in `kinds`.
-
-    Raises InvalidPayload if it is not, or if parsing fails. `hint` is the type that the error names.
-    """
     try:
         if type(value) in kinds:
             return parse(value)

@@ -50,8 +50,8 @@ def probe_for_shared_sessions(
 
     `conn` must be a fresh connection in autocommit mode. The check takes one round trip if there is no pooler
     or proxy. Otherwise it calls `connect_again` to open a temporary second connection to the same server. It
-    changes no settings, prepares no statements and takes no locks. Raises psycopg.Error, also if `conn` is
-    silent for `answer_seconds`.
+    changes no settings, prepares no statements and takes no locks. Raises psycopg.Error if a query fails, or
+    if `conn` does not respond within `answer_seconds`.
 
     A pooler reports a process id at login that differs from `pg_backend_pid()` (observed with PgBouncer
     1.18). In session mode, which is as safe as a direct connection, each open connection keeps a backend to

@@ -35,7 +35,7 @@ def resolve(written: Secret, environ: Mapping[str, str]) -> Secret:
 
 
 def _read_secret_file(path: str, key: str | None) -> str | None:
-    """Read a whole file, or the value of `key` in a file of `key=value` lines; None if it lacks the key."""
+    """Read a whole file, or the value of `key` in a `key=value` file. Returns None if the key is missing."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             text = file.read(_MAX_FILE_CHARACTERS)

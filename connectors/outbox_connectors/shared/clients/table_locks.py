@@ -62,14 +62,14 @@ def run(
     *,
     on_progress: Callable[[str], None] = lambda _: None,
 ) -> T:
-    """Call `work` in a transaction that waits about a second for a lock, commit, and return its result.
+    """Call `work` in a transaction with a lock timeout of about one second. Commit, and return the result.
 
     After a lock time-out or a deadlock the transaction is rolled back, and `work` is called again after a
     pause of one to four seconds. It must therefore be repeatable. `conn` must be in autocommit mode, outside
     a transaction. `tables` are the tables that `work` locks. They are used to identify the blocking
     transaction, which is reported once through `on_progress`, and in the error.
 
-    Raises TableBusy after PATIENCE_SECONDS. Other errors of `work` pass through.
+    Raises TableBusy after PATIENCE_SECONDS. Other exceptions from `work` are propagated.
     """
     deadline = time.monotonic() + PATIENCE_SECONDS
     wait_seconds = WAIT_SECONDS

@@ -1,4 +1,4 @@
-"""Find our tables from within a handler, whatever `search_path` it has set.
+"""Resolve this library's table names inside a handler, regardless of the handler's `search_path`.
 
 At startup, a consumer looks up the schema of each table. During an attempt, unqualified table names resolve
 to these schemas. Otherwise, a handler that selects a tenant's schema would not find the table, or would find
@@ -15,7 +15,7 @@ table_schemas: ContextVar[Mapping[str, str] | None] = ContextVar("table_schemas"
 
 
 def with_schema(table: str) -> str:
-    """Return `schema.table` in a handler whose consumer has found the table, and otherwise `table`."""
+    """Qualify `table` with its schema inside a handler, if the schema is known. Otherwise return `table`."""
     schemas = table_schemas.get()
     if schemas is None or table not in schemas:
         return table

@@ -35,7 +35,10 @@ def pace_attempts(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
-    """Yield immediately, and again after each pause. Stop when an attempt finishes after `seconds`."""
+    """Yield once per attempt, pausing between attempts, until `seconds` have passed.
+
+    There is always at least one attempt. The deadline is checked after each attempt.
+    """
     deadline = clock() + seconds
     for pause in pauses if isinstance(pauses, Iterable) else itertools.repeat(pauses):
         yield

@@ -68,7 +68,7 @@ class Stopping:
 
 
 def wait_awake(event: threading.Event, seconds: float = inf) -> None:
-    """Wait until `event` is set or `seconds` are over, waking every WAKE_SECONDS as `Stopping` needs."""
+    """Wait for `event` for up to `seconds`, waking every WAKE_SECONDS so that signal handlers can run."""
     deadline = time.monotonic() + seconds
     while not event.is_set() and (left := deadline - time.monotonic()) > 0:
         event.wait(min(left, WAKE_SECONDS))

@@ -43,7 +43,7 @@ def number(value: float) -> str:
 
 
 def span(earliest: float | None, expected: float | None) -> str:
-    """Format a range of durations: from the earliest to the expected, as in `2 h 40 min to 5 h`."""
+    """Format the range from the earliest to the expected duration, such as `2 h 40 min to 5 h`."""
     if earliest is None and expected is None:
         return "not in sight"
     if expected is None:

@@ -32,8 +32,8 @@ class ShellVariable:
 def command(template: LiteralString, *values: object) -> str:
     """Return `template` with each word `{}` replaced by the next value, quoted for bash and zsh.
 
-    A value becomes one argument, a list or tuple one argument for each item. A name that begins with a hyphen
-    would be read as an option, so unless it follows an option, it is moved to the end, behind `--`.
+    Each value becomes one argument, and a list or tuple becomes several. A value that starts with a hyphen is
+    moved to the end, after `--`, unless it is the argument of an option.
 
     >>> command("outboxctl connectors stop {} --force", "$(orders)")
     "outboxctl connectors stop '$(orders)' --force"
@@ -59,7 +59,7 @@ def command(template: LiteralString, *values: object) -> str:
 
 @contextmanager
 def invoked_as(program: str) -> Iterator[None]:
-    """Let suggested commands begin with `program`, such as `python manage.py outboxctl`, during the block."""
+    """Make suggested commands start with `program`, such as `python manage.py outboxctl`, in this block."""
     _invocations.append(program)
     try:
         yield

@@ -1,4 +1,4 @@
-"""Run our statements in the application's own transaction, whatever driver or ORM holds it.
+"""Run statements in the application's own transaction, with any supported driver or ORM.
 
 Each driver has one adapter module, which is imported on first use. An adapter provides `join(held)`,
 `join_async(held)` or both. An adapter for an ORM also provides `vendor_of(held)`.
@@ -92,8 +92,8 @@ def join_transaction(
 
     Raises UsageError if `held` is unsupported, asynchronous, closed or not connected to PostgreSQL, or is a
     SQLAlchemy session that has not begun a transaction. Unless `allow_autocommit` is set, it also raises in
-    autocommit mode outside a transaction. If only the transaction of Django's TestCase prevents that error, a
-    MissingAtomicWarning is issued.
+    autocommit mode outside a transaction. A MissingAtomicWarning is issued if the only open transaction
+    belongs to Django's TestCase.
 
     With `expect_commit`, a SQLAlchemy session logs a warning if it is closed without a commit or rollback.
     With `allow_sqlite`, an ORM on SQLite is accepted too, but our statements cannot be executed there.

@@ -49,7 +49,7 @@ def join(held: BaseDatabaseWrapper) -> DjangoAdapter:
 
 
 def warn_of_missing_atomic(held: BaseDatabaseWrapper, caller: str) -> None:
-    """Issue a MissingAtomicWarning if only a TestCase keeps the connection out of autocommit mode."""
+    """Issue a MissingAtomicWarning if the only open transaction belongs to a TestCase."""
     if held.settings_dict["AUTOCOMMIT"] and _is_in_block_of_test_case(held):
         warnings.warn(
             f"{caller}: only the test's own transaction is open, so this call would fail in production; "

@@ -143,7 +143,7 @@ def _not_started(session: Session) -> list[Any]:
 
 
 def refuse_commit_without_await(session: Session) -> None:
-    """Raise UsageError if one of our coroutines was made for this session and has not started."""
+    """Raise UsageError if a `must_be_awaited` function was called with this session but not awaited."""
     for coroutine in _not_started(session):
         raise UsageError(
             f"{coroutine.__name__}() was not awaited, so your data would be committed without it",
@@ -177,7 +177,7 @@ def _note_commit(session: Session) -> None:
 
 
 def _note_rollback(session: Session) -> None:
-    """Forget the first write if this rollback has undone it, and with it all later ones."""
+    """Clear the record of uncommitted writes if this rollback has undone the first write."""
     write = session.info.get(_UNCOMMITTED)
     rolled_back = session.get_nested_transaction()
     enclosing = None if write is None else write.savepoint
@@ -189,7 +189,7 @@ def _note_rollback(session: Session) -> None:
 
 
 def _warn_if_undecided(session: Session, transaction: SessionTransaction) -> None:
-    """Log a warning if the outermost transaction ends with a write neither committed nor rolled back.
+    """Log a warning if the outermost transaction ends and a write was neither committed nor rolled back.
 
     Nothing is logged while an exception is being handled.
     """
