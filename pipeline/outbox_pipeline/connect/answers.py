@@ -131,7 +131,7 @@ class SourceOffset:
 
 
 def with_masked_traces(status: ConnectorStatus, config: Mapping[str, str] | None) -> ConnectorStatus:
-    """Mask the values of `config` in the stack traces. If it is unknown, keep only the exception classes."""
+    """Mask the values of `config` in the stack traces. If `config` is None, keep only the class names."""
 
     def masked(trace: str) -> str:
         if not trace:

@@ -202,7 +202,7 @@ def _slot_failure(seen: PathState, definition: Definition) -> tuple[str, str] | 
 
 
 def _connector_failure(seen: PathState, name: str) -> tuple[str, str] | None:
-    """Return (problem, remedy) if Connect or the connector is visibly at fault, and otherwise None."""
+    """Return (problem, remedy) if Connect is unreachable or the connector is not running, or else None."""
     if seen.connect_problem:
         return f"Kafka Connect does not answer: {seen.connect_problem}", "check connect.url and the worker"
     if seen.connector is None:

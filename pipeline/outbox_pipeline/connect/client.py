@@ -392,7 +392,7 @@ class ConnectClient:
             raise Unsupported(problem, where=self.where, remedy=instead)
 
     def _change_offsets(self, name: str, method: str, body: object) -> None:
-        """Send a request that changes offsets, and retry while Connect rejects it for a stopped connector.
+        """Send a request that changes offsets, retrying while the stopped connector's last task shuts down.
 
         Raises Failed after CONNECT_VISIBLE seconds, or at once if the connector is not stopped. Raises
         Unsupported if the worker is too old.

@@ -104,7 +104,6 @@ def _read_folder(folder: Path, name: str | None, warn: OnProgress) -> list[Conne
 
 
 def _read_or_return_error(path: Path, name: str | None) -> Sequence[ConnectorFile | UsageError]:
-    """Return a file's connectors, or a list with one error. An unexpanded shell variable is an error."""
     try:
         connectors = _read(path, name)
         properties = []

@@ -1,4 +1,4 @@
-"""Change a connector's state, unless that could lose rows."""
+"""Change a connector's state, rejecting changes that could lose rows."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def restart(
 ) -> bool:
     """Restart a connector, and wait up to a few seconds for its previous FAILED status to clear.
 
-    Returns False if `only_failed` is set and nothing has failed, and otherwise True, also in a dry run.
+    Returns False if `only_failed` is set and nothing has failed. Otherwise returns True, even in a dry run.
     Unless `force` is set, raises Refused if the restart is not known to be safe.
     """
     if before.state == "STOPPED":
@@ -167,7 +167,7 @@ def _check_start(target: Target, action: str) -> None:
 def set_offset(
     target: Target, positions: Positions, wanted: int, change: OffsetChange, warn: OnProgress
 ) -> None:
-    """Set the stored offset, and record a gap unless the change is known to skip no row."""
+    """Set the stored offset, and record a gap if the change may skip rows."""
     target.client.set_offset(target.name, wanted)
     if change.skipped != 0:
         _record_gap(target, positions, f"was set to {change.want}", warn)

@@ -78,7 +78,7 @@ def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
 
 
 def is_meant_for_relay(conn: Connection, definition: Definition) -> bool:
-    """Return whether a relay publishes this outbox, or is set up for it and has not started yet."""
+    """Return whether this outbox is published by a relay, or is set up for a relay that has not started."""
     stored = publisher.read_stored(conn, definition)
     if stored is None:  # a relay's first start stores it, and so does a switch
         # A missing publication is not enough evidence, because logical replication does not copy it.
@@ -122,23 +122,24 @@ def refuse_other_address(conn: Connection, definition: Definition, client: Conne
 
 
 def is_readdressed(shard: Definition, live: Mapping[str, str]) -> bool:
-    """Return whether the definition and the live connector have different database addresses. Pure."""
+    """Return whether the definition and the live connector have different database addresses. No I/O."""
     wanted = {"database.port": "5432", **render_for_oldest(shard)}
     have = {"database.port": "5432", **live}
     return any(have.get(key) != wanted.get(key) for key in ADDRESS)
 
 
 def is_streamed(slot: Slot | None, database: str) -> bool:
-    """Return whether a client reads the slot, and the slot belongs to this database. Pure."""
+    """Return whether a client reads the slot, and the slot belongs to this database. No I/O."""
     return slot is not None and slot.active and slot.database == database
 
 
 def why_connector_is_elsewhere(
     conn: Connection, shard: Definition, client: ConnectClient | None, warn: OnProgress | None = None
 ) -> str | None:
-    """Return the evidence that a shard's connector reads another database; None if there is none.
+    """Return the evidence that a shard's connector reads another database, or None if there is none.
 
-    The check through Connect takes a second or more. Watching the heartbeat topic adds about one interval.
+    The check through Connect takes a second or more. Watching the heartbeat topic adds about one heartbeat
+    interval.
     """
     name, live = shard.connect.connector, _read_live_config(client, shard)
     readdressed = live is not None and is_readdressed(shard, live)
@@ -220,7 +221,6 @@ def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str,
 
 
 def _read_live_config(client: ConnectClient | None, shard: Definition) -> Mapping[str, str] | None:
-    """Return the connector's configuration, or None if there is no API or no such Debezium connector."""
     if client is None or not shard.connect.has_api:
         return None
     try:
@@ -245,10 +245,10 @@ def _may_stream(client: ConnectClient | None, shard: Definition) -> bool:
 
 
 def _heartbeat_arrives(shard: Definition, stopped_at: float | None) -> bool:
-    """Return whether a heartbeat reaches Kafka within one interval. Waits only if the last one was recent.
+    """Return whether a heartbeat reaches Kafka within one heartbeat interval.
 
-    `stopped_at` is the epoch time by which a switch in this database had stopped the connector. If all
-    heartbeats are older, the function returns immediately, because waiting would delay delivery.
+    Returns False without waiting if the last heartbeat is not recent, or is older than `stopped_at`. That is
+    the epoch time by which `switch` had stopped the connector; waiting would only delay delivery.
     """
     pause = (shard.watch.heartbeat_interval or _DEFAULT_INTERVAL) + _HEARTBEAT_DELAY
     topic = re.compile(re.escape(shard.heartbeat_topic))

@@ -218,7 +218,7 @@ def _gone(transaction: HeldTransaction, position: int) -> int:
 
 
 def verdicts(positions: Positions) -> tuple[Finding, ...]:
-    """Check whether the connector can start safely, and return the findings, most severe first. Pure.
+    """Check whether the connector can start safely, and return the findings, most severe first. No I/O.
 
     There is always at least one finding.
     """
@@ -330,7 +330,7 @@ def plan_set(
 def plan_reset(
     status: ConnectorStatus | None, positions: Positions | None, accept_loss: bool
 ) -> OffsetChange:
-    """Plan to delete the stored offset. `positions` is None if the database is unreachable. Pure.
+    """Plan to delete the stored offset. `positions` is None if the database is unreachable. No I/O.
 
     Raises Refused if the connector is not STOPPED. Unless `accept_loss` is set, also raises Refused if the
     slot is missing or lost.

@@ -141,7 +141,7 @@ def is_working(status: ConnectorStatus) -> bool:
 
 
 def foreign(live: Mapping[str, str], wanted: Mapping[str, str], definition: Definition) -> tuple[str, ...]:
-    """List the properties that indicate that a connector belongs to another application. Pure.
+    """List the properties that indicate that a connector belongs to another application. No I/O.
 
     Such a connector reads a different source or tables, or writes a different format than `definition`.
     """
@@ -166,10 +166,11 @@ def objections(
     is_other_server: bool = False,
     has_run: bool = True,
 ) -> tuple[str, ...]:
-    """List the effects of an update that need the user's consent, each phrased to follow "would". Pure.
+    """List the effects of an update that require the user's consent. Performs no I/O.
 
-    `tables` lists the tables of the database, if known. If `has_run` is False, no offset or consumer depends
-    on the configuration yet, so only newly introduced problems are listed.
+    Each entry completes the sentence "The update would ...". `tables` lists the tables of the database, if
+    known. If `has_run` is False, no offset or consumer depends on the configuration yet, so only newly
+    introduced problems are listed.
     """
     added = [
         f"introduce a problem: {finding.cause}" for finding in _only_in(wanted, live) if _is_grave(finding)
@@ -213,7 +214,7 @@ def _faults(finding: Finding) -> set[tuple[object, ...]]:
 
 
 def _is_grave(finding: Finding) -> bool:
-    """Return whether a finding can stop the connector or lose events, even if that takes a second failure."""
+    """Return whether a finding can stop the connector or lose events, alone or with a second failure."""
     can_lose = finding.kind is FindingKind.LOSES_EVENTS and finding.code not in _OF_TUNING
     can_stop = finding.kind is FindingKind.STOPS and finding.code in _FAILS_EVERY_ROW
     return can_lose or can_stop or finding.severity is Severity.CRITICAL
@@ -293,10 +294,10 @@ def await_restart(client: ConnectClient, name: str, seconds: float = 0.0) -> Non
 
 
 def watch_start(client: ConnectClient, names: Sequence[str], seconds: float) -> dict[str, ConnectorStatus]:
-    """Watch starting connectors together for at most `seconds`, and return the last status of each.
+    """Monitor the startup of several connectors for up to `seconds`, and return the last status of each.
 
-    A connector with a wrong configuration often reports RUNNING at first. So each is watched until it fails,
-    is stopped or paused, or has been running for SETTLED_SECONDS.
+    A misconfigured connector often reports RUNNING at first. Each connector is therefore polled until it
+    fails, is stopped or paused, or has been running for SETTLED_SECONDS.
     """
     statuses = {}
     running_since = dict.fromkeys(names, time.monotonic())
@@ -366,7 +367,7 @@ def refuse_other_form(definition: Definition, client: ConnectClient | None) -> N
 
 
 def refuse_form(config: Mapping[str, str], definition: Definition, where: str) -> None:
-    """Raise Refused if `config` produces a different record format than the definition specifies. Pure."""
+    """Raise Refused if `config` produces a different record format than the definition specifies. No I/O."""
     deviating = deviations(config, definition)
     if not deviating:
         return

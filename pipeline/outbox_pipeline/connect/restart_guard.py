@@ -79,7 +79,7 @@ def read_open_transactions(
 def reason_to_wait(
     offset: SourceOffset | None, debezium: Version | None, transactions: Sequence[OpenTransaction]
 ) -> str:
-    """Explain why restarting the connector now could lose rows, or return "" if it is safe. Pure."""
+    """Explain why restarting the connector now could lose rows, or return "" if it is safe. No I/O."""
     if offset is None or offset.message_type not in risky_types(debezium):
         return ""
     if offset.message_type == "BEGIN":
@@ -128,8 +128,8 @@ def protect_offset(
 ) -> None:
     """Raise Refused if the connector could skip rows when it restarts from its stored offset.
 
-    If the worker cannot report the offset, the restart is rejected if an open transaction has written to a
-    published table, or if `provide.transaction.metadata` is set.
+    The worker may be unable to report the offset. The restart is then allowed only if no open transaction has
+    written to a published table and `provide.transaction.metadata` is off.
     """
     try:
         offset = client.offsets(name)
@@ -161,7 +161,6 @@ def protect_offset(
 def _protect_unknown_offset(
     config: Mapping[str, str], action: str, database: Callable[[str], psycopg.Connection[Any]]
 ) -> None:
-    """Raise Refused unless a restart is safe from every kind of offset that this connector stores."""
     refused = f"{action} refused, rows could be lost: its stored offset cannot be read"
     if View(config).true("provide.transaction.metadata"):
         raise Refused(
@@ -191,7 +190,7 @@ def read_running_version(client: ConnectClient, name: str) -> Version | None:
 
 
 def remedy(name: str, offset: SourceOffset, *, stopped: bool) -> str:
-    """Return advice for the user when restarting the connector from `offset` could lose rows. Pure."""
+    """Return advice for the user when restarting the connector from `offset` could lose rows. No I/O."""
     position = step_back(offset)
     if position is None:
         return "--force skips this check"

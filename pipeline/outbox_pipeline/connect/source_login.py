@@ -30,7 +30,7 @@ from outbox_pipeline.servers.postgres.logins import Login, LoginSource
 
 @dataclass(frozen=True, slots=True)
 class ChosenLogin:
-    """The login that reaches a connector's server, if any, and the logins that failed."""
+    """The result of trying several logins: the successful login, if any, and the failed attempts."""
 
     login: Login | None = None
     failures: tuple[tuple[Login, OutboxError], ...] = ()
@@ -104,7 +104,7 @@ def list_candidates(
 def _with_admin(
     candidates: Sequence[Login], config: Mapping[str, str], definition: Definition
 ) -> list[Login]:
-    """Put `postgres.admin` first, unless the connector reads another server that has a dedicated login."""
+    """Put `postgres.admin` first, unless the connector uses a different server with dedicated credentials."""
     admin, server = definition.postgres.admin, definition.postgres.login
     if server is not None:
         address = {"database.hostname": server.host, "database.port": str(server.port)}
@@ -156,6 +156,6 @@ def _is_server_of(conn: Connection, config: Mapping[str, str], client: ConnectCl
 
 
 def open_session(login: Secret, config: Mapping[str, str]) -> Connection:
-    """Open a session in a connector's database, with a short time limit for each answer."""
+    """Open a session in a connector's database, with a short response timeout."""
     database = View(config).get("database.dbname")
     return postgres.open_admin_session(login, database, answer_seconds=time_limits.POSTGRES_FIRST_ANSWER)

@@ -181,7 +181,7 @@ def slot_doubt(positions: Positions) -> str | None:
 
 
 def _ask_connect_for_doubt(conn: Connection, connect: Connect, view: View) -> str | None:
-    """Use Kafka Connect to confirm that the slot is the connector's. Return the reason if that fails."""
+    """Use Kafka Connect to confirm that the slot is the connector's. On failure, return the reason."""
     with ConnectClient(
         connect, timeout=time_limits.SAMPLE_ANSWER, patience=time_limits.SAMPLE_REBALANCE
     ) as client:

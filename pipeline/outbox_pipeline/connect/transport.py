@@ -50,7 +50,7 @@ class _TimedResponse(HTTPResponse):
 
 class _TimedAdapter(HTTPAdapter):
     def cert_verify(self, conn: Any, *arguments: Any, **options: Any) -> None:
-        """Give the connection pool `conn` our response class. requests calls this before every request."""
+        """Install our response class on the pool `conn`. `requests` calls this before each request."""
         super().cert_verify(conn, *arguments, **options)  # type: ignore[no-untyped-call]
         usual = conn.ConnectionCls  # depends on the scheme and the proxy
         if usual.response_class is not _TimedResponse:
@@ -318,7 +318,6 @@ class Transport:
         )
 
     def _raise_for_status(self, answer: HttpAnswer) -> HttpAnswer:
-        """Return the answer if its status is 2xx, 400 or Connect's own 404. Raise for any other."""
         if answer.status == 404 and answer.message == _NO_SUCH_PATH:
             problem = "there is no Kafka Connect under this path"
             raise NoSuchPath(problem, where=self.where, remedy="check the path in the address")

@@ -57,7 +57,7 @@ _PRUNED_AT_ONCE: Final = 5000
 
 
 def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | None, bool]:
-    """Return an auxiliary table, and whether it is an unrelated table that happens to have the same name.
+    """Read an auxiliary table. The second result is True if an unrelated table has taken its name.
 
     Only the column names are compared, not the owner.
     """
@@ -76,9 +76,9 @@ def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | 
 def _plan(
     conn: Connection, outbox: TableName, *suffixes: str, needed: Sequence[Change] = (), obstacle: str = ""
 ) -> ObjectPlan:
-    """Plan a group of tables, and the `needed` changes to the first one. The plan is named after that table.
+    """Plan a group of tables. The plan is named after the first table, and `needed` lists changes to it.
 
-    `obstacle` is any reason, other than the table's ownership, why the current role cannot make the changes.
+    `obstacle` explains why the current role cannot make the changes, for reasons other than ownership.
     """
     kind = suffixes[0]
     name = str(auxiliary_tables.name(outbox, kind))
@@ -224,7 +224,7 @@ def _heartbeat_senders(definition: Definition) -> tuple[str, ...]:
 
 
 def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> Iterator[Change]:
-    """Yield the missing grants on the heartbeat table: its senders write it, and the connector reads it."""
+    """Yield the missing grants on the heartbeat table, for the heartbeat senders and the connector's role."""
     connector, heartbeat_senders = definition.postgres.connector.user, _heartbeat_senders(definition)
     for role in dict.fromkeys((connector, *heartbeat_senders)):
         if role not in (connector, *definition.watch.roles, *privileges):
@@ -317,7 +317,7 @@ def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
 
 
 def describe_recorded_loss(pipeline: Pipeline) -> str | None:
-    """Summarize the losses recorded in the checkpoint or the gap table, if the current role can read any."""
+    """Summarize the losses recorded in the checkpoint or gap table. Returns None if no loss is visible."""
     if missing := count_stored_missing(pipeline.conn, pipeline.definition):
         return f"{missing:,} {'event is' if missing == 1 else 'events are'} not in any topic"
     gaps = gap_table.read_open_gaps(pipeline.conn, pipeline.definition)
@@ -327,8 +327,8 @@ def describe_recorded_loss(pipeline: Pipeline) -> str | None:
 def read_loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
     """Return a warning about events that are recorded as missing, with the command that recovers them.
 
-    The result is empty if there are none, and during a recovery. A checkpoint in an unknown format is a
-    warning too.
+    The result is empty if no events are missing or a recovery is in progress. A checkpoint in an unknown
+    format also produces a warning.
     """
     if pipeline.recovering:
         return ()

@@ -123,7 +123,7 @@ def differs_in_database(planned: ObjectPlan) -> bool:
 
 
 def is_left_to_operator(definition: Definition, kind: str = KIND) -> bool:
-    """Return whether somebody else creates the objects of type `kind`: an operator or an external service."""
+    """Return whether objects of type `kind` are created by a Kubernetes operator or an external service."""
     return kind == KIND and definition.connect.managed_by is not ManagedBy.OUTBOXCTL
 
 
@@ -241,8 +241,7 @@ def check(pipeline: Pipeline, *, logs_in: bool) -> None:
 def check_start(pipeline: Pipeline) -> None:
     """Raise Refused if it is unsafe for `apply` to start or restart the existing connector.
 
-    A slot that has not been created yet is no obstacle, because `apply` creates it before the connector
-    starts.
+    The slot need not exist yet, because `apply` creates it before the connector starts.
     """
     client, definition = pipeline.client, pipeline.definition
     name = definition.connect.connector
@@ -269,9 +268,10 @@ def _check_positions(pipeline: Pipeline) -> None:
 
 
 def _read_positions_before_update(pipeline: Pipeline) -> offsets.Positions:
-    """Read the slot and the stored offset, or only the slot if the offset is unreadable before the update.
+    """Read the slot and the stored offset before an update. Skip the offset if it cannot be read.
 
-    Kafka Connect reads the offset with the connector's Kafka settings, so wrong credentials prevent that.
+    Kafka Connect reads the offset with the connector's Kafka settings, so the read fails if the credentials
+    are wrong. That failure is ignored only if the update changes those settings.
     """
     live = pipeline.client.config(pipeline.connector) or {}
     try:
@@ -413,7 +413,7 @@ def _why_not_exactly_once(client: ConnectClient, config: Mapping[str, str]) -> s
 def _check_acls(definition: Definition) -> tuple[str, ...]:
     """Return a warning if Kafka's ACLs do not cover the task's transactional id, or cannot be read.
 
-    If the workers' leader has no ACL either, the workers are assumed to be super users, with no warning.
+    There is no warning if the Connect leader has no ACL either, because the workers must then be super users.
     """
     anything: Any = None  # as documented; the library's annotation allows only text
     allowed = AclBindingFilter(
@@ -446,13 +446,11 @@ def _check_acls(definition: Definition) -> tuple[str, ...]:
 
 
 def forbidden_id(writable: Collection[str], connector: str) -> str:
-    """Return the task's transactional id unless `writable` covers it, in which case return "".
+    """Return the task's transactional id if `writable` does not cover it, or else an empty string.
 
-    The leader of the workers uses the transactional id `connect-cluster-GROUP`, and the connector's task
-    `GROUP-CONNECTOR-0`, where GROUP is the workers' group.id (Kafka documentation, "Exactly-once support").
-
-    An entry that ends with * is a prefix. Only the leader's ACL shows the group. Workers that run without
-    one are super users.
+    An entry of `writable` that ends with * is a prefix. The task's id is `GROUP-CONNECTOR-0`, where GROUP is
+    the workers' group.id (Kafka documentation, "Exactly-once support"). GROUP is taken from the ACL for the
+    leader's id, `connect-cluster-GROUP`. If there is no such ACL, the workers are assumed to be super users.
     """
     prefixes = tuple({name[:-1] for name in writable if name.endswith("*")})
     groups = [name.removeprefix(_LEADER).rstrip("*") for name in writable if name.startswith(_LEADER)]

@@ -159,7 +159,8 @@ def _check_canary_alone(pipeline: Pipeline) -> DeliveryCheck:
 def send_canary(shard: Pipeline, seconds: float = time_limits.CANARY_AFTER_START) -> canary.CanaryArrival:
     """Commit a canary for one connector, and wait up to `seconds` for it to arrive in Kafka.
 
-    Raises Failed if it does not arrive, and Refused, without sending it, if it could block the connector.
+    Raises Failed if the canary does not arrive. If a canary could block the connector, nothing is sent and
+    Refused is raised.
     """
     diverged = gap_table.read_diverged_offsets(shard.conn, shard.definition)
     return canary.send_and_wait(

@@ -164,7 +164,7 @@ def remove_shard(shard: Pipeline) -> None:
 
 
 def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
-    """Plan a step again and execute it. An object that is still in use elsewhere is kept."""
+    """Recompute a removal step's plan and execute it. An object that is still in use elsewhere is kept."""
     planned = step.plan()
     title = f"{planned.kind} {planned.name}"
     if not planned.removes:
@@ -363,7 +363,7 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
-    """Yield a step for the outbox and each auxiliary table. If one must be kept, all are kept."""
+    """Yield a removal step for the outbox and each auxiliary table. They are all removed or all kept."""
     outbox = definition.outbox.table
     names = [outbox]
     for suffix, column in _AUXILIARY.items():

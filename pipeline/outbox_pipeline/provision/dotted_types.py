@@ -30,13 +30,13 @@ _FIRST_ARRAY: Final = re.compile(r"'\{([^}]*)\}'")
 def with_check(
     conn: Connection, definition: Definition, live: LiveTable | None, planned: ObjectPlan
 ) -> ObjectPlan:
-    """Return `planned`, the plan of the outbox table, with the constraint added or extended if necessary.
+    """Add the CHECK constraint on aggregate types to the outbox table's plan, or extend it if necessary.
 
     The constraint lists the dotted types in `kafka.aggregates`, plus those that the table already contains or
     allows, so that the application can keep writing them. If the constraint has to change, the whole table is
     read.
 
-    An adopted table, an outbox with a single topic and one for RabbitMQ get no constraint.
+    No constraint is added if the table is adopted, if there is only one topic, or for RabbitMQ.
     """
     if planned.state is State.BLOCKED or not _needs_check(definition):
         return planned

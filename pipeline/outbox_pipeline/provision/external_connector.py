@@ -29,13 +29,13 @@ _NOT_CHECKED: Final = "its state, configuration, version and stored offset canno
 
 
 def config(shard: Pipeline) -> dict[str, str]:
-    """Render the configuration that the connector should have. It suits every supported Debezium."""
+    """Render the connector's expected configuration, which works with every supported Debezium version."""
     major = postgres.server_major(shard.conn)
     return profile.render(shard.definition, debezium=ASSUMED, postgres_major=major)
 
 
 def is_reading(shard: Pipeline) -> bool:
-    """Return whether the slot is in use. The slot's own plan checks who is using it."""
+    """Return whether the slot is in use. This does not check which client is using it."""
     slot = catalog.read_slot(shard.conn, shard.slot)
     return slot is not None and slot.active
 

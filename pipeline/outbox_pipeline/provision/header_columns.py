@@ -1,6 +1,6 @@
 """Build the DDL for optional header columns: the standard ones, and those in `outbox.header_columns`.
 
-None of them reads or rewrites a row, so each holds its lock only for a moment.
+The statements do not read or rewrite any rows, so they hold their locks only briefly.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def set_default(table: TableName, column: Column) -> sql.Composed:
 
 
 def add(table: TableName, column: Column) -> list[sql.Composed]:
-    """Return the statements that add a column with its default and its limit, or complete an existing one.
+    """Return the statements that add a column with its default and size limit. The column may already exist.
 
     A declared column is also added to the relay's dead letter and history tables, so rows keep their headers.
     """

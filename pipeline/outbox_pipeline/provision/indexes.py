@@ -42,9 +42,9 @@ class IndexPart:
 
 
 def read(conn: Connection, table: TableName, name: str) -> list[IndexPart]:
-    """Read the parts of index `name`, which is the table's name with a suffix. Parents come first.
+    """Read the state of index `name` on a table and its partitions, parents first.
 
-    A table that does not exist is described as an empty one without the index.
+    `name` must be the table's name plus a suffix. A missing table is treated as empty and unindexed.
     """
     values = {
         "table": sql.Identifier(table.schema, table.name).as_string(None),
@@ -94,7 +94,7 @@ def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = Fa
 
 
 def is_concurrent(statement: sql.Composed) -> bool:
-    """Return whether a planned statement must run outside a transaction. These do not block writers."""
+    """Return whether a statement runs CONCURRENTLY, and must therefore be executed outside a transaction."""
     return _CONCURRENT.match(statement.as_string(None)) is not None
 
 

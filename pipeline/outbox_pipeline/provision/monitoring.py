@@ -110,7 +110,7 @@ def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPl
 def _lacking(
     live: LiveWatcher, definition: Definition, rights: Rights
 ) -> Iterator[tuple[str, sql.Composable, bool]]:
-    """Yield each missing privilege: in words, in SQL, and whether the current role may grant it."""
+    """Yield (description, SQL, whether the current role may grant it) for each missing privilege."""
     schema, database = definition.outbox.table.schema, definition.postgres.database
     if not live.monitors:
         allowed = live.may_grant_monitor or (rights.createrole and rights.server_major < 16)
@@ -143,9 +143,9 @@ def _tables(definition: Definition, suffixes: Sequence[str]) -> list[str]:
 
 
 def drop_role(conn: Connection, definition: Definition, name: str) -> None:
-    """Revoke what `apply` has granted and drop the role, or change nothing if it is in use elsewhere.
+    """Revoke the privileges that `apply` granted, and drop the role.
 
-    In that case psycopg's DependentObjectsStillExist is raised.
+    If the role is in use elsewhere, raises psycopg's DependentObjectsStillExist and changes nothing.
     """
     live, schema, role = read(conn, definition, name), definition.outbox.table.schema, sql.Identifier(name)
     objects = [sql.Composed([sql.Identifier(schema, table)]) for table in live.privileges]

@@ -13,7 +13,10 @@ from outbox_pipeline.servers.postgres import server_major
 
 
 def check(conn: Connection, client: ConnectClient | None = None) -> list[Finding]:
-    """Return at most one finding, which does not affect the exit code. An unreachable Connect is skipped."""
+    """Return an informational finding if a server is newer than the tested versions.
+
+    Kafka Connect is skipped if it is unreachable.
+    """
     debezium = connect = None
     if client is not None:
         with suppress(OutboxError):

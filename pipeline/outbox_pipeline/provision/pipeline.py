@@ -226,7 +226,6 @@ def plan(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 def _with_warnings(
     objects: Iterable[ObjectPlan], chosen: ObjectPlan, warnings: Iterable[str]
 ) -> tuple[ObjectPlan, ...]:
-    """Return `objects`, with `warnings` added to those of the `chosen` one."""
     warned = replace(chosen, warnings=(*chosen.warnings, *warnings))
     return tuple(warned if planned is chosen else planned for planned in objects)
 
@@ -325,7 +324,6 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
 
 
 def _apply_all(pipeline: Pipeline, add_partitions: bool) -> Plan:
-    """Apply the step of every object, and restart the working tasks whose password was replaced."""
     definition = pipeline.definition
     with_former_password = connector_password.find_affected(pipeline)
     to_restart = connector_password.find_unchanged(with_former_password)
@@ -350,7 +348,7 @@ def _apply_all(pipeline: Pipeline, add_partitions: bool) -> Plan:
 
 
 def awaits_operator(definition: Definition, done: Plan) -> bool:
-    """Return whether an operator or an external service has yet to run the connector as it is defined."""
+    """Return whether an operator or an external service still has to apply the connector's configuration."""
     return any(
         debezium_connector.is_left_to_operator(definition, planned.kind)
         and planned.state is not State.PRESENT
@@ -359,7 +357,7 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
 
 
 def apply_while_stopped(pipeline: Pipeline) -> None:
-    """Create the topics and create or update a stopped connector without starting it."""
+    """Create the topics, and create or update the connector without starting it."""
     for step in _topic_steps(pipeline.definition, add_partitions=False):
         _apply_step(step, pipeline)
     debezium_connector.register(pipeline, start=False)
@@ -397,7 +395,7 @@ def apply_postgres(pipeline: Pipeline) -> Plan:
 
 
 def apply_steps(pipeline: Pipeline, todo: Sequence[ProvisioningStep]) -> Plan:
-    """Apply steps as `apply` does, and return their plans from before the changes.
+    """Run the given provisioning steps, and return their plans as they were before the changes.
 
     Holds the pipeline's lock. Nothing is changed if an object is blocked.
     """
@@ -478,9 +476,9 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
 
 
 def _index_added_position(pipeline: Pipeline) -> None:
-    """Index the column of `outbox.add_position`, which the plan of an adopted connector omits.
+    """Index the column added by `outbox.add_position`. The plan for an adopted connector omits this index.
 
-    Without the index, every step of the watch reads the whole table. A recovery does not wait for it.
+    Without the index, every step of the watch reads the whole table. The index is skipped during a recovery.
     """
     definition = pipeline.definition
     if definition.outbox.add_position and not (definition.ownership.our_connector or pipeline.recovering):
@@ -549,8 +547,8 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
 def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute an object's planned SQL statements in one transaction, and commit it.
 
-    The transaction waits only briefly for a lock, because writers queue behind it, and is then tried again.
-    Raises TableBusy if a lock is still not granted after about a minute, and psycopg.Error.
+    The transaction uses a short lock timeout so that it does not block writers, and is retried after a
+    timeout. Raises TableBusy after about a minute of retries, and psycopg.Error if a statement fails.
     """
 
     def execute() -> None:
@@ -581,7 +579,7 @@ def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
 
 @contextmanager
 def _limit_wait_for_transactions(conn: Connection, planned: ObjectPlan) -> Iterator[None]:
-    """Limit how long the block's statements wait for open transactions, and report the oldest on timeout."""
+    """Limit the time spent waiting for open transactions. On timeout, report the oldest transaction."""
     limit = statements.get("set_lock_timeout")
     conn.execute(limit, {"milliseconds": f"{open_writers.PATIENCE_SECONDS * 1000:.0f}"})
     try:
@@ -622,7 +620,7 @@ def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
 
 
 def _plan_table(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the outbox table. Changes nothing, but scans it if its check of dotted types has to change."""
+    """Plan the outbox table. Scans the table if the constraint on aggregate types has to change."""
     policy = trust.TrustPolicy(definition.outbox.owner)
     if untrusted := trust.find_untrusted_of_outbox(conn, definition.outbox.table, policy):
         return tables.block_untrusted(definition.outbox, untrusted[0])

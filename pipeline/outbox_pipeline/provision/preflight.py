@@ -43,7 +43,7 @@ def check_before_cutover(
     creates_topics: bool = False,
     changes_slots: bool = True,
 ) -> None:
-    """Check the preconditions of a recovery or a switch. Raise the first error, and list the others in it.
+    """Check the preconditions of `recover` or `switch`, and raise one error that lists all failures.
 
     For `rights`, see `check_table_rights`. `new_tables` are the suffixes of tables that the command may
     create. The check fails if one of these tables would stop a subscriber.
@@ -129,7 +129,7 @@ def check_table_rights(conn: Connection, schema: str, wanted: Mapping[str, Seque
 def read_aggregate_types(
     conn: Connection, shape: OutboxShape, table: sql.Identifier, **selection: object
 ) -> set[str]:
-    """Return the aggregate types of the rows that match a replay's selection, or lie `after` a position."""
+    """Return the aggregate types of the selected rows. `selection` holds replay filters or `after`."""
     values = dict.fromkeys(("ids", "since", "until", "aggregate_type", "aggregate_id", "after")) | selection
     return {row[0] for row in conn.execute(shape.statement("preflight_read_types", table=table), values)}
 
@@ -144,11 +144,12 @@ def check_event_topics(
     known_topics: Iterable[str] = (),
     creates: bool = False,
 ) -> None:
-    """Check that all event topics are readable, and that `known_topics` and those of `types` are writable.
+    """Check that this Kafka user can read all event topics, and can write to the required ones.
 
-    A missing topic is accepted if the caller `creates` it or the broker creates it automatically. A topic
-    that cannot exist is accepted too, because its rows are rejected individually. Raises Refused for any
-    other missing topic, AccessDenied for a missing ACL, and Unreachable.
+    Write access is required for `known_topics` and the topics of `types`. A missing topic is accepted if the
+    caller `creates` it or the broker creates it automatically. A topic that cannot exist is accepted too,
+    because its rows are rejected individually. Any other missing topic raises Refused. Also raises
+    AccessDenied for a missing ACL, and Unreachable if Kafka is down.
     """
     admin = open_administrator(definition.kafka)
     names = TopicNames(admin)

@@ -86,7 +86,7 @@ def plan(
 
 
 def contains(live: Publication, definition: Definition) -> bool:
-    """Return whether the publication is FOR the outbox, its schema or all tables."""
+    """Return whether the publication includes the outbox, by name, by schema or with FOR ALL TABLES."""
     return (
         live.all_tables
         or definition.outbox.table.schema in live.schemas
@@ -103,7 +103,8 @@ def member(definition: Definition) -> sql.Composed:
 def needs_root(definition: Definition) -> bool:
     """Return whether a new publication must publish the rows of partitions under the outbox's own name.
 
-    A table that `apply` did not create may be partitioned. An adopted connector may capture its partitions.
+    This is also required for a table that `apply` did not create, because it may be partitioned. The
+    exception is an adopted connector, which may capture the partitions by name.
     """
     existing = not definition.ownership.our_table and definition.ownership.our_connector
     return existing or definition.outbox.partition is Partitioning.DAILY

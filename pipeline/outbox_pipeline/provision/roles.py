@@ -107,7 +107,7 @@ def read_grants(conn: Connection, role: str, definition: Definition) -> LiveGran
 
 
 def read_and_plan_role(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Read the connector's role, and plan it."""
+    """Read the connector's role, and plan the changes that it needs."""
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
     user = definition.postgres.connector.user
     stored = read_verifier(conn, user) if rights.superuser else None
@@ -222,13 +222,13 @@ def _warnings(live: LiveRole, user: str) -> Iterator[str]:
 
 
 def plan_connector_grants(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the grants with which the connector reads the outbox."""
+    """Plan the grants that the connector needs to read the outbox."""
     user = definition.postgres.connector.user
     return _plan_grants(conn, definition, user, read_grants(conn, user, definition), "SELECT")
 
 
 def plan_writer_grants(writer: str, conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the grants with which `writer` inserts into the outbox."""
+    """Plan the grants that `writer` needs to insert into the outbox."""
     live = read_grants(conn, writer, definition)
     if live is None:
         return blocked(
@@ -249,7 +249,7 @@ def grant_places(definition: Definition, role: str) -> dict[str, object]:
 def _plan_grants(
     conn: Connection, definition: Definition, role: str, live: LiveGrants | None, privilege: str
 ) -> ObjectPlan:
-    """Plan what a role lacks in order to use the outbox with `privilege`, which is SELECT or INSERT.
+    """Plan the grants that a role needs to use the outbox. `privilege` is SELECT or INSERT.
 
     If `live` is None, the role does not exist yet. All three grants are then planned, without checking that
     the current role may make them.

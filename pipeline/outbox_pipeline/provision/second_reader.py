@@ -47,7 +47,8 @@ def block(shard: Pipeline, planned: ObjectPlan) -> ObjectPlan:
 def note_slot(conn: Connection, definition: Definition) -> None:
     """Record in a publication's comment which slot reads it, so that `block` can match their names.
 
-    Does nothing if the names are equal, if another role owns the publication, or if it has another comment.
+    No comment is needed if the names are equal. A publication is left unchanged if it belongs to another role
+    or already has a different comment.
     """
     publication, slot = definition.postgres.publication, definition.postgres.slot
     if publication == slot:

@@ -278,7 +278,7 @@ def _plan_adopted(live: LiveTable | None, outbox: Outbox, rights: Rights) -> Obj
 
 
 def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
-    """Yield how the table's kind and keys differ, each with a remedy. Any of these blocks `apply`."""
+    """Yield each difference in the table's kind or keys, with a remedy. Any difference blocks `apply`."""
     want_kind = {Partitioning.NONE: "r", Partitioning.DAILY: "p"}[outbox.partition]
     if live.kind != want_kind:
         kinds = {"r": "table", "p": "partitioned table", "v": "view", "m": "materialized view"}
@@ -305,7 +305,7 @@ def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]
 def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
     """Yield the differences in columns that block `apply`, each with a remedy.
 
-    A missing nullable column other than the payload is not among them.
+    Missing nullable columns are not reported, except for the payload column.
     """
     remaining = {column["name"]: column for column in live.columns}
     table = _name(outbox)
@@ -343,7 +343,7 @@ def _columns(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str
 
 
 def _checks(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]:
-    """Yield the missing or different CHECK constraints, with remedies. Any of these blocks `apply`."""
+    """Yield each missing or different CHECK constraint, with a remedy. Any difference blocks `apply`."""
     have = {_normalized(definition) for definition in live.checks.values()}
     columns = {column["name"] for column in live.columns}
     for name, definition in expected_checks(outbox).items():
@@ -388,7 +388,7 @@ def missing_partitions(
 
 
 def _requested(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
-    """Yield what `outbox.add_position` and `outbox.add_constraints` add to an adopted table.
+    """Yield the changes to an adopted table for `outbox.add_position` and `outbox.add_constraints`.
 
     Adding `position` rewrites the table, and readers and writers wait until that is done. The constraints do
     not check existing rows.
@@ -422,7 +422,7 @@ def adds_position(live: LiveTable | None, outbox: Outbox) -> bool:
 
 
 def check_added_position(conn: Connection, outbox: Outbox, planned: ObjectPlan) -> ObjectPlan:
-    """Add a warning about the duration to a plan that adds `position`. Block the plan if it would fail."""
+    """Warn how long adding the `position` column will take, and block the plan if adding it would fail."""
     estimate = position_column.estimate_rewrite(conn, outbox.table)
     planned = replace(planned, warnings=(*planned.warnings, estimate))
 
@@ -435,7 +435,7 @@ def check_added_position(conn: Connection, outbox: Outbox, planned: ObjectPlan) 
 
 
 def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:
-    """Return the statement that adds `position`, and numbers the existing rows in the order of writing."""
+    """Return the statement that adds `position` and numbers the existing rows, oldest first."""
     types = {column["name"]: column["base_type"] for column in live.columns}
     time_column = outbox.column("occurred_at")
     has_times = types.get(time_column, "").startswith("timestamp")
@@ -475,9 +475,9 @@ def _missing_column(name: str, sql_type: str) -> FieldChange:
 
 
 def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
-    """Yield the change that gives the outbox an enabled BEFORE INSERT row trigger. Any one will do.
+    """Yield a change that adds or enables a BEFORE INSERT row trigger, unless the outbox already has one.
 
-    Its mere presence gives the rows of a COPY distinct LSNs, which Debezium needs. Ours never fires.
+    Any such trigger gives the rows of a COPY distinct LSNs, which Debezium needs. Our trigger never fires.
     """
     if any(live.row_triggers.values()):
         return
