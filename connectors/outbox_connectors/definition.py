@@ -220,18 +220,17 @@ class Postgres:
         "environment variables apply. In the keyword=value form, a relative passfile is resolved from the "
         "folder of this file.")
     database: str = key(TEXT, "",
-        "Database that holds the outbox. Only for RabbitMQ, where it replaces the postgres.connector "
-        "section.")
+        "Database that holds the outbox. With RabbitMQ, set this instead of the postgres.connector section.")
     login: ConnectorLogin | None = key(section(ConnectorLogin), None,
         "How Kafka Connect reaches the database.", name="connector", unless="postgres.database")
     slot: str = key(types.SLOT, "<pipeline>_outbox", "Name of the replication slot.")
     publication: str = key(types.PUBLICATION, "<pipeline>_outbox", "Name of the publication.")
     shards: int = key(types.whole_number(1, MAX_SHARDS), "1",
-        "Number of slots and connectors among which the aggregates are divided. More than one needs "
-        "PostgreSQL 15 or later. `outboxctl reshard` changes it for a live outbox.")
+        "Number of slots and connectors among which the aggregates are divided. Values above 1 require "
+        "PostgreSQL 15 or later. Use `outboxctl reshard` to change the number for a live outbox.")
     failover: bool = key(FLAG, "true", "Create a failover slot on PostgreSQL 17 and later.")
     restrict_messages: bool = key(FLAG, "false",
-        "Revoke pg_logical_emit_message from PUBLIC in this database, also for other tools.")
+        "Revoke pg_logical_emit_message from PUBLIC in this database. This also affects other tools.")
 
     @property
     def connector(self) -> ConnectorLogin:
@@ -483,7 +482,7 @@ class Disk:
     size: int | None = key(types.DISK_SIZE, "unknown",
         "Size of the server's disk, such as 200GB. Free space is this size minus the databases and the WAL.")
     free_from: str = key(types.DISK_PATH, "unknown",
-        "Absolute path on the WAL's disk, whose free space is used instead. Works only on the server itself.")
+        "Absolute path on the WAL's disk at which to measure free space. Works only on the database host.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -192,7 +192,7 @@ def _check_topic_template(template: str) -> str | None:
     rest = before + after
     room = record.MAX_TOPIC - (record.MAX_AGGREGATE_TYPE if placeholder else 0)
     if rest and not re.fullmatch(r"[a-zA-Z0-9._-]+", rest):
-        return "besides the placeholder use letters, digits, '.', '_' and '-'"
+        return "besides the placeholder, use only letters, digits, '.', '_' and '-'"
     return None if len(rest) <= room else f"use at most {room} characters besides the placeholder"
 
 

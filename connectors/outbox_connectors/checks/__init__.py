@@ -208,7 +208,7 @@ def retention(
     effect = "a row whose record has expired is never pruned"
     accept = "make prune rely on the checkpoint by setting outbox.prune_expired: true"
     if relayed:
-        effect = "prune has to rely on the checkpoint, and keeps any row whose record expired unverified"
+        effect = "prune has to rely on the checkpoint, and keeps a row if its record expired while unverified"
         accept = "accept this with outbox.prune_expired: true"
 
     findings = []
@@ -222,7 +222,7 @@ def retention(
                 f"topic {spec.name} keeps records for {kept} ms, which is not longer than outbox.retention "
                 f"({outbox_ms} ms): {effect}"
             )
-            remedy = f"set its retention.ms well above {outbox_ms}, or outbox.retention below it; or {accept}"
+            remedy = f"set its retention.ms well above {outbox_ms}, lower outbox.retention, or {accept}"
             findings.append(mistake("short_retention", W, cause, remedy, "Kafka topic configuration"))
 
         size = spec.config.get("retention.bytes", "-1")

@@ -149,13 +149,13 @@ _OFFSETS: Final = (
     "if the stored offset is not older than the slot's restart_lsn"
 )
 _PUBLICATION: Final = (
-    "check that the publication exists and includes the table (psql: \\dRp+). Otherwise, "
-    "publication.autocreate.mode=disabled is not safe"
+    "check that the publication exists and includes the table (psql: \\dRp+) before you set "
+    "publication.autocreate.mode=disabled"
 )
-_NAME: Final = "leave it for an existing connector; for a new one, {advice}"
+_NAME: Final = "leave it unchanged on an existing connector; for a new connector, {advice}"
 _HEARTBEAT: Final = (
-    "make sure that the heartbeat topic ({}) exists, since the producer would wait for it forever, and that "
-    "the value converter can write a Struct; then {{advice}}"
+    "make sure that the heartbeat topic ({}) exists and that the value converter can write a Struct; then "
+    "{{advice}}. Without the topic, the producer waits forever"
 )
 _FAILING: Final = (
     "check the worker's log for failing rows, then {advice}. From then on, such a row stops the connector"
@@ -186,7 +186,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "unlisted_alias": (
         Severity.WARNING,
-        "remove these properties unless they should be active; otherwise: {advice}",
+        "remove these properties if they are not needed; otherwise: {advice}",
     ),
     "transaction_metadata": (Severity.WARNING, ""),
     "op_invalid_behavior": (
@@ -219,7 +219,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "topic_prefix": (
         None,
-        "for a new connector, {advice}. An existing one must keep its prefix, or it loses its offset",
+        "for a new connector, {advice}. An existing connector must keep its prefix, or it loses its offset",
     ),
     "slot_name": (None, _NAME),
     "publication_name": (None, _NAME),
@@ -245,7 +245,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
         Severity.WARNING,
         "unless the brokers create topics (auto.create.topics.enable), {advice}",
     ),
-    "unchecked_option": (None, "find out what it is for before you change it"),
+    "unchecked_option": (None, "find out why this property is set before you change it"),
     "no_tls": (
         None,
         "find out whether the server offers TLS (SHOW ssl) before setting database.sslmode=verify-full",
@@ -264,7 +264,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "no_row_trigger": (
         Severity.WARNING,
-        "upgrade to Debezium 3.7.1 or later, unless you already have or the table is never written with COPY",
+        "if the table is ever written with COPY, make sure that you run Debezium 3.7.1 or later",
     ),
 }
 # These findings are harmless with a custom format: they concern only our own format, or a workable default.

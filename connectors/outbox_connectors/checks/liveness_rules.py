@@ -66,7 +66,7 @@ def _query(view: View) -> Iterator[Finding]:
     elif message[1].lower() not in ("false", "f"):
         cause = (
             f"{_QUERY} sends transactional messages; the connector then stores offsets at a COMMIT, and a "
-            "restart from there can lose rows"
+            "restart from such an offset can lose rows"
         )
         yield mistake("heartbeat_query", W, cause, _TABLE, "Debezium dbz#76")
 

@@ -270,7 +270,7 @@ def _routing(view: View) -> Iterator[Finding]:
             yield mistake("route_regex", C, cause, "remove it", any_format=True)
         elif matches(regex, "order") is False:
             cause = (
-                f"route.topic.regex={regex} does not match every aggregate type: rows that it misses go to a "
+                f"route.topic.regex={regex} does not match every aggregate type: unmatched rows go to a "
                 "topic named after their type"
             )
             yield mistake("route_regex", W, cause, "remove it", kind=FindingKind.DIFFERS)

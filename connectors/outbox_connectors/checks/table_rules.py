@@ -64,7 +64,7 @@ def _nullable(_: View, table: CapturedTable) -> Iterator[Finding]:
     for column in COLUMNS:
         live = table.column(column.name)
         if live is not None and live.nullable and not column.nullable and column.place is not Place.NOWHERE:
-            cause = f"column {live.name} may be NULL, and a row with NULL there cannot be delivered in order"
+            cause = f"column {live.name} may be NULL, and rows where it is NULL cannot be delivered in order"
             remedy = f"ALTER TABLE ... ALTER COLUMN {live.name} SET NOT NULL"
             yield mistake("nullable_column", C, cause, remedy, "EventRouter")
 
@@ -94,7 +94,7 @@ def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
         if not missed:
             return
         cause = f"the connector captures partitions by name, and would miss the events of {missed[0]}"
-        remedy = "make table.include.list a pattern that matches every partition, also future ones"
+        remedy = "make table.include.list a pattern that matches every partition, including future ones"
     else:
         cause = (
             "rows are published under the names of the table's partitions, which the connector does not "

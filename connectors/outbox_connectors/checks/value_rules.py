@@ -112,7 +112,7 @@ EXPECTATIONS: Final = (
     ),
     Expectation(
         "guardrail", "guardrail.collections.limit.action", ("fail",), "warn", W,
-        "lets a wrong include list publish more than the outbox",
+        "lets an incorrect include list publish tables other than the outbox",
     ),
     Expectation(
         "extended_headers", "extended.headers.enabled", ("false",), "true", W,
@@ -332,7 +332,7 @@ def _limits(view: View) -> Iterator[Finding]:
 
     key = "guardrail.collections.max"
     if view.number(key, 0) <= 0:
-        cause = f"{key} is off: a wrong include list would publish more than the outbox"
+        cause = f"{key} is off: an incorrect include list would publish tables other than the outbox"
         yield mistake("guardrail", W, cause, f"set {key}=2", assumes=(key,))
 
     if view.number("status.update.interval.ms", 10_000) >= 60_000:
@@ -446,8 +446,8 @@ def _all_tables(view: View) -> Iterator[Finding]:
         and not view.is_for_outbox
     ):
         cause = (
-            "with publication.autocreate.mode=all_tables, the default, the publication that Debezium creates "
-            "is FOR ALL TABLES: UPDATE and DELETE fail on every table without a key, including future tables"
+            "with the default publication.autocreate.mode=all_tables, Debezium creates a publication "
+            "FOR ALL TABLES: UPDATE and DELETE fail on every table without a key, including future tables"
         )
         remedy = (
             "give every table a primary key. To avoid this risk, create a publication for only the "

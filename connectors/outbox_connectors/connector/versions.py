@@ -130,9 +130,11 @@ PROPERTY_SINCE: Final[Mapping[str, Version]] = {
 }
 
 KNOWN_LOSSES: Final = (
-    KnownLoss(FIXES_COMMIT_OFFSETS, "those of a transaction that is open across a restart (dbz#76)"),
-    KnownLoss(Version(3, 7), "those of a COPY that a restart interrupts (dbz#1554)"),  # 3.7.0: rarely
-    KnownLoss(FAILS_WITHOUT_SLOT, "those written while the slot was gone, because it creates a new one"),
+    KnownLoss(FIXES_COMMIT_OFFSETS, "rows of a transaction that is open across a restart (dbz#76)"),
+    KnownLoss(Version(3, 7), "rows of a COPY that is interrupted by a restart (dbz#1554)"),  # 3.7.0: rarely
+    KnownLoss(
+        FAILS_WITHOUT_SLOT, "rows written while the slot was missing, because Debezium creates a new one"
+    ),
 )
 
 

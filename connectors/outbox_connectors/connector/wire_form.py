@@ -318,7 +318,7 @@ def _unknown(view: View, _: Definition) -> _Mismatches:
         elif key in ("converters", "post.processors"):
             yield key, "values are changed before the router sees them"
         elif not key.startswith(_CONVERTERS):
-            yield key, "it is not known whether it changes records"
+            yield key, "the effect of this property on records is unknown"
 
 
 _CONVERTERS: Final = ("key.converter", "value.converter", "header.converter")

@@ -15,8 +15,8 @@ SCHEMA_FILE: Final = "outbox.schema.json"  # the first line of the file that `in
 _ROOT: Final = section(Definition).keys
 _ABOUT: Final = (
     "One pipeline: an outbox table in PostgreSQL, its slot and publication, a Debezium connector and the "
-    "topics. ${NAME} and ${NAME:-default} come from the environment, ${provider:path:key} is resolved by "
-    "Kafka Connect, $${ stands for a literal ${."
+    "topics. ${NAME} and ${NAME:-default} come from the environment. ${provider:path:key} is resolved by "
+    "Kafka Connect. Write $${ for a literal ${."
 )
 
 

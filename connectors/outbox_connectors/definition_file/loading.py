@@ -264,7 +264,7 @@ def _files_in(folder: Path) -> list[Path]:
     except OSError as error:
         raise DefinitionError(f"cannot be read: {error.strerror}", where=str(folder)) from None
     if not files:
-        remedy = "specify a definition file, or a folder that contains some"
+        remedy = "specify a definition file, or a folder of definition files"
         raise DefinitionError("has no *.yaml or *.yml file", where=str(folder), remedy=remedy)
     return sorted(files)
 

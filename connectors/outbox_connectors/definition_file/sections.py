@@ -80,7 +80,7 @@ def definition_of(tree: Members, source: str) -> Definition:
         problem, remedy = unshardable
         raise postgres.fault("shards", f"is not usable: {problem}", remedy)
     if definition.connect.exactly_once and definition.outbox.rows is RowPolicy.DELETED:
-        problem = "needs the rows of the outbox, because Kafka can lose a committed transaction"
+        problem = "requires that outbox rows are kept, because Kafka can lose a committed transaction"
         raise connect.fault("exactly_once", problem, "set outbox.rows: kept, or remove this key")
     return definition
 

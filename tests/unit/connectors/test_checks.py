@@ -354,7 +354,7 @@ def test_a_topic_that_is_limited_by_size_may_forget_before_the_outbox() -> None:
 def test_retention_matters_to_a_relay_only_if_it_keeps_a_history() -> None:
     topics = "  aggregates: {order: {config: {retention.ms: 1000}}}\n"
     [found] = retention(definition(topics), relayed=True)
-    assert "expired unverified" in found.cause
+    assert "expired while unverified" in found.cause
     assert retention(definition(topics + "outbox: {rows: deleted}\n"), relayed=True) == []
 
 

@@ -147,7 +147,7 @@ def test_everything_that_the_profile_can_set_is_judged() -> None:
     """A property that is added to the profile has to be known here, or every pipeline would be refused."""
     entries = yaml.safe_load((Path(profile.__file__).parent / "event_router.yaml").read_text("utf-8"))
     known = {key: "x" for key in (entry["key"] for entry in entries) if not key.startswith("transforms")}
-    unknown = [one.key for one in deviations(known, TEXT) if "it is not known whether" in one.changes]
+    unknown = [one.key for one in deviations(known, TEXT) if "the effect of this property" in one.changes]
     assert unknown == []
 
 

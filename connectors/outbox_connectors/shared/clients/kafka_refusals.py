@@ -21,8 +21,8 @@ CONNECTION_TIME_LIMIT: Final = {"socket.connection.setup.timeout.ms": 8000}
 _PROBE_SECONDS: Final = 3.0
 _PROBED_BROKERS: Final = 3
 _SILENCE: Final = (
-    "check that the brokers are running, bootstrap.servers and security.protocol in {}, and that this client "
-    "can reach the addresses in the brokers' advertised.listeners"
+    "check that the brokers are running, and check bootstrap.servers and security.protocol in {}. This "
+    "client must be able to reach the addresses in the brokers' advertised.listeners"
 )
 # librdkafka starts an error with the connection's name: `host:port/bootstrap` for an address from the
 # settings, and `host:port/ID` or `GroupCoordinator: host:port` for one from the cluster's metadata.
@@ -55,8 +55,8 @@ def failed_connection(reasons: Sequence[KafkaError], where: str, *, setting: str
         return Unreachable(
             "TLS failed: the broker's certificate cannot be verified",
             where=where,
-            remedy=f"check ssl.ca.location in {setting}, that no certificate has expired, and that the "
-            "broker's certificate is for this host name and for the one that the broker advertises",
+            remedy=f"check ssl.ca.location in {setting}, and make sure that no certificate has expired. The "
+            "broker's certificate must cover both this host name and the broker's advertised host name",
         )
 
     if code != "_SSL" and (error := failed_advertised_address(reason.str(), where)):

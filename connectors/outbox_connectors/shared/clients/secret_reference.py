@@ -41,7 +41,7 @@ def _read_secret_file(path: str, key: str | None) -> str | None:
             text = file.read(_MAX_FILE_CHARACTERS)
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
-        raise DefinitionError(problem, where=path, remedy="check the reference to it") from None
+        raise DefinitionError(problem, where=path, remedy="check the path in the file reference") from None
 
     if key is None:
         return text.rstrip("\r\n")

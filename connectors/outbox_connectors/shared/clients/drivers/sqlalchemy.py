@@ -214,7 +214,7 @@ def vendor_of(held: Any) -> str:
         bind = held.get_bind() if hasattr(held, "get_bind") else held
     except UnboundExecutionError:
         raise UsageError(
-            "the session has no engine, or one for each model",
+            "the session has no engine, or has a separate engine for each model",
             remedy='flush it, and pass session.connection(bind_arguments={"mapper": YourModel})',
         ) from None
     return str(bind.engine.dialect.name)
