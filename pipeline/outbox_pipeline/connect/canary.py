@@ -105,7 +105,7 @@ def _send(conn: Connection, definition: Definition) -> heartbeats.Heartbeat:
         raise Failed(
             f"no canary was sent: {error.diag.message_primary}",
             where=f"table {definition.heartbeat_table}",
-            remedy="run outboxctl apply, as the owner of that table if it exists",
+            remedy="run outboxctl apply; if that table already exists, run it as the table's owner",
         ) from error
 
 
@@ -229,7 +229,7 @@ def _delivery_failure(
     if not slot.active:
         return (
             f"connector {definition.connect.connector} is RUNNING, but no process reads slot {name}",
-            "see the worker's log: it keeps retrying a failing connection",
+            "see the worker's log: the connector keeps retrying a failing connection",
         )
 
     confirmed = slot.confirmed_lsn or 0

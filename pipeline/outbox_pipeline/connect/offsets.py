@@ -340,7 +340,7 @@ def plan_reset(
     """
     _require_stopped(status)
     if positions is None:
-        text = "delete the stored offset; the slot was not checked, because its database was not reached"
+        text = "delete the stored offset; the slot was not checked, because its database is unreachable"
         return OffsetChange("reset", None, None, None, None, text)
 
     if (positions.slot is None or positions.slot.lost) and not accept_loss:

@@ -183,7 +183,7 @@ def objections(
         reasons.append(f"point the stored offset at another source ({', '.join(keys)})")
     elif publication_of(live.config) != publication_of(wanted.config):
         reasons.append(
-            "change publication.name, so WAL from before that publication would fail or be skipped"
+            "change publication.name, so WAL from before that publication would cause an error or be skipped"
         )
     if is_other_server:
         old, new = changes.server_of(live.config), changes.server_of(wanted.config)

@@ -166,7 +166,8 @@ def slot_doubt(positions: Positions) -> str | None:
     slot, offset = positions.slot, positions.offset
     if slot is None or positions.database not in (slot.database, ""):
         return (
-            f"it has no slot {positions.slot_name} in that database; if it is that server, the slot is gone"
+            f"it has no slot {positions.slot_name} in that database; "
+            "if it is the right server, the slot is gone"
         )
 
     if offset is None or offset.resume_at is None:

@@ -261,7 +261,7 @@ class Transport:
         except requests.exceptions.ReadTimeout as error:
             problem = f"no answer to {method} {path} within {timeout:g} s"
             raise self._unreachable(
-                problem, "look at the worker's log: a worker that cannot reach Kafka does not answer"
+                problem, "look at the worker's log: a worker stops responding if it cannot reach Kafka"
             ) from error
         except requests.exceptions.RequestException as error:
             problem = f"does not answer: {_reason(error)}"

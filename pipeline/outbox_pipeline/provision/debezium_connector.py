@@ -282,7 +282,7 @@ def _read_positions_before_update(pipeline: Pipeline) -> offsets.Positions:
             raise
         pipeline.on_progress(
             f"warning: connector {pipeline.connector}: only its slot is checked before the update, because "
-            f"its stored offset cannot be read with its present settings for Kafka: {error.problem}"
+            f"its stored offset cannot be read with its current Kafka settings: {error.problem}"
         )
         return replace(pipeline.read_positions(None), offset_known=False)
 

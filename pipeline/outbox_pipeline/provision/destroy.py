@@ -268,7 +268,7 @@ def _unless_skipped(
             return step.plan()
         except Unreachable as error:
             without = shell.command("outboxctl destroy --skip {}", system)
-            remedy = f"{error.remedy}; if it is gone permanently: {without}"
+            remedy = f"{error.remedy}; if the server no longer exists, run: {without}"
             raise Unreachable(error.problem, where=error.where, remedy=remedy) from error
 
     return RemovalStep(plan, step.remove)

@@ -97,7 +97,12 @@ def findings(shard: Pipeline) -> Iterator[Finding]:
 
 def plan_removal(shard: Pipeline) -> Removal:
     """Return what `destroy` does with the connector."""
-    return Removal(KIND, shard.connector, "keep", "it is managed externally: delete it and its offset there")
+    return Removal(
+        KIND,
+        shard.connector,
+        "keep",
+        "it is managed externally: delete it and its offset in the service that runs it",
+    )
 
 
 def check_removal(shard: Pipeline) -> None:

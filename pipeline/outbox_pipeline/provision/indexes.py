@@ -77,7 +77,7 @@ def plan(parts: Sequence[IndexPart], columns: sql.Composable, *, brin: bool = Fa
     if root.taken_by:
         new_name = sql.Identifier(f"{root.taken_by}_{root.index}")
         rename = sql.SQL("ALTER INDEX {} RENAME TO {}").format(_qualified(root), new_name)
-        remedy = f"run the command again after this statement: {rename.as_string(None)}"
+        remedy = f"execute this statement, then run the command again: {rename.as_string(None)}"
         why = f"an index of table {root.taken_by} has this name"
         return ObjectPlan(KIND, name, State.BLOCKED, why=why, remedy=remedy)
 

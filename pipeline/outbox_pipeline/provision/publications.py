@@ -160,7 +160,7 @@ def _missed_rows_warnings(
 
     rows = f"rows of {definition.outbox.table} that were written while the table was not published"
     period = (
-        f"The table was unpublished from when publication {planned.name} was dropped or changed until "
+        f"The affected period began when publication {planned.name} was dropped or changed, and ended at "
         f"{now:%Y-%m-%d %H:%M:%S} UTC"
     )
 
@@ -247,7 +247,7 @@ def surplus(live: Publication, definition: Definition) -> Iterator[str]:
     name, table = definition.postgres.publication, definition.outbox.table
     more = other_tables(live, definition)
     if more:
-        yield f"{name} publishes more than {table}: {more}; the slot decodes and sends all of it"
+        yield f"{name} publishes more than {table}: {more}; the slot decodes and sends their changes too"
     if "insert" in live.operations and len(live.operations) > 1:
         yield (
             f"{name} publishes {', '.join(live.operations)}: only insert is needed, and the other "
