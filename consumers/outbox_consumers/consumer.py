@@ -1,4 +1,4 @@
-"""The consumer application: its settings, its handlers, and how it runs."""
+"""The `Consumer` class, which configures and runs a consumer application."""
 
 from __future__ import annotations
 
@@ -403,7 +403,6 @@ class Consumer:
             yield
 
     def _role(self) -> Role:
-        """Describe how a worker process runs, stops and monitors this consumer."""
         return Role(lambda name: self._consume_alone(self._stop), self.stop, self._monitored())
 
     def _check(self) -> None:
@@ -417,9 +416,9 @@ class Consumer:
         return Embedded(self.name, [HostedPart(self._consume, self._state)], self._stop, FINISH_SECONDS)
 
     def _consume_alone(self, stop: StopRequest) -> None:
-        """Consume as the main work of this process, with handlers for its signals.
+        """Run the consumer as the main program, and stop it on SIGTERM or SIGINT.
 
-        If the consumer does not stop in time after a signal, the whole process is ended.
+        If the consumer does not stop in time after a signal, the process exits.
         """
         with (
             stopping_within(STOP_SECONDS, stop.set),
@@ -491,7 +490,6 @@ class Consumer:
         executor: Executor,
         transactions: NewTransaction,
     ) -> Loop:
-        """Assemble the loop, and connect the watchdog to its dispatcher."""
         name = self.name
         bookkeeping = offsets.bookkeeping
         table = bookkeeping.database.table
@@ -543,7 +541,6 @@ class Consumer:
         return self._monitored().health()
 
     def _monitored(self) -> MonitoredConsumer:
-        """The object from which the HTTP health server reads this consumer's health and metrics."""
         limit = 3 * poll_budget(self._settings)  # max.poll.interval.ms, in seconds
         return MonitoredConsumer(self.name, self.counters, self._state, limit)
 
@@ -551,13 +548,12 @@ class Consumer:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
         An id is needed for as long as Kafka can redeliver its event, so the retention of the topics sets a
-        minimum. `requested`, or else `id_retention`, asks for a longer time. Raises RefusedWindow if
-        `requested` is below the minimum, and Unreachable if no broker responds.
+        minimum. A longer time can be set with `requested`, which defaults to `id_retention`. Raises
+        RefusedWindow if `requested` is below the minimum, and Unreachable if no broker responds.
         """
         return self._maintenance.read_window(requested)
 
     def _consumer_name(self, table: str) -> ConsumerName:
-        """Return this consumer's name in the inbox `table`, along with the events that it handles."""
         types = frozenset(route.event_type for route in self._application_routes.by_type.values())
         return ConsumerName(
             self.name,
@@ -569,7 +565,6 @@ class Consumer:
         )
 
     def _subscription(self) -> Subscription:
-        """Return this consumer's topics, its event types, and its rules for deriving event ids."""
         routes = self._routes
         handles_all = routes.fallback in routes.by_type.values()
         skips_untyped = routes.untyped is None and not routes.stops_untyped

@@ -182,7 +182,7 @@ class Reject(Exception):
 
 
 class UnreadablePayload(Reject):
-    """The payload, key or a header of a record cannot be read: not JSON, not UTF-8, or an unknown version."""
+    """A record's payload, key or header is invalid JSON or UTF-8, or the payload's version is unknown."""
 
 
 class Skip(Exception):

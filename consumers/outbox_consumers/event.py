@@ -173,7 +173,6 @@ class Event(Generic[Data]):
 
     @classmethod
     def _from_stored(cls, message: Message, packed_id: bytes, raw_type: bytes | None) -> Event:
-        """Rebuild an event that was saved in a table, from its record and its saved id and type."""
         event = cls.__new__(cls)
         event.message = message
         event._packed_id = packed_id
@@ -187,7 +186,7 @@ class Event(Generic[Data]):
 
     @property
     def id(self) -> UUID:
-        """The id that the writer gave the event: the same on every delivery, replay and retry.
+        """The id assigned by the writer. It is the same on every delivery, replay and retry.
 
         If the writer's id is not a UUID, such as "42", this is a UUID derived from that id and its scope (by
         default, the topic).
@@ -209,7 +208,7 @@ class Event(Generic[Data]):
 
     @property
     def type(self) -> str:
-        """What happened, for example `OrderPlaced`. Empty for a record without a type."""
+        """The event type, for example `OrderPlaced`. Empty if the record has no type."""
         return decoded_text("the event type", self.raw_type) or ""
 
     @property
@@ -243,7 +242,7 @@ class Event(Generic[Data]):
 
     @property
     def aggregate_id(self) -> str:
-        """The same as `key`, under the name that the writer uses."""
+        """An alias of `key`, matching the name in the writer's API."""
         return self.key
 
     @property
@@ -260,7 +259,7 @@ class Event(Generic[Data]):
 
     @property
     def data(self) -> Data:
-        """The payload, parsed, in the version and class that the handler expects; None for a tombstone.
+        """The parsed payload in the version and class that the handler expects, or None for a tombstone.
 
         Raises UnreadablePayload if it is not JSON, or if it cannot be converted to that version and class.
         """
@@ -288,7 +287,7 @@ class Event(Generic[Data]):
     def _instance(self, route: Any) -> Any:
         """Upcast the payload, and return it as an instance of the route's payload class.
 
-        Raises UnreadablePayload if it does not fit the class, which a tombstone never does.
+        Raises UnreadablePayload if the payload does not match the class, or if the record is a tombstone.
         """
         text = self._json()
         if text is not None and (route.version is not None or route.upcasts):
@@ -306,7 +305,6 @@ class Event(Generic[Data]):
             raise UnreadablePayload(f"the payload of {self!r} is not a valid {name}: {error}") from error
 
     def _forget_data(self) -> None:
-        """Drop the parsed payload, which a handler may have changed."""
         if hasattr(self, "_data"):
             del self._data
 

@@ -69,7 +69,7 @@ USUAL: Final = IdentityRules()
 def identity_of(
     text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int], id_rules: IdentityRules
 ) -> tuple[bytes, bytes]:
-    """Return a record's inbox id, and `text` (its raw id field) if that was hashed. Never raises.
+    """Return a record's inbox id, and the raw id `text` if it is not a UUID or placeholder. Never raises.
 
     The first rule that applies gives the id:
 
@@ -94,7 +94,7 @@ def type_of(headers: Headers) -> bytes | None:
 
 
 def unless_blank(text: bytes | None) -> bytes | None:
-    """Return the text; None if it is empty or blank."""
+    """Return `text`, or None if it is empty or blank."""
     return text if text and text.strip(_BLANK) else None
 
 
@@ -129,7 +129,7 @@ def scoped_id(scope: str, text: bytes) -> bytes:
 
 
 def unscoped_id(text: bytes) -> bytes:
-    """Return the inbox id that `claim` stores for `text` if it is given no scope."""
+    """Return the inbox id that `claim` stores for `text` when no scope is given."""
     try:
         packed = unhexlify(text.replace(b"-", b""))
     except ValueError:

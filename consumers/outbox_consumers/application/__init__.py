@@ -67,7 +67,6 @@ def _import_module(name: str) -> ModuleType:
 
 
 def _enable_loggers() -> None:
-    """Undo `disable_existing_loggers` for our loggers, which exist before the application configures any."""
     for name in ("outbox_consumers", "outbox_connectors"):
         logging.getLogger(name).disabled = False
 

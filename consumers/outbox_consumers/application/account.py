@@ -120,7 +120,10 @@ class InboxEntry(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """One record of an event. If it has expired, or was not sent through Kafka, the numbers are negative."""
+    """One record of an event.
+
+    Partition and offset are negative if the record has expired or the event did not go through Kafka.
+    """
 
     inbox_ids: tuple[bytes, ...]  # the ids under which the event may be stored in the inbox
     interest: Interest
@@ -133,7 +136,10 @@ class Delivery(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConsumerProgress:
-    """A consumer's position. Read it before the entries, or a just-handled event would appear missing."""
+    """A consumer's position in its topics.
+
+    Read the position before the inbox entries. Otherwise an event that was just handled would appear missing.
+    """
 
     # From where the group began to its committed offset. A partition is absent if that is not known.
     passed: Mapping[Partition, range] = field(default_factory=dict)
@@ -161,7 +167,7 @@ def decide(
 
 @dataclass(frozen=True, slots=True)
 class StoredConsumer:
-    """One of the consumers that share an inbox, as its groups describe it."""
+    """One of the consumers that share an inbox, reconstructed from its stored groups."""
 
     name: str
     subscription: Subscription
@@ -171,7 +177,7 @@ class StoredConsumer:
 def decide_for_unclaimed(
     consumers: Iterable[StoredConsumer], deliveries: Sequence[Delivery], entries: Sequence[InboxEntry]
 ) -> dict[str, StateReason]:
-    """Return the event's StateReason for each consumer that reads its topic but has not claimed it."""
+    """Return the event's StateReason for each consumer that reads the topic but has not claimed the event."""
     claimed_by = {entry.consumer for entry in entries}
     reasons = {}
     for consumer in consumers:
@@ -188,7 +194,7 @@ def decide_for_unclaimed(
 
 
 def most_serious(reasons: Iterable[StateReason]) -> StateReason:
-    """Return the most serious of an event's reasons at different consumers."""
+    """Return the most serious reason, given an event's reasons from several consumers."""
     return min(reasons, key=lambda reason: (-reason.state.exit_code, _PRECEDENCE[reason]))
 
 
@@ -217,7 +223,7 @@ def _decide_unclaimed(delivery: Delivery, progress: ConsumerProgress, *, id_reus
 
 
 def _decide_expired(delivery: Delivery, progress: ConsumerProgress) -> StateReason:
-    """Determine the state of an event that is not in the inbox, and whose record has expired in Kafka.
+    """Determine the state of an event that is neither in the inbox nor in Kafka any longer.
 
     The event is not necessarily missing. Its record may have expired before the group started, or its id may
     have been pruned, which cannot be detected unless the id is a UUIDv7.
@@ -279,7 +285,7 @@ class Account:
 
 @dataclass(frozen=True, slots=True)
 class EntryCount:
-    """How many entries of a consumer have one reason, and the age of the oldest."""
+    """The number of a consumer's entries with the same reason, and the age of the oldest entry."""
 
     consumer: str
     reason: StateReason
@@ -290,7 +296,7 @@ class EntryCount:
 def read_entries(
     conn: psycopg.Connection[Any], table: str, consumers: Sequence[str], ids: Iterable[bytes]
 ) -> dict[bytes, list[InboxEntry]]:
-    """Return the entries of these inbox ids, from one snapshot. Empty `consumers` selects all."""
+    """Read the entries for these inbox ids in one snapshot. If `consumers` is empty, all are included."""
     values = {
         "consumers": list(consumers) or None,
         "ids": PackedIds.of(list(ids)),
@@ -311,7 +317,7 @@ def sees_all_entries(conn: psycopg.Connection[Any], table: str) -> bool:
 
 
 def count_entries(conn: psycopg.Connection[Any], table: str, sample: BlockSample) -> list[EntryCount]:
-    """Count the entries of all consumers. Only the applied ones are estimated from the sample."""
+    """Count the entries of all consumers. The number of applied events is estimated from `sample`."""
     entries = SQL(sql.get("account_read")).format(
         **sql.tables(table) | {"inbox": Identifier("counted_claims")}
     )

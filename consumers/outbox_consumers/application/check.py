@@ -1,6 +1,6 @@
 """Rehearse a deployment: route, upcast and validate real events, without calling a handler.
 
-Records pass through the reader and the routes of a running consumer. Nothing is written, to Kafka or to the
+Records pass through the reader and the routes of a running consumer. Nothing is written to Kafka or to the
 database.
 """
 
@@ -96,8 +96,8 @@ def rehearse(
     become a dead letter is checked only as a dead letter. Records of discarded events are skipped. Raises
     UsageError for an application without user-defined handlers, and the errors of `open_topics`.
 
-    If a handled type is not among these records, it is also looked for in the last records of the other
-    topics for which `in_pipeline` is true.
+    If a handled type does not occur in these records, the function also searches the last records of the
+    other topics for which `in_pipeline` is true.
     """
     if not isinstance(app, Consumer | DurableInbox):
         raise UsageError(f"{app!r} has no handlers to check", remedy="specify a Consumer or a DurableInbox")
@@ -119,7 +119,7 @@ def rehearse(
 
 
 def examine_name(app: Application, conn: psycopg.Connection[Any], reference: str) -> str | None:
-    """Raise the RenamedConsumer that would stop `app` at its start, or return the warning it would log."""
+    """Run the startup check of the consumer's name. Raises RenamedConsumer, or returns a warning or None."""
     receiver = receiver_of(app)
     if receiver is None:
         return None
@@ -212,7 +212,6 @@ def _predict(app: Consumer | DurableInbox, event: Event) -> Prediction:
 
 
 def _handler_route(routes: Routes, event: Event) -> Route | None:
-    """Return the route of the application's handler for an event, unless its record could not be read."""
     if getattr(event, "error", None) is not None:
         return None
     return routes.by_type.get(event.raw_type)

@@ -1,7 +1,7 @@
-"""Find where a consumer continues when it takes over the events of another name.
+"""Find the offsets at which a consumer resumes after taking over the events of another consumer name.
 
-A group has one offset in each partition, so it continues at the lower of the two names' offsets. The inbox
-skips the events that it thereby reads again.
+A group has one offset in each partition, so it continues at the lower of the two names' offsets. Events that
+are read a second time are skipped as duplicates.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def find_positions(
 def find_unread_ids(
     receiver: Consumer, own: Sequence[StoredGroup], excluded: Collection[TopicAndType]
 ) -> list[UUID]:
-    """Return the ids of the events that the consumer's groups have yet to apply, except `excluded` ones.
+    """Return the ids of the events that the consumer has yet to apply, omitting those in `excluded`.
 
     The former name may have applied the same events with a different handler, so its claims must not make the
     consumer skip them.
@@ -89,10 +89,10 @@ def earliest_starts(groups: Sequence[StoredGroup]) -> dict[str, Any]:
 
 
 def read_lowest_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> dict[Partition, int]:
-    """Return the offsets at which `groups` would resume, in the consumer's topics that they have read.
+    """Return the offsets at which `groups` would resume reading the consumer's topics.
 
-    All groups belong to one name. If one of them has the consumer's group id, the others are obsolete and are
-    ignored.
+    Topics that the groups have never read are omitted. All groups belong to one name. If one of them has the
+    consumer's group id, the others are obsolete and are ignored.
     """
     current = [group for group in groups if group.group_id == group_of(receiver)]
     positions: dict[Partition, int] = {}
@@ -127,7 +127,6 @@ def set_offsets(receiver: Consumer, positions: Mapping[Partition, int], own: Seq
 
 
 def _read_events(receiver: Consumer, starts: Mapping[Partition, int]) -> Iterator[list[Event]]:
-    """Yield the events that the consumer would handle from these offsets on, in batches."""
     if not starts:
         return
 

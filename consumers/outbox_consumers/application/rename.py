@@ -4,7 +4,8 @@ The inbox's tables change in one transaction, and the consumer's group gets its 
 commit. After an interruption, everything therefore still belongs to the former name, and the renaming can be
 repeated.
 
-An event that both names have claimed keeps its state under the former name, unless the new one applied it.
+If both names have claimed an event, the state under the former name is kept, unless the new name has applied
+the event.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ _ALL_ROWS: Final[RowSelection] = {"topics": None, "types": None}
 
 @dataclass(frozen=True, slots=True)
 class FormerRows:
-    """What the inbox has under the former name."""
+    """The numbers of rows that the inbox holds under the former name."""
 
     ids: int
     dead_letters: int
@@ -62,7 +63,7 @@ class FormerRows:
 
 @dataclass(frozen=True, slots=True)
 class RenamePlan:
-    """What a renaming moves."""
+    """The rows and consumer groups that a rename will move."""
 
     former_name: str
     rows: FormerRows
@@ -81,10 +82,11 @@ class RenamePlan:
 
 
 def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan:
-    """Plan the rename of `former_name` to `app`. Changes nothing. The plan is empty if it is already done.
+    """Plan the rename of `former_name` to `app`, without changing anything.
 
-    Raises Failed if `former_name` is not in the inbox, Refused if `app` could not run its jobs, and
-    InboxUnusable unless the session's role may write the rows of both names.
+    The plan is empty if the rename is already done. Raises Failed if `former_name` is not in the inbox,
+    Refused if `app` could not run its jobs, and InboxUnusable unless the session's role may write the rows of
+    both names.
     """
     groups = read_all_groups(app, conn, former_name)
     former = [group for group in groups if group.consumer == former_name]
@@ -123,7 +125,7 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
 
 
 def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
-    """Carry out a plan and commit. It locks only rows of the two names, so other consumers continue.
+    """Execute a rename and commit. Only the rows of the two names are locked.
 
     Raises Refused, and leaves the inbox as it was, if a process runs under either name.
     """
@@ -163,7 +165,7 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
 
 
 def read_all_groups(app: Application, conn: psycopg.Connection[Any], former_name: str) -> list[StoredGroup]:
-    """Read the inbox's groups. Raises InboxUnusable unless the role may write the rows of both names."""
+    """Read the inbox's groups. Raises InboxUnusable if the role cannot write the rows of both names."""
     for name in (former_name, app.name):  # row security would otherwise hide rows without an error
         row_security.check_consumer(conn, app.table, name)
     return read_groups(conn, app.table)
@@ -191,7 +193,10 @@ def name_parameters(app: Application, former_name: str) -> dict[str, object]:
 def select_rows(
     conn: psycopg.Connection[Any], pairs: Collection[TopicAndType], own: Sequence[StoredGroup] = ()
 ) -> RowSelection:
-    """Select the rows of these events, and the jobs that `put` has added for types that are new to `own`."""
+    """Build a filter for the rows of the given topics and event types.
+
+    The filter also matches jobs added by `put`, if none of the `own` groups has a handler for their type.
+    """
     known_types = {event_type for group in own for event_type in group.handlers}
     put = {("", event_type) for _, event_type in pairs if event_type not in known_types}  # have no topic
     selected = sorted({*pairs, *put})
@@ -217,7 +222,7 @@ def count_taken_over(
 def count_rows(
     app: Application, conn: psycopg.Connection[Any], former_name: str, selection: RowSelection = _ALL_ROWS
 ) -> FormerRows:
-    """Count the former name's rows. `selection` restricts all counts but those of ids."""
+    """Count the rows under the former name. `selection` filters every count except the number of ids."""
     values = {**name_parameters(app, former_name), **selection}
     cursor = psycopg.Cursor(conn, row_factory=class_row(FormerRows))
     with conn.transaction():
@@ -229,9 +234,10 @@ def count_rows(
 def lock_groups(
     app: Application, conn: psycopg.Connection[Any], former_name: str, planned: Sequence[StoredGroup]
 ) -> list[StoredGroup]:
-    """Lift the open transaction's time limits, lock the groups of both names, and return those of `app`.
+    """Lock the groups of both names, and return the groups of `app`.
 
-    Raises Refused if the former name's groups are no longer the `planned` ones.
+    This disables the time limits of the open transaction. Raises Refused if the groups of the former name
+    differ from `planned`.
     """
     cursor_of(conn).execute(sql.get("rename_lift_time_limits"))
     cursor_of(conn).execute(sql.of(app.table)["rename_lock_groups"], name_parameters(app, former_name))
@@ -270,7 +276,7 @@ def forget_skipped_types(
     groups: Sequence[StoredGroup],
     applied: Collection[TopicAndType],
 ) -> None:
-    """Clear each unknown type of `groups` that the other name has `applied` from all of their topics."""
+    """Stop reporting a type as unknown for a group if `applied` covers that type in all of its topics."""
     for group in groups:
         types = {kind for _, kind in applied if all((topic, kind) in applied for topic in group.starts)}
         values = {"consumer": group.consumer, "types": [stored_name(kind.encode()) for kind in types]}
@@ -283,7 +289,10 @@ def record_taken_over(
     taken_over: Collection[TopicAndType],
     kept: Collection[TopicAndType] = (),
 ) -> None:
-    """Record the events that the consumer takes over, and remove them and `kept` from its `split_off`."""
+    """Record the events that the consumer takes over.
+
+    These events and the `kept` events are also removed from the consumer's `split_off` column.
+    """
     types = {event_type for _, event_type in taken_over} - {ALL_TYPES}
     awaited = {event_type: {"awaited": True} for event_type in encoded(types)}
     values = {"new": receiver.name, "group": group_of(receiver), "handlers": Jsonb(awaited)}
@@ -298,7 +307,7 @@ def record_taken_over(
 def read_split_off(
     receiver: Consumer, conn: psycopg.Connection[Any], consumer: str
 ) -> dict[str, set[TopicAndType]]:
-    """Return what other names have taken over from any group of a consumer."""
+    """Return the events that were split off from a consumer, keyed by the name that took them over."""
     split_off: dict[str, set[TopicAndType]] = {}
     for group in read_groups(conn, receiver.table):
         if group.consumer == consumer:
@@ -313,7 +322,7 @@ def write_split_off(
     consumer: str,
     split_off: Mapping[str, Collection[TopicAndType]],
 ) -> None:
-    """Store what other names have taken over from a consumer, in all its groups."""
+    """Store the events that were split off from a consumer in the rows of all its groups."""
     values = {"consumer": consumer, "new": receiver.name, "split_off": stored_split_off(split_off)}
     cursor_of(conn).execute(sql.of(receiver.table)["rename_set_split_off"], values)
 
@@ -360,7 +369,7 @@ def _is_level(
     former: Sequence[StoredGroup],
     common: Collection[TopicAndType],
 ) -> bool:
-    """Return whether both names have the same offsets for the `common` events, and none is unfinished."""
+    """Return whether both names have the same offsets for the `common` events, and no unfinished rows."""
     for name in (receiver.name, former[0].consumer):
         rows = count_rows(receiver, conn, name, select_rows(conn, common, own))
         if rows.dead_letters or rows.parked or rows.jobs:
@@ -376,7 +385,7 @@ def _is_level(
 def _prepare_merge(
     receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
 ) -> None:
-    """Remove what either name has recorded about the events for which the other one is responsible."""
+    """Remove each name's records of the events that the other name is responsible for."""
     kept = {pair for group in own for pair in group.current_events}
     forget_skipped_types(receiver, conn, own, plan.taken_over)
     forget_skipped_types(receiver, conn, plan.former_groups, kept)

@@ -77,10 +77,10 @@ def plan_rewind(
     moment: datetime,
     forgotten_type: bytes | None,
 ) -> RewindPlan:
-    """Plan a rewind to the first records with the timestamp `moment` or a later one. Changes nothing.
+    """Plan a rewind to the first records at or after `moment`, without changing anything.
 
-    Raises Refused while the group has members, and if events that cannot be read again would overtake older
-    ones. Raises Failed if the group has never read, if it has no topics or if a decoder fails.
+    Raises Refused if the group has members, or if queued or parked events would overtake older events. Raises
+    Failed if the group has never read its topics, if no topic matches, or if a decoder fails.
     """
     if not topics.offsets:
         raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=topics.listing.where)
@@ -119,10 +119,11 @@ def plan_rewind(
 def rewind(
     consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any], plan: RewindPlan
 ) -> int:
-    """Commit the offsets of a plan, forget its ids, and return how many were forgotten.
+    """Commit the planned offsets, delete the planned ids from the inbox, and return the number deleted.
 
-    A consumer that has found lost commits handles events again afterwards, and the unknown types that will
-    now be handled are no longer reported. Raises Refused if a member has joined the group meanwhile.
+    A consumer that was halted by lost commits can then handle events again. Unknown types are no longer
+    reported if the rewind delivers their events to a handler. Raises Refused if a member has joined the group
+    meanwhile.
     """
     targets = {(move.topic, move.partition): move.target for move in plan.moves}
     topics.commit(targets, "nothing was changed")
@@ -144,7 +145,7 @@ def rewind(
 def forget(consumer: Consumer, conn: psycopg.Connection[Any], plan: RewindPlan) -> int:
     """Delete a plan's ids and parked events in the caller's transaction, as `retention.forget` does.
 
-    Returns the number of forgotten events without the parked ones, which were never applied.
+    Returns the number of ids deleted. Parked events are not counted, because they were never applied.
     """
     reason = f"rewind of group {group_of(consumer)} to {plan.moment.isoformat()}"
     if plan.to_read_again:
@@ -178,7 +179,6 @@ def _read_loss(consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connect
 def _read_current_offsets(
     consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
 ) -> dict[Partition, int]:
-    """Return where the consumer would resume reading, even if its committed offsets have expired."""
     group = group_of(consumer)
     key = _group_key(consumer, topics)
     recorded = cursor_of(conn).execute(sql.of(consumer.table)["read_group"], key).fetchone()
@@ -215,8 +215,6 @@ def _read_inbox_since(consumer: Consumer, conn: psycopg.Connection[Any], moment:
 
 @dataclass(frozen=True, slots=True)
 class _WaitingRow:
-    """A parked event or an unfinished job."""
-
     record: tuple[str, int, int]  # topic, partition and offset
     position: int  # in the job table
     parked: bool
@@ -260,11 +258,11 @@ class _EventTally:
 
     @property
     def waiting(self) -> int:
-        """The number of events of the type to forget that stay parked or queued."""
+        """The number of events that have the type to be forgotten, but remain parked or queued."""
         return len(self._waiting_of_type.difference(self.to_read_again.values()))
 
     def add(self, events: Sequence[Event]) -> None:
-        """Count events, which must come in the order of their partitions."""
+        """Add events to the counts. The events of each partition must be passed in order."""
         statements = OwnStatements(self._conn)
         known = self._inbox.find_handled(statements, events)
         stale = {event._packed_id for event in self._inbox.find_stale(statements, events)}
@@ -309,7 +307,7 @@ class _EventTally:
             self.overtaking += 1
 
     def _find_forgettable(self, events: Sequence[Event]) -> set[bytes]:
-        """Return the ids of the type to forget, except for events handled before the rewind's target time.
+        """Return the ids to forget, omitting events that were handled before the rewind's target time.
 
         Such an event can have a later record after a replay or a connector restart.
         """

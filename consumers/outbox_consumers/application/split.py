@@ -1,9 +1,9 @@
 """Move some event types or topics to another consumer. The original consumer keeps the rest.
 
 The inbox does not store the type of an applied event, so the receiving consumer gets a copy of all ids. The
-exception is events that it still has to apply with its existing handlers. Dead letters, parked events and
-jobs move to the name that handles them. As in a renaming, the tables change in one transaction, and the group
-gets its offsets just before the commit. An interrupted split can be repeated.
+copy omits events that the receiving consumer still has to apply with its existing handlers. Dead letters,
+parked events and jobs move to the name that handles them. As in a renaming, the tables change in one
+transaction, and the group gets its offsets just before the commit. An interrupted split can be repeated.
 
 The two consumers cannot simply share one name, because parked events, jobs and unknown types are stored by
 name.
@@ -36,7 +36,7 @@ from outbox_consumers.loop.handled_events import TopicAndType
 
 @dataclass(frozen=True, slots=True)
 class SplitPlan:
-    """What a split gives to the new name."""
+    """The rows, events and offsets that a split transfers to the new name."""
 
     former_name: str
     rows: rename.FormerRows
@@ -47,11 +47,11 @@ class SplitPlan:
 
 
 def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str) -> SplitPlan | None:
-    """Plan to split `app` off from `former_name`. Changes nothing. Returns None if it is already done.
+    """Plan to split `app` off from `former_name`, without changing anything.
 
-    Raises UsageError or Failed if there is nothing for `app` to take over. Raises Refused if `app` has
-    already handled these events, uses the same group as `former_name`, or could not run the jobs. Raises
-    InboxUnusable in the same cases as `plan_rename`.
+    Returns None if the split is already done. Raises UsageError or Failed if there is nothing for `app` to
+    take over. Raises Refused if `app` has already handled these events, uses the same group as `former_name`,
+    or could not run the jobs. Raises InboxUnusable in the same cases as `plan_rename`.
     """
     receiver = _receiver_to_split(app)
     groups = rename.read_all_groups(app, conn, former_name)
@@ -80,7 +80,7 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
 
 
 def split(app: Application, conn: psycopg.Connection[Any], plan: SplitPlan) -> None:
-    """Carry out a plan and commit. It locks only rows of the two names, so other consumers continue.
+    """Execute a split and commit. Only the rows of the two names are locked.
 
     Raises Refused, and leaves the inbox as it was, if a process runs under either name.
     """
@@ -147,12 +147,10 @@ def _nothing_to_take_over(name: str, former_name: str, has_handled: bool) -> Fai
 
 
 def _may_have_skipped(group: StoredGroup, events: Collection[TopicAndType]) -> bool:
-    """Return whether a group has run without one of these handlers, and so may have skipped events."""
     return any(name in group.removed_types or name.encode() in group.unknown_types for _, name in events)
 
 
 def _record_split(receiver: Consumer, conn: psycopg.Connection[Any], plan: SplitPlan) -> None:
-    """Record in the groups of both names which events the consumer has taken over."""
     with open_topics(receiver) as topics:
         values = {
             **rename.name_parameters(receiver, plan.former_name),

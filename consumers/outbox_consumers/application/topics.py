@@ -1,4 +1,4 @@
-"""Read a consumer's topics and its group's offsets from outside, without joining the group."""
+"""Read a consumer's topics and its group's offsets without joining the group."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def open_topics(consumer: Consumer) -> AbstractContextManager[ConsumerTopics]:
 
 
 def receiver_of(app: Application) -> Consumer | None:
-    """Return the part of an application that reads from Kafka, if it has topics."""
+    """Return the application's Kafka consumer, or None if the application has no topics."""
     return app if isinstance(app, Consumer) else app._receiver
 
 

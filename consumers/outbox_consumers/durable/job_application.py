@@ -1,4 +1,4 @@
-"""Run the processes of a job queue application: its workers, and a receiver that stores events as jobs."""
+"""Run the processes of a job queue: the workers, and a receiver that stores events as jobs."""
 
 from __future__ import annotations
 
@@ -229,7 +229,7 @@ class JobApplication(ABC):
         self._stop.set()
 
     def health(self) -> WorkerHealth:
-        """Report on the worker and the receiver that run in this process, as `Consumer.health` does."""
+        """Report the health of the worker and the receiver in this process. See `Consumer.health`."""
         health = self._monitored().health()
         if self._receiver is None or not self._receiver._state.running:
             return health
@@ -278,7 +278,7 @@ class JobApplication(ABC):
 
     @abstractmethod
     def _check(self) -> None:
-        """Raise if workers cannot start, such as InboxUnusable if a table is missing."""
+        """Check that workers can start. Raises an error if not, such as InboxUnusable for a missing table."""
 
     @property
     def _maintenance(self) -> InboxMaintenance:

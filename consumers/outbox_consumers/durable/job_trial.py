@@ -21,7 +21,7 @@ _COLUMNS: Final = ("event_id", "event_type", "topic", "partition", "offset", "ke
 
 @dataclass(frozen=True, slots=True)
 class QueuedJobsTrial(Trial):
-    """A trial that takes the due jobs out of the queue, and handles them before the events it is given."""
+    """A test run that removes the due jobs from the queue and handles them before the given events."""
 
     layout: RecordLayout | None
 

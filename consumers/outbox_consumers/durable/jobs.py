@@ -250,6 +250,6 @@ def states(
 
 
 def workers(conn: psycopg.Connection[Any], table: str) -> dict[str, int]:
-    """Count, for each consumer, the workers that hold a lease."""
+    """Return the number of workers that hold a lease, for each consumer."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     return dict(cursor.execute(sql.of(table)["durable_count_workers"]).fetchall())

@@ -1,7 +1,6 @@
 """Renew a worker's lease, release the jobs of dead workers, and listen for new jobs.
 
-All of it runs in one thread with its own database session, so that a busy handler or its transaction
-cannot delay it.
+This work runs in a dedicated thread with its own database session, so a busy handler cannot delay it.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ LONGEST_DELAY: Final = 60.0  # before an abandoned job is tried again
 
 @dataclass(slots=True, eq=False)
 class JobAttempt:
-    """One attempt of a job by the worker with the id `worker`. It is filled in as the attempt proceeds."""
+    """The progress of one attempt to run a job. `worker` is the id of the worker that runs it."""
 
     job: LeasedJob
     route: Route
@@ -52,7 +51,7 @@ class JobAttempt:
 
 
 class JobsInProgress:
-    """The jobs that one worker has leased: those that wait, run, or are to be marked as done.
+    """The jobs that one worker has leased: waiting, running, or finished but not yet marked as done.
 
     Each method is atomic, so the thread that renews the lease cannot release a job that has begun.
     """
@@ -135,7 +134,7 @@ class JobsInProgress:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """The duration of a worker's lease in seconds, and what to do about a handler that hangs.
+    """The duration of a worker's lease in seconds, and the policy for hung handlers.
 
     With `kill=True`, the process exits if a handler exceeds its time limit by more than `grace` seconds.
     """
@@ -202,11 +201,11 @@ class LeaseRenewal:
         return self._worker is not None and self._clock() < self._expires_at
 
     def seconds_left(self) -> float:
-        """Return the seconds until the lease expires, as far as this process knows; 0 without a lease."""
+        """Return the seconds until the lease expires by the local clock, or 0 if there is no lease."""
         return max(0.0, self._expires_at - self._clock()) if self._worker is not None else 0.0
 
     def job_seconds(self) -> float:
-        """Return the seconds since the oldest running handler was called; 0 if none is running."""
+        """Return how many seconds the oldest running handler has been running, or 0 if there is none."""
         now = self._clock()
         return max((now - (attempt.began_at or now) for attempt in self._jobs.running()), default=0.0)
 
@@ -296,7 +295,7 @@ class LeaseRenewal:
             self._woken.set()
 
     def _check_running(self, conn: psycopg.Connection[Any]) -> None:
-        """Release the jobs that wait behind slow handlers, and those of handlers that hang."""
+        """Release jobs that are stuck behind slow handlers, and fail the jobs of hung handlers."""
         worker = self._worker
         now = self._clock()
         if worker is None:
@@ -327,7 +326,7 @@ class LeaseRenewal:
         """Fail the jobs whose handlers keep running after the watchdog has cancelled them.
 
         The worker records every other failure, but its thread may be the one that hangs. A thread cannot be
-        killed, so with the lease's option `kill` the process exits after the grace period.
+        killed, so if the `kill` option is set, the process exits after the grace period.
         """
         for running in self._watchdog.running.copy():
             seconds = time.monotonic() - running.timed_out_at

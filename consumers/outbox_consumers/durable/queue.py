@@ -57,11 +57,11 @@ class JobQueue(KeyQueues):
         self._finish_one_values = {"path": path, "keep": quote(bool(retention))}
 
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
-        """Lease and return up to `limit` jobs, highest priority first. An unregistered worker gets none.
+        """Lease and return up to `limit` jobs, highest priority first.
 
-        First, new jobs are sorted into their queues and due jobs are made ready. This method runs all of that
-        in one transaction, which it begins and commits, so `conn` must be in autocommit mode. Without new
-        jobs, that takes two round trips.
+        An unregistered worker gets no jobs. First, new jobs are sorted into their queues and due jobs are
+        made ready. This method runs all of that in one transaction, which it begins and commits, so `conn`
+        must be in autocommit mode. Without new jobs, that takes two round trips.
         """
         cursor = execute_together(conn, ["BEGIN", self._read_new_statement(conn)])
         cursor.nextset()
@@ -89,7 +89,10 @@ class JobQueue(KeyQueues):
         return len(ended)
 
     def finish_statement(self, worker: int, job: LeasedJob) -> str:
-        """Return a statement without parameters that marks a job as done, or fails with `is_lost_job`."""
+        """Return a statement that marks a job as done. It has no parameters, and fails if the job was lost.
+
+        Use `is_lost_job` to recognise that failure.
+        """
         return self._finish_one % (self._finish_one_values | _fence(worker, job))
 
     def fail(

@@ -130,7 +130,6 @@ class RegisteredWorker(ABC):
                 self._work_once(host.stopping)
 
     def _backlog(self) -> Backlog:
-        """Return the backlog for the watchdog's thread. Progress is always expected of a worker."""
         return Backlog(self._progress, waiting=True, unstarted=not self._outages)
 
     def _prepare_run(self, host: Host) -> AbstractContextManager[object]:
@@ -139,7 +138,7 @@ class RegisteredWorker(ABC):
 
     @abstractmethod
     def _work_once(self, stopping: Callable[[], bool]) -> None:
-        """Take some jobs and work on them; wait if there are none."""
+        """Lease and process some jobs, or wait if none are available."""
 
     @abstractmethod
     def _finish(self) -> None:

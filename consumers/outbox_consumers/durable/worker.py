@@ -166,7 +166,6 @@ class JobWorker(RegisteredWorker):
             self._next_take = 0.0
 
     def _finish(self) -> None:
-        """Release the jobs that have not started, and wait until the others finish or are cancelled."""
         self._release_waiting()
 
         # A cancelled handler may never return, so the wait is limited once all of them are cancelled.
@@ -186,7 +185,6 @@ class JobWorker(RegisteredWorker):
         return len(self._submitted) + len(self._unsubmitted)
 
     def _jobs_to_take(self) -> int:
-        """Return how many jobs to take now."""
         concurrency = self._settings.concurrency
         refill_below = concurrency
         if self._more_ready:
@@ -228,7 +226,7 @@ class JobWorker(RegisteredWorker):
             self._start(self._unsubmitted.popleft())
 
     def _suspect_runs(self) -> bool:
-        """Return whether a job runs alone because a worker died holding it."""
+        """Return whether the only running job is one that a worker held when it died."""
         return len(self._submitted) == 1 and any(attempt.job.suspect for attempt in self._submitted.values())
 
     def _start(self, job: LeasedJob) -> None:
@@ -256,7 +254,6 @@ class JobWorker(RegisteredWorker):
         self._submitted[self._executor.submit(function, asynchronous=route.asynchronous)] = attempt
 
     async def _make_attempt(self, attempts: Attempts, attempt: JobAttempt, call: Call) -> None:
-        """Make one attempt in the executor, unless the job was released while it was waiting."""
 
         async def mark_done(transaction: HandlerTransaction) -> None:
             self._jobs.end(attempt, self._now())
@@ -388,7 +385,7 @@ class JobWorker(RegisteredWorker):
             self._counters.dead += dead
 
     def _write(self, statement: Callable[[psycopg.Connection[Any]], int]) -> int | None:
-        """Call `statement`, commit, and return its result: the number of jobs that this worker still held.
+        """Call `statement`, commit, and return the number of jobs that were updated.
 
         After a database error it returns None. The worker then gives up its lease and takes a new one. This
         releases its jobs for another attempt.
@@ -418,7 +415,6 @@ class JobWorker(RegisteredWorker):
         self._give_back(self._jobs.take_waiting(but))
 
     def _give_back(self, jobs: Sequence[LeasedJob], delay: float = 0) -> None:
-        """Release jobs so that any worker can take them after `delay` seconds, and commit."""
         if jobs and self._worker_id:
             given = self._write(lambda conn: self._queue.give_back(conn, self._worker_id, jobs, delay))
             self._counters.given_back += given or 0

@@ -28,7 +28,7 @@ from outbox_consumers.records.record_layout import RecordLayout
 def find(
     conn: psycopg.Connection[Any], wanted: DeadLetterFilter, table: str, kinds: Sequence[str] = (EVENT, JOB)
 ) -> list[dict[str, Any]]:
-    """List dead letters and dead jobs, or parked events, without payloads and headers, the oldest first.
+    """List dead letters, dead jobs or parked events, oldest first. Payloads and headers are omitted.
 
     Each entry has a `kind` and a pagination `cursor` for fetching the entries after it.
     """
@@ -87,7 +87,6 @@ def discard(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], ta
 
 
 def _positions(entries: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[int]]]:
-    """Yield the positions of the dead letters and of the dead jobs, by kind. Parked events are left out."""
     for kind in (EVENT, JOB):
         if positions := [entry["position"] for entry in entries if entry["kind"] == kind]:
             yield kind, positions
@@ -107,7 +106,10 @@ class DeadJob:
 
 
 def dead_job(row: dict[str, Any], layout: RecordLayout | None) -> DeadJob:
-    """Build a DeadJob from a row of `dead_letter.find`, whose `first_failed_at` is when the job was added."""
+    """Build a DeadJob from a row of `dead_letter.find`.
+
+    In that row, `first_failed_at` is the time at which the job was added.
+    """
     return DeadJob(
         row["position"],
         event_of(row, layout),

@@ -1,4 +1,4 @@
-"""Classify an error, and decide what becomes of its event, parked event or job. The caller acts on it."""
+"""Classify errors, and decide what happens to the failed event or job. The caller applies the decision."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def classify_or_raise(error: Exception, *, connected: bool) -> Failure:
 
 
 def classify_attempt_or_raise(error: Exception) -> Failure:
-    """Classify the error of an attempt, which reports a lost connection as NoConnection.
+    """Classify the error of an attempt. A lost connection arrives here as NoConnection.
 
     If the server ended the transaction for being idle, the handler was too slow. That must not be classified
     as an outage, which would be retried forever.
@@ -60,7 +60,7 @@ def classify_attempt_or_raise(error: Exception) -> Failure:
 
 
 class Disposition(Enum):
-    """Where an event goes after a failed attempt."""
+    """The action to take for an event after a failed attempt."""
 
     RETRY = auto()  # stays at the head of its partition or queue until the delay is over
     PARKED = auto()  # moves from its partition to the queue of its aggregate
@@ -85,7 +85,7 @@ class FailurePolicy:
 
     @classmethod
     def of_parked_event(cls, on_failure: OnFailure, retry: RetryStrategy) -> FailurePolicy:
-        """Return the policy for a parked event, which either waits in its queue or becomes a dead letter.
+        """Return the failure policy for a parked event: retry it, or make it a dead letter.
 
         A dead letter lets later events with its key proceed. With "stop", that is allowed only if the retry
         strategy sets `max_attempts`.
@@ -106,7 +106,7 @@ class Decision:
 def decide(
     kind: FailureKind, history: FailureHistory, policy: FailurePolicy, now: datetime, chance: float
 ) -> Decision:
-    """Decide what follows a failed attempt. `chance` is a random number in [0, 1).
+    """Decide what to do after a failed attempt. `chance` is a random number in [0, 1).
 
     An outage or a transient error is not the event's fault, and uses up none of its attempts. If transient
     errors keep recurring, an event that may be parked stops blocking its partition.

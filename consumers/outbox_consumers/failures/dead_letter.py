@@ -114,7 +114,7 @@ class DeadLetterCopy(Protocol):
     """Receives a copy of each dead letter."""
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Wait until the destination has stored the copy, or raise."""
+        """Send the copy and wait until the destination has stored it. Raises an error on failure."""
 
 
 class DeadLetters:
@@ -149,7 +149,8 @@ class DeadLetters:
         commit. Raises TooManyDeadLetters when the limit is exceeded, and NotDelivered when the brokers do not
         accept the copy. For a retried dead letter, `position` is its previous position.
 
-        The event is not claimed here. If it is a dead letter already, that row stays, but the copy is sent.
+        The event is not claimed here. If the event is already a dead letter, the existing row is kept, but
+        the copy is still sent.
         """
         self._limiter.check()
         values = row(self._consumer, event, history, stored_error(error), cursor.connection) | {
@@ -160,7 +161,7 @@ class DeadLetters:
             self._copies.send(event, history, error)
 
     def note_added(self, event: Event, history: FailureHistory, error: BaseException) -> None:
-        """Count and log a dead letter. To be called once its transaction is committed."""
+        """Count and log a dead letter. Call this after its transaction has committed."""
         self._counters.dead_letters += 1
         self._limiter.note_dead_letter()
         log.error(
@@ -227,7 +228,6 @@ def storable(text: str, conn: psycopg.Connection[Any] | Statements | None = None
 
 
 def _shortened(text: str) -> str:
-    """Cut the first line (the error) and the rest (its traceback), each to its own limit."""
     line, separator, trace = text.partition("\n")
     return line[:MAX_ERROR_CHARACTERS] + separator + trace[:MAX_STORED_CHARACTERS]
 
@@ -239,7 +239,6 @@ def _stores_unicode(conn: psycopg.Connection[Any] | Joined | Statements | None) 
 
 
 def _escaped(text: str, unicode: bool) -> str:
-    """Escape NUL and lone surrogates, and also non-ASCII characters unless `unicode` is true."""
     return text.replace("\0", "\\x00").encode("utf-8" if unicode else "ascii", "backslashreplace").decode()
 
 
@@ -271,7 +270,7 @@ def stored_error(error: BaseException) -> str:
 
 
 def text_of(error: BaseException) -> str:
-    """Return the text of an exception, or nothing if its `__str__` fails."""
+    """Return the text of an exception, or an empty string if its `__str__` fails."""
     try:
         return str(error)
     except Exception:
@@ -279,7 +278,7 @@ def text_of(error: BaseException) -> str:
 
 
 def _json(value: str | bytes | None, unicode: bool) -> object:
-    """Return a header's name or value for jsonb: as text if it can be stored so, else as {"base64": ...}.
+    """Encode a header name or value for jsonb: as text if possible, otherwise as {"base64": ...}.
 
     `unicode` is true if the database encoding is UTF8. Otherwise only ASCII is stored as text.
     """
@@ -294,7 +293,6 @@ def _json(value: str | bytes | None, unicode: bool) -> object:
 
 
 def _bytes(value: object) -> bytes | None:
-    """Return the bytes that `_json` has encoded."""
     if isinstance(value, dict):
         return b64decode(value["base64"])
     return None if value is None else str(value).encode()
@@ -350,10 +348,10 @@ def find(
     *,
     whole: bool = True,
 ) -> list[dict[str, Any]]:
-    """Return the matching rows of one kind, oldest first; `whole` adds payloads, headers and tracebacks.
+    """Return the matching rows of one kind, oldest first.
 
-    Dead jobs are ordered by when they died, the others by position. Without `whole`, long keys and types are
-    truncated.
+    If `whole` is true, the rows include payloads, headers and tracebacks. Dead jobs are ordered by when they
+    died, the others by position. If `whole` is false, long keys and types are truncated.
     """
     after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - RETRY_SHIFT}
     values = asdict(wanted) | {

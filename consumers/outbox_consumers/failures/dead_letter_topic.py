@@ -1,4 +1,4 @@
-"""The dead letter topic: a copy of each dead letter, for tools that read such topics.
+"""The dead letter topic: a copy of each dead letter, for use by external tools.
 
 Its headers record where the event came from and why it failed. Their names and encoding follow Spring Kafka
 (numbers are big-endian), which other tools understand. Another header contains the event's id, so that the

@@ -49,7 +49,7 @@ LONGEST_ATTEMPT_SECONDS: Final = 3600.0  # assumed if handlers have no time limi
 class ParkedEvent:
     """A parked event that was taken for an attempt.
 
-    `crashes` is the number of attempts in a row before this one that never ended.
+    `crashes` is the number of consecutive earlier attempts that never finished.
     """
 
     position: int
@@ -86,8 +86,8 @@ class Parked:
     def find_waiting(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return the events that have to be parked because their key has parked events.
 
-        An event that is to become a dead letter because it is too old for the inbox's duplicate check never
-        waits. If it were parked, it would later reach its handler.
+        Events that the `stale` policy rejects are never included. They must become dead letters, and a parked
+        event would later reach its handler.
         """
         queues = [None if event._route is REJECT_STALE else queue_of(event) for event in events]
         held = {queue for (queue,) in self._run(statements, "parked_find_queues", queues=list(set(queues)))}
@@ -118,8 +118,9 @@ class Parked:
         """Return the oldest event that is due and first in its queue, or None if there is none.
 
         The attempt is counted in the table. Commit before making it, so that the count survives a crash.
-        End it with `remove_steps`, `postpone` or `give_back`. Until then no other process takes the event,
-        unless the session of `conn` ends, or the handler's time limit passes without a call of `renew`.
+        Finish the attempt with `remove_steps`, `postpone` or `give_back`. Until then, the event is leased.
+        The lease is lost if the session of `conn` ends, or if the handler's time limit passes without a call
+        to `renew`.
 
         First, events whose lease has ended are made ready again, and newly parked ones are sorted into their
         queues. The locks for that are held until the caller commits, even if None is returned.
@@ -171,10 +172,10 @@ class Parked:
         return event
 
     def remove_steps(self, parked: ParkedEvent) -> Steps[bool]:
-        """Delete a taken event and let the next one of its key follow.
+        """Delete a taken event, and unblock the next event with the same key.
 
-        Returns False if the event must not be handled now: it was discarded, taken by another process, or
-        overtaken by an older event that was retried.
+        Returns False if the event must not be handled now. That happens if it was discarded, taken by another
+        process, or overtaken by an older event that was retried.
         """
         removed = yield self._sql["parked_remove"], _fence(parked)
         yield from self._queues.advance_steps([queue for (queue,) in removed])
@@ -227,7 +228,7 @@ def retry(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], tabl
 def discard(
     conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str
 ) -> list[dict[str, Any]]:
-    """Delete these parked events, and return those that were still parked. Does not commit.
+    """Delete these parked events, and return the entries that were deleted. Does not commit.
 
     Their ids stay in the inbox, marked as discarded. Later events with the same keys can then proceed.
     This waits for locks on their rows. An attempt that is running for a deleted event will be rolled back.

@@ -6,8 +6,8 @@
    beforehand, so that the count survives another crash.
 4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
 
-Attempts are counted in the database only after a crash, because this costs a commit per event. Those of
-parked events are always counted, in their own rows (see `parked`).
+Attempts are counted in the database only after a crash, because this costs a commit per event. The attempts
+of parked events are always counted, in their own rows (see `parked`).
 
 If a handler hangs, the liveness probe fails and the process is killed. Afterwards that looks like a crash, so
 the count of a stalled attempt is deleted in advance (see `Dispatcher.excuse_stalled`), unless the event's
@@ -111,7 +111,7 @@ class ProcessCrashes:
         return int(row[0])
 
     def clear_attempts(self, conn: psycopg.Connection[Any], events: Sequence[Event]) -> None:
-        """Delete the attempt counts of these events, and lower `suspects` by their number."""
+        """Delete the attempt counts of these events, and subtract the number of events from `suspects`."""
         self._run(conn, "clear_attempts", ids=[event.id for event in events])
         self._uncleared.difference_update(event.id for event in events)
         self.suspects = max(0, self.suspects - len(events))

@@ -1,4 +1,4 @@
-"""The traceback of a failed event, for the log and for its row in a table."""
+"""Format the traceback of a failed event for logging and for storage in the database."""
 
 from __future__ import annotations
 

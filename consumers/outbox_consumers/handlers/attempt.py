@@ -42,8 +42,6 @@ class Superseded(Exception):
 
 @dataclass(slots=True)
 class _Arguments:
-    """The arguments of `Attempts.make`."""
-
     call: Call
     route: Route
     events: Sequence[Event]
@@ -104,7 +102,6 @@ class Attempts:
                 await self.make(call, route, events, mark_done)
 
     async def _run_watched(self, arguments: _Arguments) -> None:
-        """Register the attempt with the watchdog, which enforces its time limit, and run it."""
         call = arguments.call
         if not call.asynchronous:
             other_connections.reset_django_queries()
@@ -125,7 +122,6 @@ class Attempts:
             self._running.discard(running)
 
     async def _run_in_middleware(self, running: RunningAttempt, arguments: _Arguments) -> None:
-        """Enter the middleware, run the transaction, and report its outcome to the middleware."""
         for event in arguments.events:
             event._route = arguments.route  # a middleware reads `event.data` as the handler does
         attempt = Attempt(arguments.events)

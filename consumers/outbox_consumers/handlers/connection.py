@@ -1,4 +1,4 @@
-"""What a handler receives as `conn`: a psycopg connection on which it cannot end the transaction.
+"""The `conn` argument of a handler: a psycopg connection that cannot commit or roll back.
 
 Each attempt has a new object, which sends its statements over the libpq connection (`pgconn`) of a pooled
 one. psycopg passes all its I/O through the method `wait`. That is where the object borrows the connection and
@@ -62,16 +62,17 @@ class ConnectionOwner(Protocol):
         """Whether a statement has been sent."""
 
     def pooled(self) -> psycopg.Connection[Any]:
-        """Return the connection that carries the statements. A task may not have borrowed it yet.
+        """Return the pooled connection on which the statements run.
 
-        For a synchronous handler this borrows it, so even reading `pgconn` may wait for the pool.
+        An asynchronous handler may not have borrowed it yet. For a synchronous handler, this call borrows the
+        connection, so even reading `pgconn` may wait for the pool.
         """
 
     def held_connection(self) -> Any:
         """Return the pooled connection if it has been borrowed, or else None."""
 
     def template(self) -> psycopg.Connection[Any]:
-        """Return the transaction's connection, or else any pooled connection, without reserving it."""
+        """Return a connection to read settings from, preferably the transaction's. It is not reserved."""
 
     async def borrow(self) -> None:
         """Wait until no other transaction uses the pooled connection."""
@@ -92,24 +93,24 @@ class ConnectionOwner(Protocol):
         """Record that the transaction is idle from now on."""
 
     def note_cancellation(self) -> None:
-        """Record that a task was cancelled while it waited for a statement."""
+        """Record that a task was cancelled while it was waiting for a statement."""
 
     def require_running(self) -> None:
         """Raise if the handler has returned."""
 
     def ended_by_handler(self) -> Exception:
-        """Set `refusal` to the error for a handler that tries to end the transaction, and return it."""
+        """Record in `refusal` that the handler tried to end the transaction, and return that error."""
 
 
 class SharingConnection(psycopg.BaseConnection[Any]):
-    """A connection object that uses the libpq connection, adapters and prepared statements of another."""
+    """A connection that shares a pooled connection's libpq connection, adapters and prepared statements."""
 
     def __init__(self, pooled: Callable[[], psycopg.Connection[Any]]) -> None:
         super().__init__(_NOT_CONNECTED)
         self.pooled: Callable[[], psycopg.Connection[Any]] | None = pooled  # None once it is given back
 
     def __del__(self, *_: object) -> None:
-        """Do not warn: the pool closes the connection."""
+        """Suppress psycopg's warning about an open connection. The pool closes the connection."""
 
     @property
     def pgconn(self) -> pq.abc.PGconn:
@@ -173,7 +174,7 @@ class _GuardedConnection(SharingConnection):
 
     @property
     def libpq(self) -> pq.abc.PGconn:
-        """`pgconn`, without beginning the transaction."""
+        """The same object as `pgconn`, but reading it does not begin the transaction."""
         return super().pgconn
 
     @property
@@ -224,7 +225,6 @@ class _GuardedConnection(SharingConnection):
 
     @contextmanager
     def _in_use(self) -> Iterator[None]:
-        """Count the block in `users`. Raises UsageError if the handler has returned."""
         self.owner.require_running()
         self.users += 1
         try:
@@ -248,7 +248,10 @@ def _inspect(cursor: Any, query: Any) -> str:
 
 
 def _fits_a_pipeline(text: str, params: Any) -> bool:
-    """Return whether a statement can be part of a pipeline. One with parameters is never COPY or a script."""
+    """Return whether a statement can run in a pipeline.
+
+    Only statements with parameters qualify, because they cannot be COPY or contain several commands.
+    """
     has_parameters = bool(params) and (not isinstance(params, Mapping) or "%(" in text)
     return has_parameters and psycopg.capabilities.has_pipeline()
 
@@ -283,7 +286,7 @@ class _Cursor(psycopg.Cursor[Any]):
 
 @lru_cache(maxsize=64)
 def _traced_cursor(traced: Any) -> type:
-    """Combine a tracing cursor class with ours. Ours is inside, so that a span covers its pipeline."""
+    """Combine a tracing cursor class with `_Cursor`. The tracer runs first, so spans cover the pipeline."""
 
     class TracedCursor(traced, _Cursor):  # type: ignore[misc]
         def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
@@ -297,7 +300,7 @@ def _traced_cursor(traced: Any) -> type:
 
 
 class _AsyncCursor(psycopg.AsyncCursor[Any]):
-    """A cursor that belongs to no pooled connection until its first statement has borrowed one."""
+    """A cursor that is not bound to a pooled connection until its first statement runs."""
 
     connection: AsyncHandlerConnection
 
@@ -337,7 +340,7 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
 
 @lru_cache(maxsize=64)
 def _traced_async_cursor(traced: Any) -> type:
-    """Combine a tracing cursor class with ours. Ours is outside, so that it notices a missing `await`."""
+    """Combine a tracing cursor class with `_AsyncCursor`, which runs first to detect a missing `await`."""
     return type("TracedAsyncCursor", (_AsyncCursor, traced), {})
 
 
@@ -478,7 +481,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         self.isolation_level = value
 
     async def borrow(self) -> None:
-        """Wait for the first free pooled connection, or for the one chosen when `pgconn` was read."""
+        """Borrow a pooled connection. If reading `pgconn` has already chosen one, wait for it."""
         self.owner.require_running()
         await self.owner.borrow()
 
@@ -587,7 +590,6 @@ async def send(pgconn: pq.abc.PGconn, statements: Script, *, asynchronous: bool)
 async def _read_results(
     pgconn: pq.abc.PGconn, cancellations: list[asyncio.CancelledError], *, asynchronous: bool
 ) -> list[pq.abc.PGresult]:
-    """Return the results of all statements that were sent, and leave pipeline mode."""
     results: list[pq.abc.PGresult] = []
     while True:
         if asynchronous:
@@ -629,7 +631,6 @@ def _block_until_readable(pgconn: pq.abc.PGconn) -> None:
 
 
 async def _wait_until_readable(pgconn: pq.abc.PGconn, cancellations: list[asyncio.CancelledError]) -> None:
-    """Wait until `get_result` does not block (libpq docs, Asynchronous Command Processing)."""
     loop = asyncio.get_running_loop()
     while pgconn.is_busy():
         socket = pgconn.socket

@@ -120,7 +120,8 @@ class Database:
     def begin(self, cursor: psycopg.Cursor[Any]) -> None:
         """Begin a READ COMMITTED transaction.
 
-        Behind a pooler, also set its time-outs and synchronous commit. Otherwise they are session settings.
+        Behind a pooler, also set its time-outs and synchronous commit. Without a pooler, these settings are
+        applied to the session instead.
         """
         cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
         if self.pooler:
@@ -239,10 +240,10 @@ def require_commit(tag: str | None) -> None:
 
 
 def locate_tables(database: Database) -> Database:
-    """Return a copy of `database` with its `schemas`, and with a full table name such as `public.inbox`.
+    """Return a copy of `database` with `schemas` filled in and a schema-qualified table name.
 
-    The consumer needs them because a handler may change search_path, for example to a tenant's schema. They
-    are read on a new connection. Raises the same errors as `BookkeepingConnection.open`.
+    The consumer needs the schemas because a handler may change search_path, for example to a tenant's schema.
+    They are read on a new connection. Raises the same errors as `BookkeepingConnection.open`.
     """
     with outage_as_unreachable(), closing(BookkeepingConnection(database)) as bookkeeping:
         bookkeeping.open()
@@ -266,7 +267,7 @@ def find_qualified_name(conn: psycopg.Connection[Any], table: str) -> str:
 
 @contextmanager
 def outage_as_unreachable() -> Iterator[None]:
-    """Raise Unreachable in place of a transient database error, such as a connection that is lost.
+    """Convert a transient database error, such as a lost connection, to Unreachable.
 
     Wrap startup code in this, so that the caller can distinguish an outage from a configuration error.
     """
@@ -373,7 +374,6 @@ def _set_up_session(conn: psycopg.Connection[Any], database: Database) -> None:
 
 
 def _check_inbox(server: dict[str, Any], table: str) -> None:
-    """Raise if the row of `check_server` shows a missing table, a wrong primary key or missing rights."""
     if server["missing"]:
         raise inbox_missing(_unquoted(server["missing"]))
 

@@ -1,4 +1,4 @@
-"""Find the exception that decides an attempt's outcome in an ExceptionGroup, as raised by a TaskGroup."""
+"""Choose the exception in an ExceptionGroup that determines the outcome of an attempt."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _PRECEDENCE: Final[tuple[Callable[[Exception], bool], ...]] = (
 def deciding_error(group: ExceptionGroup[Exception]) -> Exception:
     """Return the exception that decides the outcome, or the group if it holds several ordinary errors.
 
-    Skip decides only if the group holds nothing else, so that it never hides a failure.
+    Skip is returned only if the group holds nothing else, so that Skip never hides a failure.
     """
     errors = _flattened(group)
     failures = [error for error in errors if not isinstance(error, Skip)]
@@ -37,7 +37,7 @@ def deciding_error(group: ExceptionGroup[Exception]) -> Exception:
 
 @contextmanager
 def unwrapping_groups() -> Iterator[None]:
-    """Raise the deciding exception in place of an ExceptionGroup. Its traceback also shows any others."""
+    """Replace an ExceptionGroup with the result of `deciding_error`. The traceback shows the other errors."""
     try:
         yield
     except ExceptionGroup as group:

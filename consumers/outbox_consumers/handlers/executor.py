@@ -1,7 +1,7 @@
 """Run up to `concurrency` calls at once: asynchronous ones as tasks of one event loop, the others on threads.
 
-Work is written once, as a coroutine. For a synchronous handler, whatever it awaits blocks instead of
-suspending, so that `run_blocking` can drive it without an event loop.
+The same coroutine serves both kinds of handler. For a synchronous handler, each `await` blocks instead of
+suspending, so `run_blocking` can run the coroutine without an event loop.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ CANCEL_SECONDS: Final = 5.0  # for a cancelled handler to end
 
 
 class HandlerCancelled(BaseException):
-    """We cancelled a handler. Its work is rolled back and no failure is counted."""
+    """A handler was cancelled. Its work is rolled back and no failure is counted."""
 
 
 class ThreadHasNoConnection(NoConnection):
@@ -72,7 +72,7 @@ class Call:
 
     @property
     def cancelled(self) -> bool:
-        """Whether `cancel` was called, or somebody else has cancelled the task, as asyncio.run does."""
+        """Whether `cancel` was called or the task was cancelled externally, for example by asyncio.run."""
         return self._cancelled or (self.task is not None and self.task.cancelling() > 0)
 
     def cancel(self) -> None:
@@ -86,7 +86,7 @@ class Call:
 
 
 class Executor:
-    """Runs calls in the order in which one thread submits them. That thread also collects them.
+    """Runs calls in submission order. A single thread must submit the calls and collect the results.
 
     Tasks run in `loop`, or else in an event loop that is started on a thread when it is first needed. With a
     `concurrency` of 1, a synchronous call runs inside `submit` if all earlier ones have been collected. Once
@@ -118,7 +118,7 @@ class Executor:
         self._ended: SimpleQueue[Call] = SimpleQueue()
 
     def submit(self, function: CallFunction, *, asynchronous: bool) -> Call:
-        """Run `function(call)` as soon as fewer than `concurrency` calls run."""
+        """Run `function(call)` as soon as fewer than `concurrency` calls are running."""
         call = Call(asynchronous=asynchronous)
         inline = self.concurrency == 1 and not asynchronous and not self.calls
         self.calls.add(call)
@@ -153,7 +153,7 @@ class Executor:
     def run_in_loop(self, function: CallFunction, caller: Call | None = None) -> None:
         """Run `function` as a task, block until it has ended, and raise its error.
 
-        The task is cancelled when `caller` is. Internal work passes no `caller`, and is never cancelled.
+        Cancelling `caller` also cancels the task. Internal work passes no `caller`, and is never cancelled.
         """
         call = Call(asynchronous=True)
         ended = threading.Event()
@@ -183,7 +183,7 @@ class Executor:
         return self._cancelling is not None and self._cancelling()
 
     def _start_waiting(self) -> None:
-        """Start waiting calls up to the concurrency, with a new thread if all are busy. Needs the lock."""
+        """Start waiting calls until `concurrency` calls are running. The caller must hold the lock."""
         while self._waiting and self._running < self.concurrency:
             call, function = self._waiting.popleft()
             self._running += 1
@@ -199,7 +199,6 @@ class Executor:
             self._for_threads.put((call, function))
 
     def _note_end(self, call: Call) -> None:
-        """Free the place of a call that has ended, start the next one, and queue this one for `collect`."""
         with self._lock:
             self._running -= 1
             if not call.asynchronous:
@@ -208,7 +207,7 @@ class Executor:
         self._ended.put(call)
 
     def _work(self) -> None:
-        """Run calls in this thread until it is given None. Pause after one that got no connection."""
+        """Run queued calls in this thread until None is received. Pause after ThreadHasNoConnection."""
         try:
             while submitted := self._for_threads.get():
                 call, function = submitted
@@ -259,7 +258,7 @@ async def _run(call: Call, function: CallFunction) -> None:
 
 
 def _start_event_loop() -> tuple[asyncio.AbstractEventLoop, Callable[[], None]]:
-    """Run a new event loop on a thread. Returns it with a function that cancels its tasks and ends it."""
+    """Run a new event loop on a thread. Return the loop and a function that shuts it down."""
     started: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = Future()
 
     async def wait_for_end() -> None:

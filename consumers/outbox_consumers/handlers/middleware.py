@@ -1,4 +1,4 @@
-"""Middleware: generator functions of the application that surround each attempt, including its commit.
+"""Middleware: generator functions that wrap each attempt, including its commit.
 
 Middleware can observe the outcome of an attempt, but cannot hide a failure.
 """
@@ -25,7 +25,7 @@ _Running: TypeAlias = Generator[None, None, None] | AsyncGenerator[None, None]
 
 
 class Attempt:
-    """One call of a handler with its transaction, as middleware sees it.
+    """One call of a handler and its transaction. Middleware receives this object.
 
     `events` contains one event, or all the events passed to a batch handler. `outcome` is None before
     `yield`. After `yield`, it is one of:
@@ -77,9 +77,9 @@ class MiddlewareStack:
         self._entered: list[tuple[Middleware, _Running]] = []
 
     async def enter(self, chain: Sequence[Middleware]) -> None:
-        """Run each middleware up to its `yield`, and raise the error of one that fails.
+        """Run each middleware up to its `yield`. Any exception is propagated.
 
-        The error fails the attempt. The exception is Skip for a single event, which marks the event as done
+        An exception normally fails the attempt. However, Skip for a single event marks the event as done
         without calling its handler.
         """
         for middleware in chain:
@@ -190,7 +190,7 @@ async def _finish(running: _Running, error: BaseException | None) -> None:
 
 
 async def _resume(running: _Running, error: BaseException | None) -> bool:
-    """Let a generator continue, with `error` raised at its `yield`. Returns whether it has yielded."""
+    """Resume a generator, raising `error` at its `yield` if given. Return whether it yielded."""
     try:
         with unwrapping_groups():
             if isinstance(running, AsyncGenerator):

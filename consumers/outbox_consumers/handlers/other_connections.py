@@ -1,4 +1,4 @@
-"""Notice a handler that writes outside its transaction: on a Django connection, or in a SQLAlchemy session.
+"""Detect a handler that writes outside its transaction, through Django or a SQLAlchemy session.
 
 Such a write is repeated with every retry, or lost if nobody commits it. Neither library is imported here.
 Writes are recognised by the statement's text, so a SELECT that calls a writing function is not detected.
@@ -35,10 +35,10 @@ _watched_sessions: Final[WeakSet[Any]] = WeakSet()
 
 @contextmanager
 def watch_handler(event_type: str, transaction: HandlerTransaction) -> Iterator[None]:
-    """Watch for writes outside `transaction` during the block. The hooks in the ORMs stay installed.
+    """Watch for writes outside `transaction` during the block.
 
-    If `transaction` is Django's, a write on another Django connection fails the attempt. Other such writes
-    cause a warning.
+    The ORM hooks remain installed afterwards. If `transaction` is a Django transaction, a write on another
+    Django connection fails the attempt. Other such writes cause a warning.
     """
     _watch_django()
     if "sqlalchemy.orm" in sys.modules:
@@ -71,9 +71,9 @@ def reset_django_queries() -> None:
 
 
 def release_django() -> None:
-    """Close the Django connections of this thread that are lost or pooled, as the end of a request would.
+    """Close this thread's broken or pooled Django connections, as Django does at the end of a request.
 
-    The next statement on their alias, such as a replica, then gets a new one. The others stay open.
+    The next statement on such a database, for example a replica, then gets a new connection.
     """
     for connection in _django_connections():
         if connection.connection is None or connection.in_atomic_block:
@@ -87,7 +87,6 @@ def release_django() -> None:
 
 
 def _watch_django() -> None:
-    """Inspect the statements of this thread's Django connections, and of all that connect later."""
     signals = sys.modules.get("django.db.backends.signals")
     if signals is not None and sys.modules["django.conf"].settings.configured:
         _watch_new(signals.connection_created)
@@ -112,10 +111,11 @@ def _watch(connection: Any, **_: object) -> None:
 
 
 def _inspect(execute: Callable[..., Any], statement: object, values: object, many: bool, context: Any) -> Any:
-    """Execute a statement of Django, after checking whether it writes outside a handler's transaction.
+    """Execute a Django statement, after checking whether it writes outside a handler's transaction.
 
-    If that transaction is Django's, such a write is refused and fails the attempt. Otherwise, or if the
-    thread is only suspected of working for a handler, there is just a warning.
+    If the handler runs in a Django transaction, such a write is rejected and fails the attempt. Otherwise a
+    warning is logged. A write from a thread that cannot be attributed to a handler also causes only a
+    warning.
     """
     running = RUNNING.get()
     connection = context["connection"]
@@ -159,7 +159,6 @@ def _watch_sqlalchemy() -> None:
 
 
 def _watch_session(session: Any, transaction: object) -> None:
-    """Listen to a session that a handler uses, unless it is the one that the handler has received."""
     if RUNNING.get() is None or hasattr(session, "outbox_owner") or session in _watched_sessions:
         return
     _watched_sessions.add(session)

@@ -1,4 +1,4 @@
-"""Let many handlers share few connections: each borrows one from its first statement to its commit.
+"""A connection pool for handlers. A handler borrows a connection from its first statement to its commit.
 
 This is not psycopg_pool, which has one class of pool for threads and another for the tasks of one event loop.
 A consumer can have handlers of both kinds, and `pool_size` limits them together. A task may also need to
@@ -35,9 +35,9 @@ class _Request:
 
 
 class Pool:
-    """Up to `size` connections, opened when they are needed and lent in the order of the requests.
+    """A pool of up to `size` connections, which are opened on demand. Requests are served in order.
 
-    Threads and tasks can share it: no method blocks, and `connect` is called on a thread of its own.
+    Threads and tasks can share it: no method blocks, and `connect` is called on a separate thread.
     """
 
     def __init__(self, connect: Callable[[], Connection], size: int) -> None:
@@ -54,11 +54,11 @@ class Pool:
 
     @property
     def empty(self) -> bool:
-        """Whether no connection is open."""
+        """Whether the pool has no open connection."""
         return not self._open
 
     def choose(self) -> Connection:
-        """Return the connection that is likely to be free first, for a later `request`. It is not lent."""
+        """Return the connection that is likely to be free first, without reserving it. See `request`."""
         with self._lock:
             if not self._open:
                 raise _lost()
@@ -74,9 +74,10 @@ class Pool:
         return request.future
 
     def give_back(self, request: Future[Connection]) -> None:
-        """Release a request, granted or not. If its connection is broken, idle ones are replaced too.
+        """Release a request, whether or not it was granted.
 
-        Call it only once for a request, and end the transaction first: nothing is rolled back here.
+        If its connection is broken, the idle connections are replaced too. Call this only once per request.
+        End the transaction first, because this method does not roll back.
         """
         with self._lock:
             if request.cancel():
@@ -88,7 +89,7 @@ class Pool:
                 self._serve()
 
     def close(self) -> None:
-        """Close the connections: the idle ones now, the others when they are given back."""
+        """Close the idle connections now, and each borrowed connection when it is returned."""
         with self._lock:
             self._closed = True
             self._close_idle()
@@ -98,7 +99,7 @@ class Pool:
             conn.close()
 
     def _serve(self) -> None:
-        """Grant the requests that can be granted, and open a connection for the rest. Needs the lock."""
+        """Grant requests from idle connections, and connect if needed. The caller must hold the lock."""
         for conn in [conn for conn in self._idle if conn.closed]:
             self._idle.remove(conn)
             self._open.remove(conn)
@@ -123,7 +124,6 @@ class Pool:
             background_thread.start(self._grow)
 
     def _grow(self) -> None:
-        """Open the connection that `_serve` has counted in `_connecting`, and offer it to the requests."""
         try:
             conn = self._connect()
             if conn.closed:
@@ -142,7 +142,7 @@ class Pool:
             self._serve()
 
     def _note_refusal(self, error: Exception) -> None:
-        """Continue with the open connections. If there are none, fail the waiting requests with `error`."""
+        """Handle a failure to connect. The waiting requests fail only if the pool has no open connection."""
         with self._lock:
             self._connecting -= 1
             self._grow_at = time.monotonic() + GROW_AGAIN_SECONDS

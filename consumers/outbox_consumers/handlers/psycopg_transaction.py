@@ -1,6 +1,6 @@
 """The transaction of a handler that receives a psycopg connection.
 
-The guard of a transaction is a cursor that makes any commit but ours fail (see `statements`).
+The transaction's guard is a cursor that prevents the handler from committing (see `statements`).
 """
 
 from __future__ import annotations
@@ -64,14 +64,14 @@ _LEAVE_SECONDS: Final = 0.5  # for a task to leave a dead socket
 
 
 def psycopg_transactions(database: Database, pool: Pool) -> NewTransaction:
-    """Return the source of transactions on the connections of a pool."""
+    """Return a factory for transactions that use the connections of a pool."""
     opening = local_settings(database) if database.pooler else ()
     settings = TransactionSettings(opening, idle_timeout=database.idle_timeout)
     return partial(PsycopgTransaction, pool, settings, factories=CursorFactories(database, pool))
 
 
 def savepoints_in(conn: object) -> NewTransaction:
-    """Return a source of transactions that are savepoints on the connection of a test."""
+    """Return a factory for transactions that are savepoints on a test's connection."""
     if not isinstance(conn, psycopg.Connection):
         raise UsageError(
             "test() needs a psycopg connection, which is what the consumer's handlers receive",
@@ -120,7 +120,7 @@ class PsycopgTransaction(HandlerTransaction):
 
     @property
     def begun(self) -> bool:
-        """Whether we have sent BEGIN, or the server reports a transaction that began in some other way."""
+        """Whether BEGIN was sent, or the server reports an open transaction."""
         pooled = self._pooled  # another thread of the handler may ask
         if self._state is _State.BORROWED and pooled is not None:
             return pooled.pgconn.transaction_status not in (Status.IDLE, Status.UNKNOWN)
@@ -159,9 +159,9 @@ class PsycopgTransaction(HandlerTransaction):
         return self._pooled
 
     def template(self) -> psycopg.Connection[Any]:
-        """Return a connection to read settings from: this transaction's if it has one, or else any.
+        """Return a connection to read settings from, preferably the one that this transaction uses.
 
-        It neither borrows the connection nor waits. Raises NoConnection if the pool has none that is open.
+        This neither borrows the connection nor waits. Raises NoConnection if the pool has no open connection.
         """
         try:
             return self._pooled or self._pool.choose()
@@ -196,7 +196,7 @@ class PsycopgTransaction(HandlerTransaction):
             await self._send(statements)
 
     def begin_blocking(self, level: psycopg.IsolationLevel | None) -> None:
-        """Do what `begin` does, for a caller that cannot await. In a task it may raise ConnectionBusy."""
+        """Blocking version of `begin`. In a task, it raises ConnectionBusy rather than wait for the pool."""
         if self.asynchronous and not self._borrowed:  # waiting would block the tasks that hold the pool
             self._request = self._request or self._pool.request(self._pooled)
             if not self._request.done():
@@ -232,7 +232,7 @@ class PsycopgTransaction(HandlerTransaction):
     def inspect(self, statement: str) -> None:
         """Fail the attempt if the handler's next statement would end the transaction or make it read only.
 
-        Otherwise note whether it is SET or LOCK, which `begin` may let precede the guard.
+        For any other statement, record whether it is SET or LOCK. `begin` may let those run before the guard.
         """
         kind = kind_of(statement)
         if kind is StatementKind.REFUSED:
@@ -250,7 +250,6 @@ class PsycopgTransaction(HandlerTransaction):
             raise used_afterwards("connection")
 
     def _take_result(self, request: Future[psycopg.Connection[Any]]) -> None:
-        """Take the connection of a request that is done, or fail the attempt with its error."""
         if self._borrowed:
             return
         try:
@@ -303,9 +302,9 @@ class PsycopgTransaction(HandlerTransaction):
             self._next_is_setting = False
 
     async def has_failed(self) -> bool:
-        """Return whether the transaction is aborted. Raises HandlerInterrupted if by a cancellation.
+        """Return whether the transaction is aborted. This is called only after Skip.
 
-        It is called only after Skip.
+        Raises HandlerInterrupted if a cancelled statement aborted the transaction.
         """
         has_failed = await super().has_failed()
         if has_failed and self._aborted_by_cancellation:  # the handler saw no error, and expects a commit
@@ -325,9 +324,10 @@ class PsycopgTransaction(HandlerTransaction):
         return FoundAsynchronous()  # no failure: the attempt is made again, as a task
 
     async def _fail_if_unfinished(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
-        """Fail the attempt if the handler has left a statement unfinished, and end one that is running.
+        """Fail the attempt if the handler has left a statement unfinished.
 
-        This sets `refusal`, which `verify` raises later. Ending a statement closes the pooled connection.
+        This sets `refusal`, which `verify` raises later. A statement that is still running is cancelled, and
+        its pooled connection is closed.
         """
         await _sleep(0)  # a task that was just created gets to its first statement
         self._running = False
@@ -350,7 +350,6 @@ class PsycopgTransaction(HandlerTransaction):
             await self._close_under_task(conn)
 
     def _is_at_rest(self) -> bool:
-        """Return whether the connection runs no statement and has no pipeline open."""
         pgconn = self.pooled().pgconn
         if pgconn.transaction_status == Status.ACTIVE:
             return False
@@ -453,7 +452,7 @@ class PsycopgSavepoint(PsycopgTransaction):
 
     @property
     def begun(self) -> bool:
-        """Whether the savepoint is set. The server's status is that of the test's transaction."""
+        """Whether the savepoint is set. The server's status only describes the enclosing test transaction."""
         return self._state in (_State.UNGUARDED, _State.GUARDED)
 
     def _begin_statement(self, level: psycopg.IsolationLevel | None) -> str:

@@ -64,7 +64,7 @@ class Route:
         self.asynchronous = is_asynchronous(self.function)
 
     def prepare(self, events: Sequence[Event]) -> None:
-        """Bind the first event of a call to this route; with a payload class, bind and decode them all.
+        """Bind the first event of a call to this route. If there is a payload class, decode every event.
 
         The other events of a batch were bound when they were read. A payload that does not fit the class
         raises UnreadablePayload here, before the handler is called.
@@ -119,7 +119,7 @@ class Routes:
         self.stale = REJECT_STALE if policies.stale == "dead_letter" else None
 
     def ignore(self, event_types: Iterable[object]) -> None:
-        """Skip these types. Raises UsageError for one that has a handler."""
+        """Mark these event types as ignored. Raises UsageError if one of them has a handler."""
         for declared in event_types:
             if isinstance(declared, list | tuple | set):
                 raise UsageError(
@@ -163,7 +163,7 @@ class Routes:
         self.by_type[key] = route
 
     def add_middleware(self, middleware: Middleware) -> None:
-        """Register a middleware inside the earlier ones. Raises UsageError if it cannot work."""
+        """Register a middleware, nested inside the earlier ones. Raises UsageError if it is invalid."""
         check_middleware(middleware)
         for route in self.by_type.values():
             _check_can_surround(middleware, route)
@@ -204,7 +204,7 @@ class Routes:
 
 
 def is_asynchronous(function: Callable[..., object]) -> bool:
-    """Return whether a handler is a coroutine function, also behind a decorator, a partial or `__call__`."""
+    """Return whether a handler is asynchronous, looking through decorators, partials and `__call__`."""
     while isinstance(function, partial):
         function = function.func
     candidates = (function, inspect.unwrap(function), type(function).__call__)
@@ -232,7 +232,8 @@ def type_name(declared: object) -> str:
 def _payload_class(route: Route, declared: str | type) -> type | None:
     """Return the class of `event.data`, or None for parsed JSON.
 
-    It is the class given to the decorator or, if that was given a name, the one in the handler's annotation.
+    This is the class passed to the decorator. If the decorator received a name, the class comes from the
+    handler's annotation.
     """
     try:
         annotated = _annotated_class(route.function)
@@ -257,7 +258,6 @@ def _payload_class(route: Route, declared: str | type) -> type | None:
 
 
 def _annotated_class(function: Callable[..., object]) -> type | None:
-    """Return the payload class X if the second parameter is an `Event[X]` or a `list[Event[X]]`."""
     parameters = list(inspect.signature(function).parameters.values())
     hint = parameters[1].annotation if len(parameters) > 1 else None
     module_globals = getattr(inspect.unwrap(function), "__globals__", {})
@@ -296,7 +296,6 @@ def _is_generator(function: object) -> bool:
 
 
 def _rejecting(reason: str) -> Route:
-    """Return a route that turns every event into a dead letter."""
 
     def reject(conn: Connection[Any], event: Event) -> None:
         raise Reject(reason)
@@ -323,7 +322,6 @@ REJECT_STALE: Final = _rejecting(
 
 
 def _check_signature(function: Callable[..., object], event_parameter: str) -> None:
-    """Raise UsageError unless the handler takes two arguments. The remedy names `event_parameter`."""
     name = getattr(function, "__name__", repr(function))
     if not callable(function):
         raise UsageError(f"{name} is not a function")

@@ -89,12 +89,12 @@ class Timeouts:
 
 
 def stall_limit(timeouts: Timeouts, longest: float = 300.0) -> float:
-    """Return the seconds without progress that count as a stall, capped at the handler timeout."""
+    """Return after how many seconds without progress a process is stalled, at most the handler timeout."""
     return min(longest, timeouts.handler or longest)
 
 
 def require_choice(name: str, value: object, literal: object) -> None:
-    """Raise UsageError unless `value` is one of the values of the type `literal`."""
+    """Raise UsageError unless `value` is allowed by the Literal type `literal`."""
     choices = get_args(literal)
     if value not in choices:
         remedy = f"use {', '.join(choices[:-1])} or {choices[-1]}"

@@ -32,7 +32,7 @@ SILENT_SECONDS: Final = 15.0  # how long to wait for a response before checking 
 
 
 class SilentConnections:
-    """Checks the connections that `connections()` returns. Other threads use them meanwhile."""
+    """Checks the connections returned by `connections()` while other threads are using them."""
 
     def __init__(self, database: Database, connections: Callable[[], Iterable[Connection | None]]) -> None:
         self._database = database
@@ -53,9 +53,9 @@ class SilentConnections:
             background_thread.start(partial(self._give_up_if_silent, suspects))
 
     def _give_up_if_silent(self, suspects: list[Connection]) -> None:
-        """Shut down the suspects that still wait, although their session is gone or has long been idle.
+        """Shut down connections that are still waiting although their session is gone or has long been idle.
 
-        Behind a pooler the sessions cannot be identified, so none is shut down.
+        Behind a pooler the sessions cannot be identified, so no connection is shut down.
         """
         try:
             with self._database.connect_briefly() as asking:
@@ -71,7 +71,6 @@ class SilentConnections:
 
 
 def _awaits_answer(conn: Connection) -> bool:
-    """Return whether a statement was sent, and no answer has arrived that could be read."""
     with suppress(psycopg.Error, OSError):  # it is closed
         pgconn = conn.pgconn
         is_sent = not pgconn.pipeline_status or is_in_own_pipeline(pgconn)

@@ -40,7 +40,7 @@ _WRITING: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class TransactionSettings:
-    """The statements that precede and follow those of a handler.
+    """The statements that run before and after a handler.
 
     A handler may switch to a tenant's role, which has no rights on the inbox, so `closing` restores the role.
     It runs the deferred triggers first, because a normal commit would run them under the tenant's role.
@@ -103,7 +103,7 @@ def as_one_statement(statements: tuple[str, ...]) -> str:
 
 
 def is_guard_error(error: BaseException) -> bool:
-    """Return whether the guard has prevented a commit, or was gone when it was to be closed."""
+    """Return whether the error means that the guard cursor prevented a commit or no longer exists."""
     state = sqlstate_of(error)
     if state == "42704":  # undefined_object
         return _NO_SETTING in str(error)
@@ -111,7 +111,7 @@ def is_guard_error(error: BaseException) -> bool:
 
 
 class StatementKind(Enum):
-    """What a statement does to its transaction."""
+    """The effect of a statement on its transaction."""
 
     PLAIN = auto()
     SETTING = auto()  # takes no snapshot, so that an isolation level can still be chosen after it

@@ -78,7 +78,6 @@ def _span(tracer: Tracer, attributes: Attributes, attempt: Attempt) -> Iterator[
 
 
 def _context(event: Event) -> Context:
-    """Return the trace context in the event's headers, which is empty if they have none."""
     record_headers = event.record_headers
     values = {name: header_value(record_headers, name, place) for name, place in _CONTEXT_HEADERS.items()}
     carrier = {name: value.decode(errors="replace") for name, value in values.items() if value}
@@ -86,7 +85,6 @@ def _context(event: Event) -> Context:
 
 
 def _about(event: Event) -> Attributes:
-    """Return the span attributes of an event. Those of Kafka are left out if it has no topic."""
     topic, partition, offset = event.position
     raw_type = event.raw_type or b""
     about = {

@@ -1,7 +1,8 @@
-"""The transaction of one attempt: what all drivers and ORMs have in common.
+"""The base class for the transaction of one attempt, shared by all drivers and ORMs.
 
-It begins with its first statement, ours or the handler's. A guard (see `statements`) keeps anyone else from
-committing it, and closing the guard proves that it is still the same transaction and has not failed.
+The transaction begins with its first statement, whether the consumer or the handler sends it. A guard cursor
+(see `statements`) prevents the handler from committing. Closing that cursor verifies that the transaction is
+still the same and has not failed.
 
 Methods that do I/O are coroutines. In the transaction of a synchronous handler they block and never suspend.
 """
@@ -45,7 +46,7 @@ NewTransaction: TypeAlias = Callable[[bool], "HandlerTransaction"]  # takes whet
 
 
 class FoundAsynchronous(BaseException):
-    """A handler that looked synchronous has returned a coroutine, which has not begun to run.
+    """A handler that appeared to be synchronous returned a coroutine, which has not started.
 
     This is not a failure. The attempt is repeated as a task, and the handler always runs as a task
     afterwards.
@@ -53,7 +54,7 @@ class FoundAsynchronous(BaseException):
 
 
 class ConnectionBusy(Exception):
-    """An asynchronous handler needed its libpq connection at once, and none was free.
+    """An asynchronous handler needed its libpq connection immediately, but no connection was free.
 
     This is not a failure. The attempt is repeated, and from then on a connection is borrowed before that
     handler is called.
@@ -70,7 +71,7 @@ class OuterTransactionLost(TransactionEndedByHandler):
 
 
 class Stopwatch:
-    """Measures the time since `began_at`, without its pauses. Another thread may read it."""
+    """Measures the time since `began_at`, excluding pauses. Another thread may read it."""
 
     def __init__(self) -> None:
         self.began_at = time.monotonic()
@@ -95,7 +96,7 @@ class Stopwatch:
 
 
 class HandlerTransaction(ABC):
-    """A transaction for the writes of a handler and the record that its event is done. Always `close` it."""
+    """A transaction that holds a handler's writes and marks its event as done. Always call `close`."""
 
     savepoint_advice = "with conn.transaction():"  # how a handler sets a savepoint
     django_connection: Any = None  # the one that holds the transaction, if any
@@ -148,10 +149,10 @@ class HandlerTransaction(ABC):
             )
 
     async def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
-        """Execute one of our own statements, and return its rows. `prepare` lets its plan be kept.
+        """Execute one of the consumer's statements and return its rows. `prepare` allows plan caching.
 
-        The first one after the handler is preceded by `closing`, which runs the deferred triggers and
-        restores the role.
+        Before the first such statement after the handler, the `closing` statements run the deferred triggers
+        and restore the role.
         """
         if self.begun and not self._role_restored:
             await self._send(self._settings.closing)
@@ -169,7 +170,7 @@ class HandlerTransaction(ABC):
         self._with_commit.append(statement)
 
     async def execute_last(self, statement: bytes, values: Values) -> None:
-        """Execute a statement whose result is not needed, with the commit if the driver allows that.
+        """Execute a statement and discard its result. If the driver allows, it is sent with the commit.
 
         The values stay parameters, so PostgreSQL does not write them to its log if the statement fails.
         """
@@ -189,7 +190,7 @@ class HandlerTransaction(ABC):
             await self._commit_nothing()
 
     def explain(self, error: BaseException) -> Exception | None:
-        """Return a better error than the driver's, if there is one. Call it before `close`.
+        """Translate a driver error into a more specific error, or return None. Call this before `close`.
 
         A lost connection becomes NoConnection, which counts as an outage. If the handler had been idle for
         too long, it becomes IdleInTransactionSessionTimeout instead, which uses up an attempt.
@@ -224,9 +225,10 @@ class HandlerTransaction(ABC):
         return self.refusal
 
     async def has_failed(self) -> bool:
-        """Return whether a database error has aborted the transaction. It is False after a `refusal`.
+        """Return whether a database error has aborted the transaction.
 
-        Called after Skip. If the result is True, the event is marked as done in a new transaction.
+        Returns False if `refusal` is set. This method is called after Skip. If the result is True, the event
+        is marked as done in a new transaction.
         """
         return self.refusal is None and self.begun and self._status() == Status.INERROR
 
@@ -240,7 +242,7 @@ class HandlerTransaction(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Roll back unless committed, and give the connection back. It may be called twice."""
+        """Roll back any uncommitted work, and release the connection. Safe to call twice."""
 
     async def _invoke(self, route: Route, argument: object, events: Sequence[Event]) -> None:
         """Call the handler's function, and wait for any future or awaitable that it returns."""
@@ -268,7 +270,6 @@ class HandlerTransaction(ABC):
         self._active_at = now
 
     def _swallowed(self) -> SwallowedDatabaseError:
-        """Return the error for a handler that caught a database error and continued."""
         return SwallowedDatabaseError(
             "a handler caught a database error and continued, but the error has aborted its transaction",
             remedy=f"let the error propagate, or wrap the statement in `{self.savepoint_advice}`",
@@ -284,7 +285,7 @@ class HandlerTransaction(ABC):
 
     @abstractmethod
     def _unexpected_awaitable(self) -> BaseException:
-        """Return what to raise if a handler that looked synchronous returns an awaitable."""
+        """Return the exception to raise if a seemingly synchronous handler returns an awaitable."""
 
     @abstractmethod
     def _status(self) -> Status:

@@ -2,9 +2,9 @@
 
     the limit is reached --> does it wait for a lock? --> cancel it --> end its connection
 
-Events and jobs have no other time limit than this one.
-Only the time of the handler and its middleware counts. The clock is paused while the attempt waits for a
-connection. Once the commit has begun nothing interrupts it, because its outcome would then be unknown.
+This is the only time limit for events and jobs. Only the time of the handler and its middleware counts. The
+clock is paused while the attempt waits for a connection. Once the commit has begun nothing interrupts it,
+because its outcome would then be unknown.
 
 A process is *stalled* when an event has been unfinished for too long, whatever the cause. It *hangs* when
 only a restart can help, and its health check then reports it as not alive. An outage, a lock or a failing
@@ -59,7 +59,7 @@ class TimeLimitExceeded(HandlerInterrupted):
 
 @dataclass(slots=True, eq=False)
 class RunningAttempt:
-    """An attempt, from its first middleware to its last. `limit` is in seconds; None means no limit."""
+    """An attempt in progress, including its middleware. `limit` is in seconds, or None for no limit."""
 
     event: Event
     limit: float | None
@@ -81,7 +81,7 @@ class RunningAttempt:
             self.committing = True
 
     def end_transaction(self) -> None:
-        """Note that the transaction was closed, so that the time limit leaves its connection alone.
+        """Record that the transaction is closed, so that a timeout no longer affects its connection.
 
         After a commit, the time limit starts again for the remaining middleware code.
         """
@@ -98,7 +98,7 @@ class RunningAttempt:
             raise self.timeout from error
 
     def enforce_limit(self, database: Database, now: float) -> None:
-        """Take the next step against an attempt that is over its limit. Does not block.
+        """Take the next step to stop an attempt that has exceeded its limit. Does not block.
 
         The first step checks whether the handler is waiting for a lock. The second fails the attempt, and
         cancels its task or statement. If the handler keeps running, later steps terminate its session and
@@ -131,7 +131,6 @@ class RunningAttempt:
         )
 
     def _time_out(self, database: Database, now: float, *, waits_for_lock: bool) -> None:
-        """Record the timeout, and cancel the handler's task or, on a thread, its current statement."""
         if waits_for_lock:  # as if Timeouts.lock had come first, which uses up no attempt
             self.timeout = LockNotAvailable(
                 f"the handler was still waiting for a lock after {self.limit:g} s"
@@ -161,9 +160,10 @@ class RunningAttempt:
             self._execute_on_server(database, "cancel_statement")
 
     def _disconnect(self, database: Database) -> None:
-        """End the handler's session and its socket.
+        """Terminate the handler's session and shut down its socket.
 
-        Ending the session frees its locks. Ending the socket wakes a handler on a silent connection.
+        Terminating the session frees its locks. Shutting down the socket wakes a handler that is waiting on
+        an unresponsive connection.
         """
         self._execute_on_server(database, "end_session")
         if hasattr(conn := self._connection(), "fileno"):  # asyncpg does not show its socket
@@ -205,11 +205,11 @@ class Backlog:
 class Watchdog:
     """Watches the attempts in `running`. Any thread may read `stall`.
 
-    `stall_limit` is the number of seconds without progress that makes a stall, and `handler_limit` the time
-    limit of an attempt. With `leased`, the attempts are jobs, and each may take as long as its own limit
-    allows. An attempt hangs if it is still running `grace` seconds after it was cancelled.
+    A stall is reported after `stall_limit` seconds without progress. `handler_limit` is the time limit of an
+    attempt. With `leased`, the attempts are jobs, and each may take as long as its own limit allows. An
+    attempt hangs if it is still running `grace` seconds after it was cancelled.
 
-    `on_stall` is called with the event of each attempt that becomes a stall, on a thread of its own.
+    When an attempt stalls, `on_stall` is called with its event on a separate thread.
     """
 
     def __init__(
@@ -239,7 +239,7 @@ class Watchdog:
         backlog: Callable[[], Backlog],
         own_connections: Callable[[], Iterable[Connection | None]],
     ) -> Iterator[None]:
-        """Run the thread during the block. It calls both functions, which must not block.
+        """Run the watchdog thread during the block. `backlog` and `own_connections` must not block.
 
         The thread also shuts down connections that stop responding, both in `own_connections` and in our
         pool.
@@ -294,7 +294,6 @@ class Watchdog:
     def _judge(
         self, attempts: list[RunningAttempt], backlog: Backlog, now: float
     ) -> tuple[Stall, Event | None]:
-        """Return the present state, which has a `problem` only in a stall, and the event to blame, if any."""
         waited = max(now - self._progress_at, backlog.failing_seconds)
         seconds = max(waited, attempts[0].stopwatch.seconds(now)) if attempts else waited
 
@@ -320,10 +319,10 @@ class Watchdog:
         return attempt.stopwatch.seconds(now) > expected
 
     def _hangs(self, stalled: RunningAttempt, now: float) -> bool:
-        """Return whether a stalled attempt counts as hung, because the watchdog has no way left to end it.
+        """Return whether a stalled attempt is hung, which means that the watchdog cannot stop it.
 
-        That is so if its commit is overdue, if no time limit will cancel it, or if it has outlasted its
-        cancellation by more than the grace period.
+        An attempt is hung if its commit is overdue, if it has no time limit, or if it is still running more
+        than the grace period after its cancellation.
         """
         if stalled.committing:
             return stalled.stopwatch.seconds(now) > max(COMMIT_SECONDS, stalled.limit or 0)

@@ -177,7 +177,7 @@ async def claim_async(
 def hold_claims(
     conn: psycopg.Connection[Any], consumer: str, ids: Sequence[UUID], table: str
 ) -> Iterator[set[UUID]]:
-    """Claim ids and yield the new ones. If the block raises, the transaction keeps none of these claims.
+    """Claim ids and yield the new ones. If the block raises an exception, the claims are undone.
 
     Like `claim`, it waits for another transaction's claim, raises Stopped for a stale id, and never commits.
     """
@@ -308,10 +308,10 @@ def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tu
 
 
 def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
-    """Return the ids that are old enough to be stale. Ids are kept for MARGIN at least.
+    """Return the ids that are old enough to be stale. All ids are kept for at least MARGIN.
 
     The retention window is read only for these ids, and only after they are claimed. If maintenance has
-    deleted one of them, it has committed the new window by then.
+    deleted one of the ids, the new window is already committed at that point.
     """
     limit = first_id(datetime.now(UTC) - MARGIN / 2).bytes
     return [packed_id for packed_id in ids if packed_id < limit and is_stale(packed_id, limit)]
@@ -320,9 +320,8 @@ def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
 def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
     """Return whether the inbox may have removed an id, because it is a UUIDv7 below `window`.
 
-    `window` is the id below which the consumer's ids have expired. Another kind of id can look like an old
-    UUIDv7, so the result is False if `event` is an Event that occurred at least MARGIN after the time in
-    `window`.
+    The consumer's ids below `window` have expired. Other kinds of id can resemble an old UUIDv7. The result
+    is therefore False if `event` is an Event that occurred at least MARGIN after the timestamp in `window`.
     """
     if not is_stale(packed_id, window):
         return False
@@ -333,7 +332,6 @@ def _may_be_forgotten(packed_id: bytes, event: object, window: bytes) -> bool:
 
 
 def _pack_id(value: object, scope: str) -> bytes:
-    """Return the 16 bytes under which the inbox stores an id."""
     if isinstance(value, UUID) and value.int:
         return value.bytes
     if not isinstance(value, UUID | str | bytes):
@@ -404,7 +402,7 @@ class OwnStatements:
 
 
 class Inbox:
-    """The ids of the events that one consumer has handled, parked, made a dead letter or queued as a job."""
+    """The ids of a consumer's events, whether handled, parked, queued as jobs or stored as dead letters."""
 
     def __init__(self, consumer: str, table: str) -> None:
         self._sql = sql.of(table)
@@ -412,7 +410,7 @@ class Inbox:
         self._quoted_consumer = quote(consumer)
 
     def find_handled(self, statements: Statements, events: Sequence[Event]) -> set[bytes]:
-        """Return the ids of those events that are in the inbox. Takes no lock."""
+        """Return the ids of the given events that are already in the inbox. Takes no lock."""
         return self.find_known(statements, [event._packed_id for event in events])
 
     def find_known(self, statements: Statements, ids: Sequence[bytes]) -> set[bytes]:
@@ -460,7 +458,7 @@ class Inbox:
         return run(transaction, self.claim_steps(events))
 
     def claim_steps(self, events: Sequence[Event]) -> Steps[Sequence[Event]]:
-        """Yield the insert of the events' ids, and return the events that are new, each id once."""
+        """Yield the statement that claims the events, and return the new events without duplicates."""
         rows = yield self._sql["claim"], self._values(events)
         if len(rows) == len(events):
             return events

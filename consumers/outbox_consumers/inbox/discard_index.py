@@ -21,21 +21,21 @@ from outbox_consumers.inbox.retention import read_partitions
 
 
 def statement_for_small_inbox(table: str) -> str:
-    """Return a statement that creates the missing index, unless that would block claims for long."""
+    """Return a statement that creates the index if it is missing and the inbox is small."""
     inbox = sql.table(table)
     parts = {"find": _find(inbox), "create": _create(inbox, concurrently=False)}
     return sql.compose("create_discard_index_if_small", table, **parts).decode()
 
 
 def exists(conn: psycopg.Connection[Any], table: str) -> bool:
-    """Return whether the inbox has the index, and it is valid."""
+    """Return whether the index exists and is valid."""
     return any(is_valid for _, is_valid in cursor_of(conn).execute(_find(sql.table(table))))
 
 
 def build(conn: psycopg.Connection[Any], table: str, on_progress: Callable[[str], None]) -> None:
     """Build the index if it is missing, without blocking claims. `conn` must be in autocommit mode.
 
-    Waits for older transactions without a limit, and replaces an index that an interruption has left invalid.
+    This waits indefinitely for older transactions. An invalid index left by an interrupted build is replaced.
     """
     if exists(conn, table):
         return

@@ -1,4 +1,4 @@
-"""The tables of the durable inbox: their names, how they are created, and whether they exist."""
+"""Name, create and check the tables of the durable inbox."""
 
 from __future__ import annotations
 

@@ -71,10 +71,10 @@ def place_jobs(
     - `heads` maps each queue to its current head.
     - `locked` holds the heads that this transaction was able to lock, and whether each is leased.
 
-    If a queue's head could not be locked, the new jobs of that queue are left out of the result, for a
-    later call to decide. Another worker may be finishing the head right now, and could overlook a job
-    that has only just joined the queue. A job that is older than a leased head is left out too: it
-    replaces the head once that attempt has ended.
+    If a queue's head could not be locked, the new jobs of that queue are left out of the result, for a later
+    call to decide. Another worker may be finishing the head right now, and could overlook a job that has only
+    just joined the queue. A job that is older than a leased head is also left out. It replaces the head after
+    the head's attempt has ended.
     """
     placed = JobPlacement([], [])
     seen: set[bytes] = set()
@@ -97,8 +97,8 @@ def place_jobs(
 def execute_together(conn: psycopg.Connection[Any], statements: Sequence[str]) -> psycopg.Cursor[Any]:
     """Execute statements without parameters in one round trip, and return a cursor at the first result.
 
-    Each still gets a snapshot of its own, and none runs after one has failed (PostgreSQL docs, Multiple
-    Statements in a Simple Query).
+    Each statement still gets its own snapshot, and execution stops at the first error (PostgreSQL docs,
+    Multiple Statements in a Simple Query).
     """
     return cursor_of(conn).execute(";\n".join(statements).encode(conn.info.encoding), prepare=False)
 
@@ -123,7 +123,7 @@ class KeyQueues:
         return len(new)
 
     def activate_due(self, conn: psycopg.Connection[Any]) -> None:
-        """Mark the jobs whose delay is over as ready, at most ACTIVATE_AT_ONCE of them."""
+        """Mark up to ACTIVATE_AT_ONCE jobs as ready if their delay has elapsed."""
         self._run(cursor_of(conn), "durable_make_due_ready", limit=ACTIVATE_AT_ONCE)
 
     def advance_steps(self, queues: Sequence[bytes | None]) -> Steps[None]:

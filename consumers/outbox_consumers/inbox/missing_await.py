@@ -1,4 +1,4 @@
-"""Make `if function(...):` fail when its `await` is missing. An ordinary coroutine is always true."""
+"""Make `if function(...):` raise an error when `await` is missing, instead of always being true."""
 
 from __future__ import annotations
 

@@ -47,11 +47,11 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """What one maintenance run of the inbox has to do.
+    """The work planned for one maintenance run of the inbox.
 
     `create` lists the days that need a partition. The rows of `consumers` that were received earlier than
-    `before` have expired. They are removed by dropping the partitions in `drop`, and deleted from the
-    others.
+    `before` have expired. They are removed by dropping the partitions in `drop`, and by deleting rows from
+    the other partitions.
     """
 
     create: tuple[date, ...]
@@ -130,7 +130,7 @@ def plan(
 
 
 def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
-    """Change a plan so that a partition with over MOST_MOVED unexpired rows is pruned, not dropped."""
+    """Return a plan that prunes, rather than drops, partitions with over MOST_MOVED unexpired rows."""
     drop = []
     for partition in todo.drop:
         kept = _read_kept(conn, table, partition, todo, MOST_MOVED + 1)
@@ -140,7 +140,7 @@ def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan)
 
 
 def read_partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partition, ...]:
-    """Read the partitions of an inbox. A plain table has none."""
+    """Read the partitions of an inbox. The result is empty for a plain table."""
     cursor = psycopg.Cursor(conn, row_factory=dict_row)
     rows = cursor.execute(sql.get("list_inbox_partitions"), {"inbox": sql.table(table).as_string(None)})
     return tuple(
@@ -151,7 +151,10 @@ def read_partitions(conn: psycopg.Connection[Any], table: str) -> tuple[Partitio
 
 
 def read_window_start(conn: psycopg.Connection[Any], table: str, consumer: str | None = None) -> bytes:
-    """Return the UUIDv7 below which ids of `consumer` (or of any) may be gone; empty if there is none."""
+    """Return the UUIDv7 below which ids may have been removed, or empty bytes if there is no such limit.
+
+    If `consumer` is None, the limit covers all consumers.
+    """
     statement = sql.of(table)["read_window"]
     row = psycopg.Cursor(conn, row_factory=tuple_row).execute(statement, {"consumer": consumer}).fetchone()
     return bytes(row[0]) if row and row[0] else b""
@@ -166,7 +169,7 @@ def read_receipt_times(
 
 
 def create_day_statement(table: str, day: date) -> bytes:
-    """Return the statement that creates the partition of a day, whatever the default partition holds.
+    """Return the statement that creates a day's partition, even if the default partition has rows for it.
 
     If the partition exists, the statement does nothing. Otherwise it locks the inbox in ACCESS EXCLUSIVE mode
     until the transaction ends, and moves that day's rows out of the default partition.
@@ -185,7 +188,6 @@ def create_day_statement(table: str, day: date) -> bytes:
 
 
 def _ids_of(day: date) -> tuple[UUID, UUID]:
-    """Return the lowest UUIDv7 of a day (UTC), and that of the next day."""
     start = datetime.combine(day, time(), UTC)
     return first_id(start), first_id(start + timedelta(days=1))
 
@@ -229,7 +231,7 @@ def _identifier(table: str, partition: Partition) -> composing.Identifier:
 def _read_kept(
     conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan, limit: int | None
 ) -> dict[str, Any]:
-    """Read a partition's rows that do not expire by the plan, up to `limit` or all if that is None.
+    """Read up to `limit` unexpired rows of a partition, or all of them if `limit` is None.
 
     The result is one row, with their `count` and the values for the statement `restore_claims`.
     """

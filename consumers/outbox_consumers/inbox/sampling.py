@@ -31,13 +31,13 @@ class BlockSample:
 
     @property
     def clause(self) -> Composable:
-        """The SQL that follows the table's name."""
+        """The sampling clause that follows the table name in a query."""
         if self.is_whole:
             return SQL("")  # TABLESAMPLE would rule out the indexes
         return SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE ({})").format(self.percent, self.seed)
 
     def extrapolate(self, rows: int) -> int:
-        """Estimate the rows of the table from those of the sample."""
+        """Estimate the number of rows in the table from the number in the sample."""
         return round(rows * 100 / self.percent)
 
 
@@ -45,7 +45,7 @@ WHOLE_TABLE: Final = BlockSample(100)
 
 
 def choose_sample(conn: psycopg.Connection[Any], table: str, min_blocks: int, seed: int = 0) -> BlockSample:
-    """Return a sample of `min_blocks` blocks or MIN_PERCENT, whichever is more, or all of a small table."""
+    """Return a sample of `min_blocks` blocks or MIN_PERCENT, whichever is more, up to the whole table."""
     values = {"table": sql.table(table).as_string(None)}
     ((blocks,),) = psycopg.Cursor(conn, row_factory=tuple_row).execute(sql.get("count_blocks"), values)
     if blocks <= min_blocks:

@@ -72,10 +72,7 @@ def steps(
 
 
 def added_columns(todo: Iterable[Step]) -> Iterator[tuple[str, AddedColumn]]:
-    """Yield the columns that the tables of these steps lack if an earlier release created them.
-
-    Each column comes with the name of its table.
-    """
+    """Yield (table name, column) for each column that an earlier release's tables may lack."""
     for step in todo:
         if step.kind == "table":
             for column in table_upgrades.added_columns(sql.table(step.name), step.statement):
@@ -83,7 +80,7 @@ def added_columns(todo: Iterable[Step]) -> Iterator[tuple[str, AddedColumn]]:
 
 
 def find_missing_columns(conn: psycopg.Connection[Any], todo: Iterable[Step]) -> tuple[Step, ...]:
-    """Return the steps that add the missing columns to those tables of `todo` that exist already."""
+    """Return the steps that add missing columns to the existing tables in `todo`."""
     cursor = cursor_of(conn)
     return tuple(
         Step("column", f"{table}.{column.name}", column.statement.as_string(None))
@@ -98,7 +95,6 @@ def without_days(todo: Iterable[Step]) -> tuple[Step, ...]:
 
 
 def _inbox_steps(table: str, daily_from: date | None) -> Iterator[Step]:
-    """Yield the steps for the table of ids: a plain one, or with `daily_from` a partitioned one."""
     create = _filled("create_inbox", table)
     if daily_from is None:
         yield Step("table", table, create)
@@ -173,7 +169,7 @@ def build_indexes(
 ) -> None:
     """Build the missing indexes of existing tables CONCURRENTLY, so that their writers do not wait.
 
-    Waits for older transactions without a limit, and rebuilds an index that an interruption has left invalid.
+    This waits indefinitely for older transactions. An invalid index left by an interrupted build is rebuilt.
     `conn` must be in autocommit mode.
     """
     if find_missing_tables(conn, [f"{table}_job"]):
@@ -198,7 +194,7 @@ def build_indexes(
 
 
 def apply(conn: psycopg.Connection[Any], todo: Sequence[Step]) -> None:
-    """Run the steps in the open transaction of `conn`, or else in a new one, which is committed.
+    """Run the steps in the open transaction of `conn`. If there is none, begin one and commit it.
 
     Raises InboxUnusable if the steps add partitions to an inbox that is a plain table.
     """

@@ -24,7 +24,7 @@ _next_check: dict[tuple[int, str, str], float] = {}
 
 
 def warn_of_shared_name(consumer: str, table: str) -> Steps[None]:
-    """Log a warning if a `Consumer` with handlers has this name, once for each process and name."""
+    """Log a warning if a `Consumer` with handlers has this name. Each process warns once per name."""
     key = (os.getpid(), table, consumer)
     now = time.monotonic()
     if now < _next_check.get(key, now):

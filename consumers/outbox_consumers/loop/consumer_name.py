@@ -65,28 +65,28 @@ class StoredGroup:
         return self.cluster_id == cluster_id and any(topic in self.starts for topic in topics)
 
     def is_reader_of(self, topic: str) -> bool:
-        """Return whether the group has read a topic, and still subscribed to it at its last start."""
+        """Return whether the group has read a topic and was still subscribed to it when it last started."""
         subscribed = HandledEvents(self.topics, self.handlers)
         return topic in self.starts and (not self.topics or subscribed.has_topic(topic))
 
     @property
     def current_events(self) -> set[TopicAndType]:
-        """The topics and types that the group handled at its last start, and has not split off since."""
+        """The topics and types that the group handled when it last started, minus those split off since."""
         pairs = product(filter(self.is_reader_of, self.starts), self.handlers)
         return {pair for pair in pairs if not self._has_split_off(*pair)}
 
     def has_handled(self, topic: str, event_type: str) -> bool:
-        """Return whether the group has ever handled these events, and has not split them off."""
+        """Return whether the group has ever handled this topic and type, and has not split them off."""
         return self._ever_handled.includes(topic, event_type) and not self._has_split_off(topic, event_type)
 
     def shared_with(self, handled: HandledEvents) -> set[TopicAndType]:
-        """Return the topics and types of `handled` that the group has ever handled, and has not split off."""
+        """Return the part of `handled` that the group has handled at some time and has not split off."""
         return {pair for pair in handled.shared_with(self._ever_handled) if not self._has_split_off(*pair)}
 
     def settled_types(self, others: Sequence[StoredGroup]) -> set[str]:
-        """Return the event types for which the relationship between this name and `others` is decided.
+        """Return the event types for which this consumer and `others` need no further declaration.
 
-        That is the case if both have handled the type from the same topic, or if the handler was moved from
+        A type qualifies if both have handled the type from the same topic, or if the handler was moved from
         this name to the other.
         """
         common = {pair for other in others for pair in other.shared_with(self._ever_handled)}
@@ -103,7 +103,6 @@ class StoredGroup:
         return HandledEvents(self.topics.union(self.starts), types)
 
     def _has_split_off(self, topic: str, event_type: str) -> bool:
-        """Return whether these events were moved to another name, and are no longer applied by this one."""
         still_handles = event_type in self.handlers and self.is_reader_of(topic)
         return any(
             pairs_include(part, topic, event_type) and not (still_handles and name in self.distinct_from)
@@ -216,7 +215,7 @@ class ConsumerName:
     def find_overlaps(
         self, groups: Sequence[StoredGroup], topics: Collection[str]
     ) -> dict[str, set[TopicAndType]]:
-        """Return, by consumer, the events that others have handled and that are new to this consumer.
+        """Return the events that are new to this consumer but were handled by others, keyed by their names.
 
         Types in `settled_types` are left out. The inbox does not store which types a topic contains, so they
         would otherwise be reported again for every added topic.
@@ -314,7 +313,6 @@ class ConsumerName:
     def _without_declared(
         self, overlaps: Mapping[str, set[TopicAndType]], groups: Sequence[StoredGroup]
     ) -> dict[str, set[TopicAndType]]:
-        """Leave out the events that both consumers are known to apply on purpose."""
         declared = {*self.distinct_from, *(g.consumer for g in groups if self._is_declared_by(g, groups))}
         remaining = {name: shared for name, shared in overlaps.items() if name not in declared}
         if not remaining:
@@ -330,10 +328,11 @@ class ConsumerName:
         return {name: shared for name, shared in remaining.items() if shared}
 
     def _is_declared_by(self, other: StoredGroup, groups: Sequence[StoredGroup]) -> bool:
-        """Return whether the `distinct_from` of another consumer's last start covers this one's new events.
+        """Return whether another consumer's stored `distinct_from` covers the new events of this consumer.
 
-        It covers the first events that the two have in common, because either may start first. It does not
-        cover later ones: the other consumer's code may have been merged into this one since.
+        The declaration covers the first events that the two have in common, because either may start first.
+        It does not cover later events, because the other consumer's code may since have been merged into this
+        one.
         """
         if self.name not in other.distinct_from:
             return False
@@ -346,7 +345,6 @@ class ConsumerName:
     def _describe_choices(
         self, closest: Sequence[str], others: Sequence[str], groups: Sequence[StoredGroup]
     ) -> str:
-        """Return the three ways to relate two consumers. The command is the one that fits the code best."""
         other = closest[0] if len(closest) == 1 else "one of them"
         theirs = [group for group in groups if group.consumer in closest]
         can_split = not self.sends_webhooks and not any(group.sends_webhooks for group in theirs)
@@ -368,7 +366,6 @@ class ConsumerName:
         return any(not self.handled.includes(*pair) for group in groups for pair in group.current_events)
 
     def _take_over_command(self, other: str, groups: Sequence[StoredGroup]) -> str:
-        """Return the command that moves the events to this consumer, with --split if `other` continues."""
         theirs = [group for group in groups if group.consumer == other]
         continues = (
             self._lacks_handlers_of(theirs)
@@ -385,7 +382,7 @@ class ConsumerName:
 
 
 def first_handled(pairs: Iterable[TopicAndType], groups: Sequence[StoredGroup]) -> set[TopicAndType]:
-    """Return those topics and types that none of the groups has handled."""
+    """Return the pairs of topic and type that none of the groups has handled."""
     return {pair for pair in pairs if not any(group.has_handled(*pair) for group in groups)}
 
 
@@ -396,7 +393,7 @@ def common_events(some: Iterable[StoredGroup], others: Sequence[StoredGroup]) ->
 
 
 def closest_names(overlaps: Mapping[str, set[TopicAndType]]) -> list[str]:
-    """Return the likely former names. A name is left out if its overlap is a strict subset of another's."""
+    """Return the likely former names, omitting any whose overlap is a strict subset of another overlap."""
     return sorted(
         name for name, shared in overlaps.items() if not any(shared < more for more in overlaps.values())
     )

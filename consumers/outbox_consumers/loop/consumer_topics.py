@@ -58,7 +58,7 @@ _STOP_THEM: Final = (
 class ConsumerTopics:
     """A snapshot of a consumer's topics. `offsets` is the range of offsets in each partition.
 
-    The client is assigned partitions and never subscribes, so the group's members do not notice it.
+    The client never subscribes, so it does not affect the members of the group.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class ConsumerTopics:
         return later
 
     def read(self, wanted: Mapping[Partition, range]) -> Iterator[list[Message]]:
-        """Yield the committed records at these offsets in batches. Raises unless it has read them all."""
+        """Yield the committed records at these offsets in batches. Raises an error if any cannot be read."""
         ends = {partition: offsets.stop for partition, offsets in wanted.items() if offsets}
         self.client.assign([TopicPartition(*partition, wanted[partition].start) for partition in ends])
         last_error = KafkaError(KafkaError._TIMED_OUT)
@@ -113,13 +113,13 @@ class ConsumerTopics:
                 raise self.listing.unreachable(last_error)
 
     def read_committed(self) -> Sequence[TopicPartition]:
-        """Return the group's offset in each partition, which is negative where it has none."""
+        """Return the group's committed offset for each partition, or a negative value if there is none."""
         return read_committed_offsets(self.client, [TopicPartition(*partition) for partition in self.offsets])
 
     def read_positions(self, starts: Mapping[str, Any]) -> dict[Partition, int]:
         """Return where the group would resume reading, even if its committed offsets have expired.
 
-        `starts` is the column of that name in the group's row of `<inbox>_group`.
+        `starts` holds the group's start offsets, as stored in `<inbox>_group`.
         """
         positions = {}
         for current in self.read_committed():

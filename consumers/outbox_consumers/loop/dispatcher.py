@@ -80,7 +80,7 @@ class Retry:
 
 
 class Outage:
-    """The current outage of the database, from the first failure to the first success."""
+    """Tracks a database outage, from the first failure to the next success."""
 
     def __init__(self, counters: ConsumerCounters) -> None:
         self._counters = counters
@@ -204,7 +204,7 @@ class Dispatcher:
 
     @property
     def wants_events(self) -> bool:
-        """Whether the executor has room for more calls than there are ready queues."""
+        """Whether the executor has spare capacity beyond the queues that are already ready."""
         if self.outage.waiting():
             return False
         return self.schedule.ready + len(self._executor.calls) < self._max_calls
@@ -251,7 +251,7 @@ class Dispatcher:
     # -- Starting
 
     def start_calls(self) -> None:
-        """Submit as many calls as there is room for.
+        """Submit calls until the executor is full.
 
         With `concurrency=1`, a synchronous handler runs and commits before this returns. Nothing is submitted
         once the database is found to have lost commits.
@@ -274,7 +274,6 @@ class Dispatcher:
         return self._isolated_call in self._executor.calls
 
     def _update_parked(self) -> None:
-        """Count the parked events, and renew the leases of the running ones, which may wait for the pool."""
         began_at = time.monotonic()
         if began_at < self._next_parked_update:
             return
@@ -289,10 +288,10 @@ class Dispatcher:
         self._next_parked_update = time.monotonic() + min(pause, LEASE_MARGIN_SECONDS)
 
     def _start_parked(self) -> bool:
-        """Start parked events that are due. Returns True if the next free handler is reserved for one.
+        """Start parked events that are due. Returns True if they need the next free handler.
 
-        Parked events get up to half of the handlers. While scheduled events are ready too, the two kinds take
-        turns: parked events start only in the even seconds of the clock.
+        Parked events get up to half of the handlers. If scheduled events are also ready, the two kinds
+        alternate, and parked events start only during even-numbered seconds.
         """
         now = time.monotonic()
         if self.schedule.ready and int(now) % 2 == 1:
@@ -314,7 +313,6 @@ class Dispatcher:
         return False
 
     def _start_scheduled(self) -> None:
-        """Submit calls for the ready queues while there is room. After a crash, each has a single event."""
         while self._has_room():
             queue = self._take_queue()
             if queue is None:
@@ -389,7 +387,6 @@ class Dispatcher:
             self.schedule.finish(queue, waiting)
 
     def _gather_work(self, queue: EventQueue) -> _Work:
-        """Choose the events for a call that begins with the first event of this queue."""
         first = queue.events[0]
         route: Route = first._route
         if not route.batch_of:
@@ -463,7 +460,6 @@ class Dispatcher:
         return call
 
     async def _make_attempts(self, work: _Work, call: Call) -> None:
-        """Make the attempts in order, until one fails or MAX_CALL_SECONDS pass. Runs in the executor."""
         end = time.monotonic() + MAX_CALL_SECONDS
         for events in work.attempts:
             await self._attempts.make(call, events[0]._route, events, partial(self._claim, events))
@@ -483,7 +479,7 @@ class Dispatcher:
     # -- Ending
 
     def collect_calls(self, timeout: float) -> None:
-        """Act on the calls that end within `timeout` seconds. Raises if the consumer has to stop."""
+        """Process the calls that finish within `timeout` seconds. Raises if the consumer must stop."""
         if self._executor.calls:
             self._ended += self._executor.collect(0.0 if self._ended else timeout)
         elif self.outage.waiting():
@@ -493,11 +489,11 @@ class Dispatcher:
             self._conclude(self._ended.pop(0))
 
     def finish(self, partitions: Collection[Partition] | None, seconds: float) -> None:
-        """Wait up to `seconds` for the running handlers of `partitions` (None: all), then cancel them.
+        """Wait up to `seconds` for the running handlers of `partitions`, then cancel them.
 
-        It then waits up to CANCEL_SECONDS more. A synchronous handler cannot be cancelled, and may outlast
-        that. Failures are recorded only for parked events. Other failed events are left to the next owner of
-        their partition.
+        If `partitions` is None, this applies to all partitions. After cancelling, it waits up to
+        CANCEL_SECONDS more. A synchronous handler cannot be cancelled, and may outlast that. Failures are
+        recorded only for parked events. Other failed events are left to the next owner of their partition.
         """
         calls = {*self._work, *self._unparking} if partitions is None else self._calls_of(partitions)
         for call in calls:
@@ -533,7 +529,6 @@ class Dispatcher:
             self._ended += self._executor.collect(min(CHECK_SECONDS, end - time.monotonic()))
 
     def _conclude(self, call: Call) -> None:
-        """Act on the outcome of a call. Raises its error if that is a KeyboardInterrupt or the like."""
         error = call.error
         if (taken := self._unparking.pop(call, None)) is not None:
             self._next_unpark = 0.0  # the next event of its key may be due
@@ -571,9 +566,9 @@ class Dispatcher:
                 self.schedule.put_back(queue, due)
 
     def _clear_crash_count(self, work: _Work) -> None:
-        """Delete the count of an attempt that has not crashed.
+        """Delete the crash count of an attempt that finished without a crash.
 
-        Without a connection this does nothing: `ProcessCrashes.join` deletes it on the next one.
+        If there is no connection, `ProcessCrashes.join` deletes the count after the next reconnect.
         """
         if work.has_crash_count and self._bookkeeping.usable():
             self._crashes.clear_attempts(self._bookkeeping.connection(), work.attempts[0])
@@ -681,12 +676,10 @@ class Dispatcher:
 
 
 def _needs_isolation(queue: EventQueue) -> bool:
-    """Return whether the first event of a queue has failed before, alone or in a batch."""
     return queue.to_isolate > 0 or queue.history.attempts > 0 or queue.history.transient_failures > 0
 
 
 def _can_follow(first: Route, event: Event) -> bool:
-    """Return whether an event can be added to a call that starts with the route `first`."""
     route: Route = event._route
     return route is first or (not route.batch_of and route.asynchronous == first.asynchronous)
 

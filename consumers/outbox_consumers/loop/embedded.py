@@ -1,7 +1,8 @@
-"""Run a consumer or job workers in an asyncio application: on threads, with async handlers in its loop.
+"""Run a consumer or job workers inside an asyncio application.
 
-The application must be able to start and stop while Kafka or PostgreSQL is unavailable. A thread that cannot
-reach a server therefore keeps retrying in the background. Only a configuration error makes its start fail.
+The work runs on threads, but asynchronous handlers use the application's event loop. The application must be
+able to start and stop while Kafka or PostgreSQL is unavailable. A thread that cannot reach a server therefore
+keeps retrying in the background. Only a configuration error makes its start fail.
 
 `Host` and `StopRequest` are also used without asyncio.
 """
@@ -42,7 +43,7 @@ class StopRequest(threading.Event):
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        """Mark a run. The request is cleared when the last of overlapping runs ends."""
+        """Mark a run as active. The request is cleared when the last active run ends."""
         self._runs.append(None)
         try:
             yield
@@ -54,7 +55,7 @@ class StopRequest(threading.Event):
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The interface between a consumer or worker and its program. `started` is called after the checks."""
+    """The program that hosts a consumer or worker. `started` is called after the startup checks."""
 
     stopping: Callable[[], bool]
     started: Callable[[], object] = bool  # the default does nothing
@@ -83,9 +84,10 @@ def may_pass(error: OutboxError) -> bool:
 
 
 class Embedded:
-    """One run of the threads of an application. If one of them ends, all stop.
+    """Runs the threads of an application once. If one thread exits, all of them are stopped.
 
-    After a stop, handlers have `grace` seconds before they are cancelled. Synchronous ones cannot be.
+    After a stop request, asynchronous handlers have `grace` seconds before they are cancelled. Synchronous
+    handlers cannot be cancelled.
     """
 
     def __init__(self, name: str, parts: Sequence[HostedPart], stop: StopRequest, grace: float) -> None:
@@ -162,7 +164,6 @@ class Embedded:
             await _wait_for_end(run)
 
     def _keep_trying(self, part: HostedPart, settled: asyncio.Event) -> None:
-        """Run a part, and retry while a server is unavailable or a topic is missing."""
 
         def started() -> None:
             part.state.problem = None
@@ -200,7 +201,6 @@ class Embedded:
         return self._ending or self._stop.is_set() or self._loop.is_closed()
 
     async def _wait_for_start(self, run: asyncio.Task[None]) -> None:
-        """Wait until each part has started or reported a delay, `run` ends, or START_SECONDS are over."""
 
         async def wait_for_all() -> None:
             for started in self._started:
@@ -226,7 +226,7 @@ async def _wait_for_end(run: asyncio.Task[None]) -> None:
 
 
 def _start_thread(work: Callable[[], None]) -> asyncio.Future[BaseException | None]:
-    """Start a thread. Its error is the future's result, so that asyncio does not warn if it is ignored."""
+    """Start a thread. Any error becomes the future's result, so asyncio does not warn if it is ignored."""
 
     def run() -> BaseException | None:
         try:

@@ -147,7 +147,6 @@ class EventReader:
         return None
 
     def _note_id(self, event: Event) -> None:
-        """Count and warn of a suspicious id: a missing one, or a number lower than an earlier one."""
         text = getattr(event, "_id_text", b"")  # empty unless the id is something other than a UUID
         if text:
             self._note_number(event, text)
@@ -179,7 +178,6 @@ class EventReader:
         return self._typed and unless_blank(raw_type) is not None and self._routes.find(raw_type) is None
 
     def _read_slow_path(self, batch: RecordBatch, index: int) -> None:
-        """Read a record of any format, and add it to the batch as an event, as unhandled or as untyped."""
         if self._layout is not None and self._layout.holds_no_event(batch.records[index].value()):
             return
 
@@ -278,7 +276,6 @@ class EventReader:
         self._counters.without_id += 1
 
     def _note_number(self, event: Event, text: bytes) -> None:
-        """Count a numeric id that is lower than an earlier one of its partition, and warn once."""
         if not text.isdigit() or len(text) > _LONGEST_NUMBER:
             return
 

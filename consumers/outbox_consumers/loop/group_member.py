@@ -187,7 +187,7 @@ class GroupMember:
         return not self._kafka_log.in_outage
 
     def _join(self, topics: Sequence[str] | None = None) -> None:
-        """Create the client and subscribe. If that fails, the client is closed and the error raised.
+        """Create the client and subscribe. On failure, close the client and raise the error.
 
         `topics` is given only at the first join, to read or store the group's start offsets in these topics.
         The client always subscribes to the topics that were passed to the constructor.
@@ -250,7 +250,7 @@ class GroupMember:
         self._join()
 
     def fetch(self, limit: int, poll_seconds: float) -> list[Message]:
-        """Return up to `limit` records, polling for `poll_seconds` for the first.
+        """Return up to `limit` records, waiting up to `poll_seconds` for the first record.
 
         After the first record, it adds only those that the client has already received, and does not wait for
         more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
@@ -342,7 +342,6 @@ class GroupMember:
             self._rejoin_at = min(self._rejoin_at, time.monotonic() + delay)
 
     def _forget(self, partitions: list[Partition]) -> None:
-        """Discard the state of these partitions, and list them for `take_changed_partitions`."""
         self._changed.extend(partitions)
         for partition in partitions:
             for state in (self._stored, self._unstored, self._maybe_out_of_range):
@@ -451,7 +450,6 @@ class GroupMember:
         return self._client
 
     def _handle_errors(self, messages: list[Message]) -> list[Message]:
-        """Act on the messages that report an error, and return the others."""
         records = []
         for message in messages:
             error = message.error()
@@ -484,7 +482,6 @@ class GroupMember:
             self._kafka_log.report(logging.WARNING, error.name(), f"Kafka: {error.str()}")
 
     def _denied(self, error: KafkaError, topic: str | None) -> Unreachable:
-        """Return the error for denied access, including the missing ACL if it is known."""
         if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
             return missing_acl("READ", f"group {self._settings['group.id']}", self._where)
         if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
@@ -565,7 +562,6 @@ class GroupMember:
         log.info("revoked %s", names)
 
     def _pause_while_commits_stall(self, client: Consumer) -> None:
-        """Pause fetching while Kafka accepts no offset commits, and resume when it does again."""
         stalled = self._commit_watch.stalled()
         if stalled and self._paused_by_stall:
             self._request_commit(client)

@@ -41,7 +41,8 @@ class HandledEvents:
     def shared_with(self, other: HandledEvents) -> set[TopicAndType]:
         """Return the topics and event types that both handle.
 
-        Two different regular expressions only share the topics that either side also lists by name.
+        Two different regular expressions are considered to overlap only in topics that one side also lists by
+        name.
         """
         topics = [
             name for name in self.topics | other.topics if self.has_topic(name) and other.has_topic(name)
@@ -54,12 +55,12 @@ class HandledEvents:
 
 
 def pairs_include(pairs: Iterable[TopicAndType], topic: str, event_type: str) -> bool:
-    """Return whether any of the pairs matches a topic and type, by name or by a regular expression."""
+    """Return whether any pair matches the given topic and type, literally or as a regular expression."""
     return any(HandledEvents.of(pair).includes(topic, event_type) for pair in pairs)
 
 
 def describe_events(pairs: Collection[TopicAndType]) -> str:
-    """Return a text such as `OrderPaid, OrderPlaced from shop.event.order`."""
+    """Return a description such as `OrderPaid, OrderPlaced from shop.event.order`."""
     topics = {topic for topic, _ in pairs}
     names = {topic for topic in topics if not topic.startswith("^")} or topics
     types = {"all events" if name == ALL_TYPES else excerpt(name, MAX_NAME_BYTES) for _, name in pairs}

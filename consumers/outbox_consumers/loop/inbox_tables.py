@@ -115,7 +115,7 @@ class InboxTables:
         self.dead_letters.note_added(event, history, error)
 
     def note_handled(self, events: Sequence[Event]) -> None:
-        """Count a committed attempt, also for the limit on dead letters. Runs on the handler's thread."""
+        """Update the counters and the dead letter limit after a commit. Runs on the handler's thread."""
         count = len(events)  # not within `+=`: a call there lets threads switch, which loses counts
         self.counters.latencies.note(events, time.time())
         self.dead_letters.note_handled(count)

@@ -20,9 +20,10 @@ _CONNECTION_FAILURE: Final = "FAIL"  # librdkafka's facility for a connection th
 
 
 class KafkaLog:
-    """Logs an outage when it starts, once a minute, and when it ends. It is also the Kafka client's `logger`.
+    """Logs Kafka outages, and serves as the Kafka client's `logger`.
 
-    Any other kind of message is logged at most once a minute, and its repetitions at the level DEBUG.
+    An outage is logged when it starts, once a minute, and when it ends. Any other kind of message is logged
+    at most once a minute. Repetitions are logged at DEBUG level.
     """
 
     def __init__(self, where: str, clock: Callable[[], float]) -> None:
@@ -50,7 +51,7 @@ class KafkaLog:
         self.report(level, facility, template % (facility, client, text))
 
     def report(self, level: int, kind: str, message: str) -> None:
-        """Log a message, at the level DEBUG if one of this kind and level was logged in the last minute."""
+        """Log a message. Use DEBUG level if the same kind and level were logged in the last minute."""
         now = self._clock()
         if now - self._logged_at.get((level, kind), -inf) < REPEAT_SECONDS:
             level = logging.DEBUG

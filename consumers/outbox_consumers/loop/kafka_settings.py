@@ -90,8 +90,8 @@ def checked(
     `name` is the consumer's name and the default group.id. `patterns` is true if the consumer subscribes to a
     topic pattern.
 
-    Raises RefusedSetting for a value that would lose, skip or repeat events, UsageError for one that cannot
-    work.
+    Raises RefusedSetting for a value that would lose, skip or repeat events. Raises UsageError for a value
+    that cannot work.
     """
     given = dict(kafka)
     if not given.get("bootstrap.servers"):

@@ -121,10 +121,10 @@ class Loop:
         self._state.unknown_types = self._dispatcher.unknown_types.count
 
     def _wait_for_rewind(self, stopping: Callable[[], bool]) -> None:
-        """Report lost commits until the process is stopped, and handle nothing.
+        """Report lost commits until the process is stopped. No events are handled in the meantime.
 
-        The process stays alive, because a restart would not help. It stores the loss repeatedly, because
-        a restore that is still running may replace the table.
+        The process keeps running, because a restart would not help. The loss is stored repeatedly, because a
+        restore that is still in progress may replace the table.
         """
         self._state.database = False
         self._store_loss()
@@ -153,7 +153,6 @@ class Loop:
         self._state.problem = self._dispatcher.commits.loss
 
     def _poll_if_due(self) -> None:
-        """Poll Kafka. The interval and the number of records depend on how busy the dispatcher is."""
         now = time.monotonic()
         since_last_poll = now - self._state.polled_at
         if not self._dispatcher.wants_events:
@@ -213,7 +212,6 @@ class Loop:
             messages = messages[len(batch.records) + 1 :]  # those after the undecoded record, if any
 
     def _add_to_schedule(self, batch: RecordBatch) -> None:
-        """Add a batch to the schedule, in groups of consecutive records from the same partition."""
         records = batch.records
         indexes = [event._index for event in batch.events]
         partitions: Any = zip(map(Message.topic, records), map(Message.partition, records), strict=True)
@@ -227,14 +225,13 @@ class Loop:
             start = end
 
     def _count_unfinished(self) -> dict[Partition, int]:
-        """Count each partition's records that were fetched and are not finished, decoded or not."""
         unfinished = self._schedule.sizes()
         for partition, size in self._undecoded.sizes().items():
             unfinished[partition] = unfinished.get(partition, 0) + size
         return unfinished
 
     def _pause_full_partitions(self, unfinished: dict[Partition, int]) -> None:
-        """Stop fetching from partitions with many unfinished events, until half as many are left."""
+        """Pause partitions with too many unfinished events. They resume at half of that limit."""
         full = set()
         for partition, size in unfinished.items():
             limit = self._resume_at_size if partition in self._paused else self._pause_above_size
@@ -244,7 +241,6 @@ class Loop:
         self._member.pause(full)
 
     def _report_backlog(self, unfinished: dict[Partition, int]) -> None:
-        """Update `lag` and `held` in the process's state, from which health and metrics are read."""
         self._state.lag = self._unfetched | {
             partition: size + self._unfetched.get(partition, 0) for partition, size in unfinished.items()
         }
@@ -257,7 +253,7 @@ class Loop:
             self._member.store(finished)
 
     def _finish(self, partitions: Collection[Partition] | None = None) -> None:
-        """Wait for the running handlers of `partitions` (None: all), and store the offsets.
+        """Wait for the running handlers of `partitions` (all if None), and store the offsets.
 
         Asynchronous handlers that do not end in time are cancelled, and synchronous ones are left running.
         The offsets are only given to the Kafka client, which commits them later.

@@ -65,7 +65,7 @@ class _StopRequested(Exception):
 
 @dataclass(frozen=True, slots=True)
 class InboxMaintenance:
-    """Decides how long the ids of one consumer are kept, and removes the others."""
+    """Determines the retention period of one consumer's ids, and removes expired ids."""
 
     consumer: str
     kafka: Mapping[str, Any]
@@ -108,7 +108,7 @@ class InboxMaintenance:
     def _repeat(self, database: Database, stopped: threading.Event) -> None:
         """Maintain the inbox soon and then about hourly, until `stopped` is set. Failures are logged.
 
-        Returns at once if ids are kept forever, as they are without topics and without `id_retention`.
+        Returns immediately if ids are kept forever. That is the default for an application without topics.
         """
         if self.id_retention == "forever" or not (self.topics or self.id_retention):
             return
@@ -236,7 +236,7 @@ class InboxMaintenance:
     def _window_of(
         self, kept: Mapping[str, timedelta | None], requested: timedelta | None
     ) -> timedelta | None:
-        """Combine the topics' retentions in `kept` with `requested` or `id_retention`. None is forever.
+        """Return how long to keep ids, or None for forever. `kept` holds the retention of each topic.
 
         The minimum is the longest retention plus MARGIN, a day. A shorter `requested` raises RefusedWindow,
         whereas a shorter `id_retention` is extended.
@@ -251,8 +251,6 @@ class InboxMaintenance:
 
 @dataclass(frozen=True, slots=True)
 class _Steps:
-    """Runs the steps of one maintenance run, in turn with other processes."""
-
     conn: psycopg.Connection[Any]
     table: str
     stopped: threading.Event
@@ -273,7 +271,7 @@ class _Steps:
 
 
 def days_to_create(todo: RetentionPlan, partitions: Sequence[Partition], today: date) -> list[date]:
-    """Return the missing days that can be created without making claims wait for long."""
+    """Return the days whose missing partitions can be created without blocking claims for long."""
     default = next((partition for partition in partitions if partition.day is None), None)
     if default is None or default.bytes > MAX_BYTES_TO_READ:
         return []

@@ -36,7 +36,7 @@ _TOPIC_ID_PREFIX: Final = "topic_id="
 
 @dataclass(frozen=True, slots=True)
 class OffsetRules:
-    """Where a new group starts, and what happens when records have expired unread."""
+    """Settings for the start position of a new group, and for records that expire before they are read."""
 
     start: Start = "earliest"
     expired: Expired = "stop"
@@ -93,7 +93,7 @@ class Offsets:
     def decide_starts(
         self, client: Consumer, listing: TopicListing, assigned: list[TopicPartition]
     ) -> list[TopicPartition]:
-        """Return the start of each assigned partition that has no committed offset in its present topic.
+        """Return start offsets for the assigned partitions that have no valid committed offset.
 
         This queries Kafka, updates `topic_ids`, and stores the group's start offsets for new topics in the
         database. Raises KafkaException if an assigned topic does not exist.
@@ -128,7 +128,7 @@ class Offsets:
         return starts
 
     def marked(self, topic: str, partition: int, offset: int, epoch: int | None = None) -> TopicPartition:
-        """Return an offset to commit, with the present id of its topic as metadata."""
+        """Return an offset to commit, with the current id of its topic as metadata."""
         return with_topic_id(topic, partition, offset, self.topic_ids.get(topic, ""), epoch)
 
     def reset(self, client: Consumer, current: TopicPartition, *, refused: bool) -> bool:
@@ -166,7 +166,7 @@ class Offsets:
         return True
 
     def read_loss(self) -> datetime | None:
-        """Return the time to rewind the group to, if one of its processes has found lost commits."""
+        """Return the time to rewind the group to, or None if no process has detected lost commits."""
         seconds = self._query("read_group_loss")
         return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
 
@@ -179,14 +179,12 @@ class Offsets:
         self._starts = self._query("add_group_starts", starts=Jsonb(starts))
 
     def _query(self, name: str, **values: object) -> Any:
-        """Execute a statement on the group's row, and return its first value; None if it gives no row."""
         statement = sql.of(self.database.table)[name]
         row = cursor_of(self.bookkeeping.connection()).execute(statement, self._key | values).fetchone()
         return row[0] if row else None
 
 
 def _read_starts(client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> dict[str, Any]:
-    """Return a group's start offsets: the end of each partition if `latest`, otherwise its beginning."""
     starts = {}
     for name, (topic_id, count) in topics.items():
         offsets = []
@@ -206,7 +204,7 @@ def with_topic_id(
 
 
 def is_committed_in(current: TopicPartition, topic_id: str) -> bool:
-    """Return whether a committed offset exists, and is not from a deleted topic of the same name."""
+    """Return whether a committed offset exists and belongs to the current topic, not a deleted namesake."""
     metadata = current.metadata or ""
     names_a_topic = metadata.startswith(_TOPIC_ID_PREFIX)  # other tools set an offset without it
     return current.offset >= 0 and (metadata == _TOPIC_ID_PREFIX + topic_id or not names_a_topic)
@@ -221,14 +219,14 @@ def first_offset(began: Sequence[Any], topic_id: str, partition: int) -> int:
 def read_offsets_at(
     client: Consumer, partitions: Sequence[tuple[str, int]], milliseconds: int
 ) -> dict[tuple[str, int], int]:
-    """Return the offset of each partition's first record at or after a time; negative if there is none."""
+    """Return each partition's first offset at or after a time, or a negative value if there is none."""
     asked = [TopicPartition(topic, partition, milliseconds) for topic, partition in partitions]
     answers = _require_success(client.offsets_for_times(asked, REQUEST_SECONDS))
     return {(answer.topic, answer.partition): answer.offset for answer in answers}
 
 
 def read_committed_offsets(client: Consumer, partitions: list[TopicPartition]) -> Sequence[TopicPartition]:
-    """Return the group's offsets, which are negative where it has none. Raises KafkaException."""
+    """Return the group's committed offsets. A missing offset is negative. Raises KafkaException."""
     return _require_success(client.committed(partitions, REQUEST_SECONDS))
 
 

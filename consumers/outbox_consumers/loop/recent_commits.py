@@ -40,7 +40,7 @@ REWIND_MARGIN: Final = timedelta(minutes=5)
 
 @dataclass(slots=True)
 class CommitSpan:
-    """Consecutive commits. The times `first` and `last` are those of the monotonic clock."""
+    """A series of consecutive commits. `first` and `last` are monotonic clock times."""
 
     first: float
     last: float
@@ -68,7 +68,7 @@ def _recent(spans: Sequence[CommitSpan], now: float) -> list[CommitSpan]:
 
 
 def find_loss(spans: Sequence[CommitSpan], missing: Set[bytes]) -> datetime | None:
-    """Return the time to rewind to if the `missing` ids were lost, or None if no span contains one."""
+    """Return the time to rewind to after losing the `missing` ids, or None if they are in no span."""
     last_intact = None
     for index, span in enumerate(spans):
         if span.event_id in missing:
@@ -81,7 +81,7 @@ def find_loss(spans: Sequence[CommitSpan], missing: Set[bytes]) -> datetime | No
 
 
 class RecentCommits:
-    """What one process has committed during the last day. Once `loss` is set, it stays set."""
+    """Tracks the commits of one process during the last day. Once `loss` is set, it stays set."""
 
     def __init__(
         self,
@@ -132,7 +132,6 @@ class RecentCommits:
             self.loss = _explain(rewind_to, self._reference())
 
     def _look(self, conn: psycopg.Connection[Any]) -> None:
-        """Look the remembered ids up in the inbox, and read whether another process has stored a loss."""
         # A rename can miss a process that was disconnected from both servers. Its ids are moved, not lost.
         self._offsets.name.refuse_outdated_code(conn)
 

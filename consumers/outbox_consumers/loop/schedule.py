@@ -35,8 +35,6 @@ class EventQueue:
 
 @dataclass(slots=True)
 class _Progress:
-    """The state of one partition."""
-
     last: Message | None = None  # the newest record received
     stored: Message | None = None  # the record whose offset was last stored
     queues: dict[Hashable, EventQueue] = field(default_factory=dict)
@@ -176,7 +174,7 @@ class Schedule:
         self._later = sorted(entry for entry in self._later if entry[-1] in self)
 
     def advance(self) -> list[Message]:
-        """Return the record to store as processed for each partition that advanced since the last call."""
+        """Return the last finished record of each partition that has advanced since the previous call."""
         moved = []
         for progress in self._partitions.values():
             heads = [queue.events[0] for queue in progress.queues.values() if queue.events]

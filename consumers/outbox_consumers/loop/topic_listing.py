@@ -99,7 +99,7 @@ class TopicListing:
     def find_unowned(self, group: str, topics: Collection[str], seconds: float) -> list[tuple[str, int]]:
         """Return the partitions of `topics` that the group's last rebalance has assigned to no member.
 
-        There are none while a rebalance is under way. Raises KafkaException.
+        The result is empty during a rebalance. Raises KafkaException.
         """
         answer = self.admin.describe_consumer_groups([group], request_timeout=seconds)[group].result()
         if answer.state is not ConsumerGroupState.STABLE:
@@ -150,7 +150,6 @@ class TopicListing:
         raise self.unreachable(failure)
 
     def _is_forbidden(self, name: str) -> bool:
-        """Return whether the broker denies access to a topic."""
         answer = self.admin.describe_topics(TopicCollection([name]), request_timeout=self._seconds)[name]
         error = answer.exception()
         return error is not None and error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED

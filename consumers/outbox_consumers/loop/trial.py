@@ -138,7 +138,7 @@ class Trial:
         return result
 
     async def _is_duplicate(self, transaction: HandlerTransaction, event: Event) -> bool:
-        """Try the claim and roll it back. As in a consumer, a duplicate gets no attempt."""
+        """Check for a duplicate by claiming the event and rolling back."""
         try:
             return not await run_async(transaction, Inbox(self.consumer, self.table).claim_steps([event]))
         except Exception as error:
@@ -184,7 +184,6 @@ def _disposition(route: Route, error: Exception) -> Disposition:
 
 
 def _delivered(event: Event | OutboxEvent) -> Event:
-    """Return an event as a consumer would receive it. An OutboxEvent is read from its Kafka record."""
     if isinstance(event, Event):
         return event
     record = record_of(event, f"outbox.event.{event.aggregate_type}")

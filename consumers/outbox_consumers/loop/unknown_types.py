@@ -37,13 +37,13 @@ def stored_name(event_type: bytes) -> str:
 
 
 def rewind_time(milliseconds: int, now: datetime) -> datetime:
-    """Return the time, in whole seconds, to rewind to in order to reread a record with this timestamp."""
+    """Return the rewind time that redelivers a record with this timestamp, rounded down to seconds."""
     seconds = min(max(0, milliseconds) // 1000, int(now.timestamp()))
     return datetime.fromtimestamp(seconds, UTC)
 
 
 class UnknownTypes:
-    """The unknown types of one consumer, as one of its processes sees them. Only the loop's thread uses it.
+    """One process's view of a consumer's unknown event types. Only the loop's thread uses it.
 
     `count` is the number of stored types, or None before they have been read.
     """
@@ -74,7 +74,7 @@ class UnknownTypes:
         return bool(self._unstored)
 
     def note(self, batch: RecordBatch) -> None:
-        """Note the skipped records that no stored entry covers yet. Sends nothing to the database."""
+        """Remember skipped records that the stored entries do not cover yet. Does not query the database."""
         for index, event_type in batch.unhandled:
             if event_type in self._routes.ignored:
                 continue
@@ -139,7 +139,7 @@ class UnknownTypes:
 def remove_rewound(
     conn: psycopg.Connection[Any], table: str, consumer: str, routes: Routes, moment: datetime
 ) -> None:
-    """Remove the unknown types for which a rewind to `moment` delivers all skipped events to a handler."""
+    """Remove an unknown type if a rewind to `moment` delivers all its skipped events to a handler."""
     handled = {stored_name(event_type) for event_type in routes.by_type if isinstance(event_type, bytes)}
     rewound = []
     for name, milliseconds in _read(conn, table, consumer).items():

@@ -80,7 +80,7 @@ class Unparker:
                 raise
 
     def _prepare_or_remove(self, parked: ParkedEvent) -> TakenEvent | None:
-        """Return the event and its handler, or None if it was removed as a duplicate or after crashes."""
+        """Return the event with its handler, or None after removing a duplicate or a crashing event."""
         if problem := crashed_too_often(parked.crashes):
             attempts = parked.history.attempts + parked.crashes
             self._add_dead_letter(parked, replace(parked.history, attempts=attempts), problem)
@@ -186,7 +186,7 @@ class Unparker:
     def _give_back(self) -> None:
         """Release the events whose attempts had no result, so that they do not count as crashes.
 
-        If the database fails, the error is raised and the rest is left for the next call.
+        After a database error, the error is raised and the remaining events are left for the next call.
         """
         while self._to_give_back:
             with self._bookkeeping.transaction() as transaction:
@@ -195,7 +195,6 @@ class Unparker:
 
 
 def _raising(error: Exception) -> Route:
-    """Return a route whose handler raises `error`."""
 
     def fail(conn: object, event: Event) -> None:
         raise error

@@ -39,7 +39,7 @@ MAX_RESTART_PAUSE: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What one process does, for example run a consumer or a job worker."""
+    """The task of one process, such as running a consumer or a job worker."""
 
     run: Callable[[str], None]
     stop: Callable[[], None]
@@ -152,14 +152,15 @@ def can_fork() -> bool:
     """Return whether a Fleet is safe on this operating system.
 
     On macOS, the system's libraries crash a forked child, for example when libpq looks for Kerberos tickets
-    (psycopg #1136) or a handler for proxies (bpo-33725). Spawning is no substitute, because an application
-    cannot be pickled, and importing it again would lose whatever the program did to it before `run`.
+    (psycopg #1136) or when a handler looks up proxy settings (bpo-33725). Spawning does not work either. An
+    application cannot be pickled, and importing it again would lose any changes that the program made to it
+    before `run`.
     """
     return sys.platform != "darwin"
 
 
 def warn_of_single_worker(requested: int) -> None:
-    """Warn that only one worker runs although more were requested, because `can_fork` is false."""
+    """Warn that only one worker will run, because forking is not safe on this system."""
     if requested > 1:
         log.warning(
             "running one worker instead of %d, because forking is not safe on macOS; "

@@ -42,7 +42,7 @@ _HELP = {
 
 @dataclass(frozen=True, slots=True)
 class Stall:
-    """How long the oldest unfinished event has made no progress, and the cause if that is too long."""
+    """The time for which the oldest unfinished event has made no progress, and the cause of any stall."""
 
     seconds: float = 0.0
     problem: str | None = None
@@ -122,7 +122,7 @@ class Health:
 
 
 def stored_count(name: str, text: str, consumer: str, count: int | None) -> Metric:
-    """Return a gauge of something that is counted in the database.
+    """Return a gauge for a count that is read from the database.
 
     It has no sample before the first count, because a 0 would clear its alert at every restart.
     """

@@ -20,13 +20,13 @@ OTHER_TYPES: Final = "(other types)"
 
 
 class SkippedTypes:
-    """The numbers of skipped events since the consumer started. One thread writes; `counts` needs no lock."""
+    """Counts skipped events since the consumer started. Only one thread writes, and reads need no lock."""
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, bool]] = Counter()
 
     def counts(self) -> dict[tuple[str, bool], int]:
-        """Return the number of events for each pair of type and whether that type is declared as ignored."""
+        """Return the number of skipped events, keyed by (event type, whether the type is ignored)."""
         return dict(self._counts)
 
     def note(self, record: Message, event_type: bytes, ignored: Collection[bytes]) -> None:

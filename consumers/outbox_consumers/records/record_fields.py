@@ -70,7 +70,6 @@ class RecordFields:
         return None
 
     def _find(self, location: FieldLocation) -> Any:
-        """Return what the record has at a location, or None if it has nothing there."""
         match location.part:
             case "header":
                 value = header_value(self.headers(), location.argument, 0)
@@ -85,7 +84,6 @@ class RecordFields:
                 return self._member(part, location.members)
 
     def _of_change(self, name: str) -> str | None:
-        """Derive the field `name` ("id", "type" or "key") from a change event of Debezium."""
         if name == "type":
             return change_type(self._member("value", ()))
         key = self._member("key", ())
@@ -97,8 +95,8 @@ class RecordFields:
     def _member(self, part: str, members: Sequence[str]) -> Any:
         """Return a nested member of the record's "key" or "value" (`part`), or None if it is missing.
 
-        `members` is the path; an empty one gives the whole part. The part is decoded once, and text on the
-        way is parsed as JSON.
+        `members` is the path to the member. An empty path selects the whole key or value. The key or value is
+        decoded only once, and any string along the path is parsed as JSON.
         """
         if part not in self._decoded:
             self._decoded[part] = self._key() if part == "key" else self._value()
@@ -119,7 +117,6 @@ class RecordFields:
         return _unquoted(key) if layout.key_encoding == "connect_json" else key
 
     def _value(self) -> Any:
-        """Decode the record's value according to the layout; None for a tombstone."""
         value = self._message.value()
         layout = self._layout
         if value is not None and layout.decode is not None:
@@ -132,7 +129,7 @@ class RecordFields:
         )
 
     def _decode(self, decode: Decoder, raw: bytes, part: str) -> Any:
-        """Call the application's decoder. Only its errors about malformed bytes become UnreadablePayload."""
+        """Call the application's decoder. Errors that indicate malformed input become UnreadablePayload."""
         try:
             if isinstance(decode, Deserializer):
                 topic = self._message.topic() or ""
@@ -189,7 +186,7 @@ def _unquoted(raw: bytes | None) -> Any:
 
 
 def _matched(topic: str, pattern: str) -> str | None:
-    """Return the part of a topic's name that the `*` of `pattern` stands for; None if it does not match."""
+    """Return the part of a topic name that `*` in `pattern` matches, or None if there is no match."""
     prefix, _, suffix = pattern.partition("*")
     if not (topic.startswith(prefix) and topic.endswith(suffix)):
         return None

@@ -151,7 +151,6 @@ def _locations(name: str, given: object) -> tuple[FieldLocation, ...]:
 
 
 def _location(name: str, given: object) -> FieldLocation:
-    """Parse a location, such as "value:meta.id", for the field `name`. Raises UsageError if it is wrong."""
     part, colon, argument = str(given).partition(":")
     incomplete = not argument and (colon or part in ("header", "constant"))
     incomplete = incomplete or (colon and part == "change")

@@ -16,7 +16,7 @@ from outbox_consumers.records.record_layout import RecordLayout
 
 
 class Interest(Enum):
-    """What a consumer has declared about the events of some topic and type."""
+    """How a consumer treats the events of a given topic and type."""
 
     HANDLED = auto()
     NONE = auto()  # it ignores them, or they are meant for others
@@ -29,10 +29,10 @@ class Subscription:
     """The topics and event types that a consumer handles, and its rules for reading records.
 
     An empty `topics` matches every topic. Types are given as the bytes of a record. `other_types` applies to
-    those that are not in `types`, `ignored` or `unknown`, and `untyped` to records without a type.
+    types that are not in `types`, `ignored` or `unknown`. `untyped` applies to records without a type.
 
     Set `unscoped` for an application that calls `claim` without a scope. Set `has_all_topics` if `topics` and
-    `types` are the application's own, and not a part of them that was selected for an audit.
+    `types` are complete, rather than a subset selected for an audit.
     """
 
     topics: tuple[str, ...] = ()
@@ -73,7 +73,7 @@ class Subscription:
         return ids, self.interest_in(topic, event.raw_type), event.raw_type
 
     def read_foreign_type(self, message: Message) -> bytes | None:
-        """Return the type of a record in a topic that the consumer does not read, if it has a handler."""
+        """Return the type of a record from an unsubscribed topic, or None if the type has no handler."""
         with suppress(Exception):  # the consumer's decoder need not work for such a topic
             event_type = read_event(message, self.id_rules, self.layout).raw_type
             if event_type in self.types:
@@ -81,7 +81,7 @@ class Subscription:
         return None
 
     def inbox_ids_of(self, id_text: bytes, topic: str) -> tuple[bytes, ...]:
-        """Return the ids that `read` would return, for an event whose record is gone."""
+        """Return the possible inbox ids of an event whose Kafka record no longer exists. See `read`."""
         scoped = packed_uuid(id_text) or scoped_id(self.id_rules.scope_of(topic), id_text)
         return (scoped, unscoped_id(id_text)) if self.unscoped else (scoped,)
 

@@ -40,7 +40,7 @@ def _statements_on(inbox: str) -> _Composed:
 
 
 def of(inbox: str) -> Mapping[str, bytes]:
-    """Return the statements on the tables of an inbox, by name. Each is composed when it is first used.
+    """Return the SQL statements for an inbox, keyed by name. Each is composed on first use.
 
     Inside a handler, the table names are schema-qualified. Do not save the result for later use in a handler.
     Never pass bytes to `conn.execute`: OpenTelemetry's SQL commenter corrupts them. Decode them, or use a

@@ -104,7 +104,6 @@ class Endpoints:
             )
 
     def _atomic(self) -> AbstractContextManager[object]:
-        """Return a new transaction in autocommit mode. Otherwise the caller's transaction is used."""
         return self._conn.transaction() if self._conn.autocommit else nullcontext()
 
     def find(self, names: Collection[str]) -> dict[str, Endpoint]:

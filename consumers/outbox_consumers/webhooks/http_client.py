@@ -82,7 +82,7 @@ class WebhookClient:
         return asyncio.run_coroutine_threadsafe(self._attempt(endpoint, event_id, body), self._loop).result()
 
     def start(self, deliveries: Sequence[tuple[Endpoint, LeasedJob]], on_end: OnEnd) -> None:
-        """Start an attempt for each job; the client's thread calls `on_end` with each result."""
+        """Start an attempt for each job. The client's thread calls `on_end` with each result."""
 
         async def deliver(endpoint: Endpoint, job: LeasedJob) -> None:
             on_end(

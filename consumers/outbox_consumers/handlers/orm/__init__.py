@@ -1,7 +1,7 @@
 """Run handlers in the transaction of the application's ORM. Each ORM's module is imported on demand.
 
-Whatever must be committed with a handler's writes runs on the ORM's connection. Everything else (offsets,
-dead letters, leases) stays on our own psycopg connection, which is made from the ORM's settings.
+Statements that must commit with a handler's writes run on the ORM's connection. Offsets, dead letters and
+leases use the consumer's own psycopg connection, which is opened with the ORM's settings.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ _ORMS: Final = {
 
 
 def orm_of(sessions: object) -> Orm | None:
-    """Return the ORM for the argument `sessions`, or None for None.
+    """Return the ORM adapter for the `sessions` argument, or None if `sessions` is None.
 
-    Raises UsageError for anything else, and for a release of psycopg or of the ORM that is too old.
+    Raises UsageError if the argument is not supported, or if psycopg or the ORM is too old.
     """
     require_supported("psycopg", psycopg.__version__)
     if sessions is None:
@@ -69,7 +69,7 @@ def orm_of(sessions: object) -> Orm | None:
 
 
 def dsn_of(dsn: Dsn, orm: Orm | None) -> Secret:
-    """Return the connection string of our own connections: the one that was given, or else the ORM's."""
+    """Return the connection string for the consumer's own connections. It defaults to that of the ORM."""
     if orm is not None and dsn in ("", None):
         return ComputedDsn(orm.dsn)  # the ORM's settings may come later
     return secret_of(dsn)
@@ -102,7 +102,7 @@ def check_handler(orm: Orm | None, function: Callable[..., object]) -> None:
 def handler_transactions(
     orm: Orm | None, own: BookkeepingConnection, pool: Pool, executor: Executor
 ) -> Iterator[NewTransaction]:
-    """Yield a factory for the handlers' transactions, which use the ORM if there is one, or else the pool.
+    """Yield a factory for the handlers' transactions. They use the ORM if one is given, otherwise the pool.
 
     The ORM is checked first, which runs a transaction on `own` and waits for an ORM connection. Raises
     UsageError if the ORM's database or isolation level is unsuitable for claims, and Unreachable if the ORM
@@ -129,12 +129,12 @@ def handler_transactions(
 
 
 def _check(orm: Orm, own: BookkeepingConnection, executor: Executor) -> tuple[str, bool]:
-    """Check the ORM's connection, and return its setting `role` and whether it may use PL/pgSQL.
+    """Check the ORM's connection. Return its `role` setting and whether it may use PL/pgSQL.
 
     The `role` setting is "none" unless a role was set.
 
-    Our connection takes an advisory lock, and the ORM's tries to take it too. Such a lock belongs to one
-    database of one server, so the ORM's gets it only if it is connected elsewhere.
+    To verify that both connections use the same database, each tries to take the same advisory lock. The
+    second attempt succeeds only on a different database or server.
     """
     lock = {"lock": random.getrandbits(63)}
     rows: Rows = []

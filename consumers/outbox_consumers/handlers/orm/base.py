@@ -1,4 +1,4 @@
-"""What the transactions of all ORMs have in common."""
+"""Base classes and helpers shared by the ORM adapters."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Orm(Protocol):
         """Return a libpq connection string for the same database."""
 
     def wrong_handler(self, name: str) -> UsageError:
-        """Return the error for a handler that is asynchronous if the sessions are not, or the reverse."""
+        """Return the error for an asynchronous handler with synchronous sessions, or vice versa."""
 
     def prepare_run(self, executor: Executor) -> AbstractContextManager[None]:
         """Return a context manager that checks the ORM's settings and wraps a consumer or worker run.
@@ -105,8 +105,8 @@ class OrmTransaction(HandlerTransaction):
     async def _commit(self, first: Script) -> None:
         """Execute the statements `first`, and commit through the ORM.
 
-        The ORM hides the server's answer to COMMIT, but `first` fails in a transaction that has failed. If no
-        code of the application runs in the ORM's commit, COMMIT is sent with `first` to save a round trip.
+        The ORM hides the server's response to COMMIT, but `first` fails if the transaction is aborted. If the
+        ORM's commit runs no application code, COMMIT is sent together with `first` to save a round trip.
         """
 
         def work() -> None:
@@ -120,7 +120,7 @@ class OrmTransaction(HandlerTransaction):
         await self._run_io(self._commit_in_orm)
 
     def _may_commit_first(self) -> bool:
-        """Return whether we may send COMMIT before the ORM commits. Only psycopg would not repeat it."""
+        """Return whether COMMIT may be sent before the ORM commits. Only psycopg avoids a second COMMIT."""
         base = psycopg.AsyncConnection if self.asynchronous else psycopg.Connection
         if self._in_test or not isinstance(self._raw, base):
             return False
@@ -129,7 +129,7 @@ class OrmTransaction(HandlerTransaction):
     def _begin(self) -> None:
         """Connect, and begin and guard the transaction if necessary. Raises if it cannot continue.
 
-        Connecting may wait for the ORM's pool. The guard makes any commit but ours fail.
+        Connecting may wait for the ORM's pool. The guard prevents the handler from committing.
         """
         if self.refusal is not None:
             raise self.refusal
@@ -142,7 +142,6 @@ class OrmTransaction(HandlerTransaction):
         self._note_activity()
 
     def _opening_statements(self) -> tuple[str, ...]:
-        """Return the statements that apply the consumer's settings and open the guard."""
         return *self._settings.opening, OPEN_GUARD
 
     def _sends_by_libpq(self) -> bool:
@@ -182,12 +181,11 @@ class OrmTransaction(HandlerTransaction):
         return work()
 
     def _complete(self, coroutine: Coroutine[Any, Any, object]) -> object:
-        """Run a coroutine to its end."""
         return run_blocking(coroutine)
 
     @abstractmethod
     def _connect(self) -> Any:
-        """Get a connection whose next statement is in a transaction, and return the driver's own object."""
+        """Acquire a connection whose next statement runs in a transaction. Return the driver's connection."""
 
     @abstractmethod
     def _statements(self) -> UserTransaction:
@@ -195,7 +193,7 @@ class OrmTransaction(HandlerTransaction):
 
     @abstractmethod
     def _run_script_by_cursor(self, statements: Sequence[str]) -> None:
-        """Do what `_run_script` does, on any driver."""
+        """A driver-independent version of `_run_script`."""
 
     @abstractmethod
     def _has_commit_hook(self) -> bool:
@@ -212,5 +210,5 @@ def is_overridden(instance: object, base: type, method: str) -> bool:
 
 
 def log_failed_callback() -> None:
-    """Log the exception of a callback. The event is already committed, so it cannot fail any more."""
+    """Log an exception raised by a callback. The event is already committed and is not affected."""
     log.exception("a callback failed after its event was committed; the callback will not be retried")

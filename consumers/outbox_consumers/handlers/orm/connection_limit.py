@@ -14,7 +14,7 @@ log = logging.getLogger("outbox_consumers")
 
 
 class ConnectionLimit:
-    """Permits up to `size` transactions to hold a connection, in the order of their requests.
+    """Limits the number of transactions that hold a connection to `size`. Requests are served in order.
 
     Threads and tasks can share it, because no method blocks.
     """
@@ -75,7 +75,7 @@ class ConnectionLimit:
             return True
 
     def _serve(self) -> None:
-        """Grant waiting requests up to the limit, which is lower after a refusal. Needs the lock."""
+        """Grant waiting requests up to the current limit. The caller must hold the lock."""
         size = self._size if time.monotonic() >= self._grow_at else self._lowered_size
         while self._waiting and len(self._granted) < size:
             request = self._waiting.popleft()

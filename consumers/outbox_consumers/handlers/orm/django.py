@@ -1,4 +1,4 @@
-"""Handlers inside Django's `atomic()`, on the connection of their thread.
+"""Run handlers inside Django's `atomic()`, on the connection of the handler's thread.
 
 Inside `atomic()`, Django rejects `commit()` and `rollback()`, and a nested `atomic()` becomes a savepoint.
 """
@@ -95,7 +95,7 @@ class Django:
 
     @contextmanager
     def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
-        """Yield a factory of savepoints in the test's atomic() block. `held` is its connection, or None."""
+        """Yield a factory of savepoints in the test's atomic() block. `held` is a connection or None."""
         if held is not None and getattr(held, "alias", None) != self.alias:
             raise UsageError(
                 f"test() was given something other than Django's connection {self.alias!r}",
@@ -180,7 +180,7 @@ class DjangoTransaction(OrmTransaction):
                 self._raw = connection.connection  # the handler has bypassed Django's cursor, as COPY does
 
     def _wrap(self, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
-        """Execute a handler's statement, after beginning the transaction. Refuses one that would end it."""
+        """Begin the transaction and execute a handler's statement. Rejects statements such as COMMIT."""
         if hasattr(statement, "as_string"):
             self._inspect(statement.as_string(self.django_connection.connection))
         else:
@@ -191,7 +191,7 @@ class DjangoTransaction(OrmTransaction):
         return _asynchronous_handler("the handler")
 
     def _enter(self) -> None:
-        """Enter the attempt's `atomic()` block unless that is done.
+        """Enter the attempt's `atomic()` block if it has not been entered yet.
 
         Raises NoConnection if it cannot connect, which is treated as an outage. If other threads are
         connected, it raises ThreadHasNoConnection instead, and only this thread pauses.
@@ -244,7 +244,6 @@ class DjangoTransaction(OrmTransaction):
             cursor.execute(";".join(statements))
 
     def _has_commit_hook(self) -> bool:
-        """Return whether a custom database backend overrides `commit` or `_commit`."""
         connection = self.django_connection
         return any(is_overridden(connection, BaseDatabaseWrapper, name) for name in ("commit", "_commit"))
 

@@ -8,8 +8,8 @@ In the subclass's method resolution order, JoinedSession comes between the appli
 method that the application overrides therefore runs as usual, and its `super()` call reaches JoinedSession.
 
 An `after_commit` listener usually processes a queue in `session.info`, which other listeners clear when the
-session's transaction ends or is rolled back. Here that happens before `after_commit` runs, so each `commit`
-saves a copy of the queues.
+session's transaction ends or is rolled back. In a joined session, the queue is cleared before `after_commit`
+runs, so each `commit` saves a copy of the queues.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class JoinedSession(Session):
         return {key: copy(value) for key, value in self.info.items() if isinstance(value, _QUEUES)}
 
     def awaits_after_commit(self) -> bool:
-        """Return whether `after_commit` is pending for the last `commit`, and the queues are unchanged."""
+        """Return whether `after_commit` is pending and the queues are unchanged since the last `commit`."""
         return bool(self.dispatch.after_commit) and self.is_active and self._queues == self._copy_queues()
 
     def _keep_emptied_queues(self) -> None:
@@ -123,7 +123,7 @@ class JoinedSession(Session):
                 self.expunge(instance)  # which calls the listeners of `deleted_to_detached`
 
     def flush_for_commit(self) -> SessionTransaction:
-        """Do what `Session.commit` does before it commits, and return the transaction."""
+        """Perform the steps that precede the commit in `Session.commit`, and return the transaction."""
         transaction = self.get_transaction() or super().begin()
         while nested := self.get_nested_transaction():
             nested.commit()
@@ -153,7 +153,7 @@ class JoinedSession(Session):
     reset = invalidate = close
 
     def close_for_good(self) -> None:
-        """Really close the session, which `close` does not do."""
+        """Close the session permanently. `close` leaves it usable."""
         super().close()
 
 
@@ -220,7 +220,7 @@ def _note_end(session: JoinedSession, transaction: SessionTransaction) -> None:
 
 
 class _Block:
-    """What `session.begin()` returns. It ends with our `commit` instead of the transaction's.
+    """The context manager returned by `session.begin()`. It commits through `JoinedSession.commit`.
 
     As in SQLAlchemy, the end of a block does not call the application's `commit` or `rollback`.
     """
@@ -264,7 +264,7 @@ def joined_class(base: type[Session]) -> type[JoinedSession]:
 
 @cache
 def overrides(session_class: type, method: str) -> bool:
-    """Return whether the application's part of a joined class has its own version of a method."""
+    """Return whether the application's session class overrides `method`."""
     return any(
         method in vars(base) and base is not JoinedSession and not _is_of_sqlalchemy(vars(base)[method])
         for base in session_class.__mro__[1:]
@@ -291,7 +291,7 @@ def joined_async_class(base: Any) -> Any:
 
 
 def _with_tracking(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method so that the session's owner gets each coroutine, and can tell if it was awaited."""
+    """Wrap a method to record each coroutine that it returns, so that a missing `await` can be detected."""
 
     def call(self: Any, *arguments: Any, **options: Any) -> Any:
         coroutine = method(self, *arguments, **options)

@@ -1,4 +1,4 @@
-"""The application's SQLAlchemy sessions: a sessionmaker or a scoped session, synchronous or not."""
+"""Support for the application's SQLAlchemy sessionmaker or scoped session, synchronous or asynchronous."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class SqlAlchemy:
 
     @property
     def engine(self) -> Engine:
-        """The sessions' engine. It is looked up late, because `configure` may set it."""
+        """The engine of the sessions. It is looked up lazily, because `configure` may set it later."""
         bind = self._bind()
         engine = getattr(bind, "sync_engine", bind)
         if not isinstance(engine, Engine):
@@ -106,9 +106,10 @@ class SqlAlchemy:
 
     @contextmanager
     def prepare_run(self, executor: Executor) -> Iterator[None]:
-        """Check the engine's pool, and empty it before and after a run in an event loop of our own.
+        """Check the engine's pool, and prepare the engine for a run.
 
-        An asynchronous connection works only in the loop that created it, so loops must not share any.
+        An asynchronous connection works only in the event loop that created it. If the consumer runs its own
+        event loop, the pool is therefore emptied before and after the run.
         """
         engine = self._engine = self.engine
         if isinstance(engine.pool, StaticPool | SingletonThreadPool):
@@ -184,7 +185,6 @@ class SqlAlchemy:
             yield
 
     def _bind(self) -> Any:
-        """Return what the sessions are bound to, or None unless that is exactly one thing."""
         if self._uses_flask:  # whose sessions look their engine up in the current app
             with self._flask_context(), self._maker() as session:
                 return session.get_bind()
@@ -194,12 +194,11 @@ class SqlAlchemy:
         return binds.pop() if len(binds) == 1 else None
 
     def _find_flask_app(self) -> None:
-        """Remember the current Flask app, if any, for the threads and tasks that have none."""
+        """Remember the current Flask app, if any, for threads and tasks that have no app context."""
         if self._uses_flask and sys.modules["flask"].has_app_context():
             self._app_context = sys.modules["flask"].current_app.app_context
 
     def _flask_context(self) -> AbstractContextManager[object]:
-        """Return a new context of the Flask app, or one that does nothing without Flask-SQLAlchemy."""
         if not self._uses_flask:
             return nullcontext()
 
@@ -217,7 +216,6 @@ adapt = SqlAlchemy
 
 
 def _joined_factory(factory: Any) -> Any:
-    """Copy a sessionmaker, or subclass a session class, so that its sessions join a transaction."""
     if Session in getattr(factory, "__mro__", ()):
         return joined_class(factory)
     if not hasattr(factory, "class_"):
@@ -280,7 +278,7 @@ class _ConnectArgs(BaseException):
 
 
 def _probe_connect_args(engine: Engine) -> dict[str, Any]:
-    """Return the arguments with which an engine connects. Only its event `do_connect` shows them all."""
+    """Return an engine's connection arguments. Only the `do_connect` event exposes all of them."""
     arguments = dict(engine.dialect.create_connect_args(engine.url)[1])
 
     # The dialect holds the listener. `contains` goes by id(), and a new engine may reuse an old one's id.

@@ -1,8 +1,9 @@
 """The transaction of a handler that receives a SQLAlchemy session.
 
-We own the Connection and its transaction, and the session joins it. While the transaction holds nothing but
-the session's uncommitted work, `session.rollback()` really rolls it back, and the next statement begins a new
-one. After `session.commit()`, or a statement of ours, the session gets a savepoint to return to.
+This module owns the Connection and its transaction, and the session joins that transaction. As long as the
+transaction holds only the session's uncommitted work, `session.rollback()` rolls it back, and the next
+statement begins a new transaction. After `session.commit()` or one of the consumer's statements, the session
+rolls back to a savepoint instead.
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ class SessionSource(Protocol):
         """Return a context manager that must be active while `session` is in use."""
 
     def wrong_handler(self, name: str) -> UsageError:
-        """Return the error for an asynchronous handler with synchronous sessions, or the reverse."""
+        """Return the error for an asynchronous handler with synchronous sessions, or vice versa."""
 
 
 class SqlalchemyTransaction(OrmTransaction):
-    """A transaction on a connection that is taken from the engine for its first statement."""
+    """A transaction that takes a connection from the engine when its first statement runs."""
 
     savepoint_advice = "with session.begin_nested():"
 
@@ -96,9 +97,9 @@ class SqlalchemyTransaction(OrmTransaction):
     # -- For the session
 
     def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
-        """Return our connection, with its transaction begun. Another engine's `bind` is returned as is.
+        """Begin the transaction and return its connection. This may wait for the engine's pool.
 
-        Beginning may wait for a connection of the engine.
+        If `bind` belongs to another engine, it is returned unchanged.
         """
         if not self._running:
             raise used_afterwards("session")
@@ -116,7 +117,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return connection
 
     def note_connection(self, connection: Connection) -> None:
-        """Make a connection to another engine, such as a replica, read only. It is never committed."""
+        """Restrict a connection of another engine, such as a replica, to reads. It is never committed."""
         if connection is self._connection:
             return
         if connection.dialect.name == "postgresql":
@@ -149,8 +150,8 @@ class SqlalchemyTransaction(OrmTransaction):
     def note_close(self) -> None:
         """Fail the attempt if the handler closes its session with uncommitted changes.
 
-        The intent is unclear, because close() discards changes while returning commits them. The session is
-        closed anyway, and `refusal` is raised later.
+        The handler's intent is unclear: close() discards changes, whereas returning from the handler commits
+        them. The session is closed anyway, and `refusal` is raised later.
         """
         if self._running and self._has_changes():
             self.refusal = TransactionEndedByHandler(
@@ -168,7 +169,6 @@ class SqlalchemyTransaction(OrmTransaction):
         return bind is self._source or bind is self._connection
 
     def _join(self) -> None:
-        """Begin the transaction for the session, with a savepoint if earlier work must survive a rollback."""
         self._beginning = True
         try:
             self._begin()
@@ -192,7 +192,6 @@ class SqlalchemyTransaction(OrmTransaction):
         self._joined = True
 
     def _before_statement(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
-        """Refuse a handler's statement that would end the transaction, and note whether it writes."""
         if self._running and not self._beginning:
             self._inspect(statement)
             self._wrote = self._wrote or writes(statement)
@@ -221,10 +220,11 @@ class SqlalchemyTransaction(OrmTransaction):
                     coroutine.close()
 
     async def _flush(self, *, skipped: bool) -> None:
-        """Flush the session as its commit would, unless the handler has just done that.
+        """Flush the session as `Session.commit` would, unless the handler has just committed it.
 
         After Skip, a session that has failed is rolled back instead. An overridden `commit` is called, but
-        leaves the event's transaction open. Raises any `refusal`, and UsageError for a missing `await`.
+        leaves the event's transaction open. Raises `refusal` if it is set, and UsageError if an `await` is
+        missing.
         """
         session = self._session
 
@@ -259,13 +259,11 @@ class SqlalchemyTransaction(OrmTransaction):
         return any(overrides(session_class, method) for session_class in classes)
 
     async def _call_method(self, method: str) -> None:
-        """Call a method of the handler's session, and await it if the session is asynchronous."""
         result = getattr(self._given, method)()
         if self.asynchronous:
             await result
 
     def _require_finished(self) -> None:
-        """Raise any `refusal`, and UsageError if a call on the session was not awaited or still runs."""
         if self.refusal is not None:
             raise self.refusal
         for coroutine in self.coroutines:
@@ -342,7 +340,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return connection
 
     def _connect_within_limit(self) -> Connection:
-        """Wait for permission, and connect. After a failure, wait again if other handlers could connect."""
+        """Connect within the connection limit. After a failure, retry if other handlers have connections."""
         while True:
             request = self._request = self._limit.request()
             if self.asynchronous and not request.done():
@@ -360,7 +358,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return self._adapter
 
     def _opening_statements(self) -> tuple[str, ...]:
-        """On asyncpg, the request that begins the transaction has room for only one statement."""
+        """Combine the statements for asyncpg, which can send only one with the request that sends BEGIN."""
         statements = super()._opening_statements()
         if self._connection.dialect.driver == "asyncpg" and self._settings.may_use_plpgsql:
             return (as_one_statement(statements),)
@@ -404,7 +402,7 @@ class SqlalchemyTransaction(OrmTransaction):
             log_failed_callback()
 
     async def close(self) -> None:
-        """Call the application's own `close`, if any, then roll back and give the connection back."""
+        """Roll back and release the connection. If the application overrides `close`, call that first."""
         with self._scope:
             try:
                 if self._given_out and self._overrides("close"):
@@ -420,7 +418,6 @@ class SqlalchemyTransaction(OrmTransaction):
                         self._limit.give_back(self._request)
 
     def _close(self) -> None:
-        """Close the session, roll back, and give the connection back, or discard it if it may be unusable."""
         with suppress(Exception):  # it fails if a task of the handler still uses the session
             self._session.close_for_good()
 
