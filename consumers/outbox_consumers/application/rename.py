@@ -96,7 +96,7 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
 
     receiver = receiver_of(app)
     if receiver is None or not former:
-        doubt = "" if was_renamed else f"the inbox cannot compare what {former_name} and {app.name} handle"
+        doubt = "" if was_renamed else f"the handlers of {former_name} and {app.name} cannot be compared"
         plan = RenamePlan(former_name, rows, former, None, doubt)
         if plan.is_empty and not was_renamed:
             raise unknown_name(app, former_name, groups)
@@ -176,7 +176,7 @@ def unknown_name(app: Application, former_name: str, groups: Sequence[StoredGrou
     others = {group.consumer for group in groups} - {app.name}
     return Failed(
         f"{app.table} has nothing under the name {former_name}",
-        remedy=nearest(former_name, others) if others else "outboxctl inbox status lists the names",
+        remedy=nearest(former_name, others) if others else "list the names with outboxctl inbox status",
     )
 
 
@@ -244,7 +244,9 @@ def lock_groups(
 
     groups = read_groups(conn, app.table)
     if [group for group in groups if group.consumer == former_name] != planned:
-        raise Refused(f"{former_name} was started or renamed meanwhile", remedy="run this again")
+        raise Refused(
+            f"{former_name} was started or renamed while this command was running", remedy="run this again"
+        )
     return [group for group in groups if group.consumer == app.name]
 
 
@@ -340,7 +342,7 @@ def _find_replaced_group(receiver: Consumer, readers: Sequence[StoredGroup]) -> 
     if len(readers) > 1:
         raise Refused(
             f"{readers[0].consumer} has read these topics in several groups: {', '.join(group_ids)}",
-            remedy='set "group.id" in kafka={...} to the one that it goes on with, and run this again',
+            remedy='set "group.id" in kafka={...} to the group to keep, and run this again',
         )
     return readers[0]
 
@@ -351,7 +353,7 @@ def _find_doubt(
     """Return the reason to doubt that a consumer replaces `former_name`, or an empty string."""
     if former_name not in overlaps:
         if has_run:
-            return f"both have already run, and {name.name} gets no further event type from {former_name}"
+            return f"both have already run, and {name.name} gains no new event type from {former_name}"
         return f"{name.name} handles none of the events of {former_name}"
     if former_name in name.distinct_from:
         return f"{name.name} is declared distinct from {former_name}"

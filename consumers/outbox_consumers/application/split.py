@@ -142,7 +142,7 @@ def _nothing_to_take_over(name: str, former_name: str, has_handled: bool) -> Fai
         )
     return Failed(
         f"{former_name} does not handle any event type of {name} from the same topic",
-        remedy=f"check --from; if {name} takes over nothing, start it without this command",
+        remedy=f"check --from; if {name} only handles new events, start it without this command",
     )
 
 

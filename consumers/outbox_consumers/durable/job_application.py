@@ -106,7 +106,7 @@ class MonitoredWorker:
         renewal = self._renewal()
         yield stored_count(
             "outbox_durable_dead_jobs",
-            "Dead jobs that are neither retried nor discarded; the same in all workers",
+            "Dead jobs that have not been retried or discarded; all workers report the same value",
             self.name,
             None if renewal is None else renewal.dead_jobs,
         )

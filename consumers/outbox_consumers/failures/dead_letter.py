@@ -86,12 +86,12 @@ class DeadLetterLimiter:
         if self._in_a_row >= self._limit.in_a_row:
             raise TooManyDeadLetters(
                 f"{self._in_a_row} events in a row became dead letters",
-                remedy="repair the handler or what it depends on, then start again: no event is lost",
+                remedy="fix the handler or its dependencies, then restart the consumer; no event is lost",
             )
         if self._bad >= self.MIN_DEAD_LETTERS and self._bad / (self._good + self._bad) > self._limit.ratio:
             raise TooManyDeadLetters(
                 f"more than {self._limit.ratio:.0%} of the recent events became dead letters",
-                remedy="repair the handler or what it depends on, then start again: no event is lost",
+                remedy="fix the handler or its dependencies, then restart the consumer; no event is lost",
             )
 
     def note_dead_letter(self) -> None:

@@ -253,7 +253,7 @@ class Watchdog:
                     silent.check(time.monotonic())
                     self.check(backlog(), database, time.monotonic())
                 except Exception:
-                    log.exception("checking the progress failed; trying again")
+                    log.exception("the watchdog could not check for stalls; retrying")
 
         self._progress_at = self._started_at = time.monotonic()
         thread = threading.Thread(target=watch, name="outbox watchdog", daemon=True)

@@ -351,9 +351,11 @@ class ConsumerName:
         if can_split and self._lacks_handlers_of(theirs):
             split = self._rename_command(closest, split=True)
             choices = [f"if these handlers were moved from {other}, stop both and run `{split}`"]
-            choices.append(f"if it replaces {other} altogether, leave out --split")
+            choices.append(f"if this consumer replaces {other} entirely, leave out --split")
         else:
-            choices = [f"if it replaces {other}, stop both and run `{self._rename_command(closest)}`"]
+            choices = [
+                f"if this consumer replaces {other}, stop both and run `{self._rename_command(closest)}`"
+            ]
             if can_split:
                 choices.append(f"if {other} keeps running, add --split to that command")
 

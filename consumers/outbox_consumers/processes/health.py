@@ -28,7 +28,7 @@ _OUTCOMES: Final = (
 )
 _HELP = {
     "batches": "Committed transactions of handlers",
-    "isolated_events": "Events tried one by one, after their batch failed or a process crashed",
+    "isolated_events": "Events attempted individually after a failed batch or a process crash",
     "without_id": "Records without a usable id",
     "falling_ids": "Numeric ids that are lower than an earlier id in the same partition",
     "expired": "Offsets that Kafka deleted before the group had read them",
@@ -199,7 +199,8 @@ class MonitoredConsumer:
         )
         yield stored_count(
             "outbox_consumer_unknown_types",
-            "Event types that were skipped, and not ignored or reread; all processes report the same value",
+            "Event types skipped for lack of a handler; a type is counted until it is ignored or "
+            "redelivered by a rewind; all processes report the same value",
             self.name,
             self.state.unknown_types,
         )

@@ -96,7 +96,7 @@ class MappedEvent(Event):
         try:
             return None if parsed is None else to_json(parsed)
         except (TypeError, ValueError, RecursionError) as error:
-            raise UnreadablePayload(f"the payload of {self!r} has no JSON form: {error}") from None
+            raise UnreadablePayload(f"the payload of {self!r} cannot be converted to JSON: {error}") from None
 
 
 def read_event(message: Message, id_rules: IdentityRules, layout: RecordLayout | None) -> Event:

@@ -87,7 +87,7 @@ def pool_size_of(pool_size: int | None, concurrency: int, orm: Orm | None) -> in
         raise UsageError(
             f"pool_size={pool_size} is too small for concurrency={concurrency}, "
             "because Django uses a separate connection for each running handler",
-            remedy=f"write concurrency={pool_size}, or leave out pool_size",
+            remedy=f"set concurrency={pool_size}, or omit pool_size",
         )
     return concurrency
 

@@ -106,7 +106,7 @@ class SqlalchemyTransaction(OrmTransaction):
         if self._beginning:
             raise UsageError(
                 "two tasks use a handler's session at once, which SQLAlchemy does not support",
-                remedy="await one statement after the other",
+                remedy="await each statement before starting the next",
             )
 
         if not self._is_ours(bind):
