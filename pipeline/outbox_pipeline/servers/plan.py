@@ -132,7 +132,7 @@ class ProvisioningStep:
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """The action that `destroy` takes for one object, with the reason to keep it or a warning."""
+    """The action that `destroy` takes for one object. `why` holds a warning or the reason for keeping it."""
 
     kind: str
     name: str
@@ -162,7 +162,7 @@ class StillUsed(Exception):
 
 
 def removal_of(kind: str, name: str, exists: bool, keep: str = "") -> Removal:
-    """Plan to remove an object that exists, unless there is a reason to `keep` it."""
+    """Plan the removal of an object. If `keep` gives a reason, the object is kept instead."""
     if not exists:
         return Removal(kind, name, "absent")
     return Removal(kind, name, "keep" if keep else "remove", keep)

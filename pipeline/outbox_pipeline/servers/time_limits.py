@@ -76,7 +76,7 @@ def poll(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> Iterator[None]:
-    """Yield at once, and again after each `pause` (in seconds), until `seconds` have passed.
+    """Yield immediately, and then every `pause` seconds until `seconds` have passed.
 
     The loop ends without an error when the time is up. "waiting for `awaited`" is reported after FIRST_LINE
     seconds, and then every NEXT_LINE seconds.

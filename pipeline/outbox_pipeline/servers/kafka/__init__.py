@@ -106,7 +106,7 @@ class Administrator:
     def forget_reasons(self) -> None:
         """Discard the recorded connection errors, unless this client has never received a response.
 
-        A client logs in when it is created, and reports a rejected OIDC secret only every ten seconds.
+        A new client's errors are kept because a rejected OIDC secret is reported only every ten seconds.
         """
         if self.has_answered:
             self.client.poll(0)  # runs the error callback
@@ -115,8 +115,8 @@ class Administrator:
     def read_metadata(self, timeout_seconds: float) -> ClusterMetadata:
         """Return the cluster's id, its brokers, and the topics that this user may see.
 
-        Raises Unreachable if no broker is available within `timeout_seconds`, and earlier after a wrong
-        password, a TLS error or an unknown host. A broker must be reachable at its advertised address.
+        Raises Unreachable if no broker is available within `timeout_seconds`. A wrong password, a TLS error
+        or an unknown host raises it sooner. A broker must be reachable at its advertised address.
 
         Use this instead of AdminClient.describe_cluster, which aborts the process if the response lists no
         broker (an assertion in rd_kafka_admin_response_parse, librdkafka 2.16). A single broker responds that
@@ -213,7 +213,8 @@ def open_groupless_consumer(
 ) -> Consumer:
     """Create a consumer that never joins `group`, commits nothing and creates no topic.
 
-    `settings` override kafka.client. Connection errors are appended to `reasons`. Raises as `new_client`.
+    `settings` override kafka.client. Connection errors are appended to `reasons`. Raises the same exceptions
+    as `new_client`.
     """
     options = {
         **_QUIET,
@@ -286,8 +287,8 @@ def list_readable_topics(
     """List the topics that this Kafka user can see, each with its partition numbers.
 
     Kafka silently omits topics that the user may not access, so a caller could wrongly conclude that events
-    are missing. Raises AccessDenied if the user may not access an `expected` one, Unreachable if no
-    advertised address can be reached, and KafkaException if a request fails.
+    are missing. This function therefore raises AccessDenied if a topic in `expected` is inaccessible. It
+    raises Unreachable if no advertised address can be reached, and KafkaException if a request fails.
     """
     cluster = consumer.list_topics(timeout=timeout_seconds)
     check_advertised_addresses(cluster.brokers.values(), servers)
@@ -309,9 +310,9 @@ def is_forbidden(consumer: Consumer, topic: str, timeout_seconds: float) -> bool
 
 
 def open_administrator(kafka: Kafka, *, clock: Callable[[], float] = time.monotonic) -> Administrator:
-    """Create an admin client; it connects at its first request.
+    """Create an admin client, which connects on first use.
 
-    Raises DefinitionError for a property that librdkafka refuses.
+    Raises DefinitionError if librdkafka rejects a property.
     """
     reasons: list[KafkaError] = []
     options = {**DEFAULT_SETTINGS, **client_settings(kafka), "error_cb": reasons.append}

@@ -73,7 +73,7 @@ class OffsetReader:
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Create the client; it connects at its first request. Raises DefinitionError for a bad property.
+        """Create the client, which connects on first use. Raises DefinitionError for an invalid property.
 
         With `stable`, the end of a partition is its last stable offset, where the oldest open transaction
         starts. Otherwise it is the end of the log.
@@ -141,7 +141,7 @@ class OffsetReader:
         return {partition: offset for partition, offset in offsets.items() if offset >= 0}
 
     def _ask(self, call: Callable[[], Answer]) -> Answer:
-        """Make a request, and repeat it for up to KAFKA_NEW_LEADER seconds while a leader is changing."""
+        """Send a request, retrying for up to KAFKA_NEW_LEADER seconds during a leader change."""
         deadline = self._clock() + time_limits.KAFKA_NEW_LEADER
         while True:
             try:
@@ -152,7 +152,7 @@ class OffsetReader:
             self._sleep(LEADER_PAUSE_SECONDS)
 
     def _ask_once(self, call: Callable[[], Answer]) -> Answer:
-        """Make a request. Raises AccessDenied or Unreachable, and KafkaException for any other error."""
+        """Send a request, and convert access and connection errors to AccessDenied and Unreachable."""
         if self._logs_in and not self._is_connected:
             await_login(self._consumer, self._reasons, self._servers)
 

@@ -102,7 +102,7 @@ def _bytes(value: str | bytes | None) -> bytes | None:
 
 
 def text(raw: bytes | None) -> str | None:
-    """Decode UTF-8; other bytes are shown as `\\xNN`. Never raises."""
+    """Decode bytes as UTF-8, escaping invalid bytes as `\\xNN`."""
     return None if raw is None else raw.decode("utf-8", "backslashreplace")
 
 
@@ -340,7 +340,7 @@ def read_arrivals(
 
 
 class RecordSearch:
-    """Searches committed records until `deadline`, a time.monotonic() value that the caller may lower.
+    """Searches committed records until `deadline` (a time.monotonic() value), which the caller may shorten.
 
     `complete` is False once a search was cut short. Methods raise Unreachable or AccessDenied.
     """
@@ -360,8 +360,8 @@ class RecordSearch:
     ) -> Iterator[Message]:
         """Yield the records that `wanted` accepts, reading each partition from `since` to `until`.
 
-        A partition is read from its first record at or after `since`, and stops before its first record at or
-        after `until`. None stands for its beginning or its current end. If the deadline passes first, the
+        Reading starts at the first record at or after `since`, and stops before the first record at or after
+        `until`. Pass None to read from the beginning or to the current end. If the deadline passes first, the
         search ends without an error and sets `complete` to False.
         """
         starts, ends = (
@@ -404,7 +404,7 @@ class RecordSearch:
 
 @contextmanager
 def open_record_search(kafka: Kafka, seconds: float) -> Iterator[RecordSearch]:
-    """Connect for a search that may read for `seconds`. Raises Unreachable."""
+    """Open a RecordSearch with a time limit of `seconds`. Raises Unreachable."""
     settings = {**TO_THE_END, "queued.max.messages.kbytes": 16_384}
     with closing(open_groupless_consumer(kafka, GROUP, settings)) as consumer:
         yield RecordSearch(consumer, OffsetReader(kafka, GROUP), seconds)

@@ -29,7 +29,7 @@ _SMALL: Final = {"max.partition.fetch.bytes": 65536, "queued.max.messages.kbytes
 
 @dataclass(frozen=True, slots=True)
 class Unread:
-    """The records of one partition that a group has not committed."""
+    """The records in one partition that are beyond a consumer group's committed offset."""
 
     offset: int  # of the first unread record, or of the next record to arrive if there is none
     records: int
@@ -39,7 +39,7 @@ class Unread:
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """What was found between the offsets `start` and `position`."""
+    """The records found between the offsets `start` and `position`."""
 
     start: int
     position: int
@@ -89,7 +89,8 @@ class UnreadRecords:
 
         Reads Kafka for up to READ_SECONDS, continuing where the last call for this group stopped. Each offset
         that is not read is counted as a record. Reading stops after the first COUNTED records. A partition is
-        skipped if it is unreadable, or if the group has moved but still lags by more than COUNTED offsets.
+        skipped if it is unreadable, or if the group's offset has changed but still lags by more than COUNTED
+        offsets.
         """
         previous_readings, readings, to_read = self._readings.get(group, {}), {}, []
         for partition, offsets in ranges.items():
@@ -114,7 +115,8 @@ class UnreadRecords:
     def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
         """Continue reading the `wanted` partitions for up to READ_SECONDS, and update `readings`.
 
-        A partition is removed from `wanted` at its end, at an error, or once it has COUNTED records.
+        A partition is removed from `wanted` at its end, on an error, or after COUNTED records have been
+        found.
         """
         if self._consumer is None:
             self._consumer = open_groupless_consumer(

@@ -183,7 +183,7 @@ def _open(settings: Mapping[str, str], given_as: SettingNames) -> GuardedConnect
 
 
 def _describe_locks(settings: Mapping[str, str], given_as: SettingNames) -> str:
-    """Describe the locks in a separate session, because the lock timeout may have aborted a transaction."""
+    """Describe the locks, using a new session because the lock timeout may have aborted the transaction."""
     try:
         with _open(settings, given_as) as conn:
             conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER

@@ -58,6 +58,6 @@ def original_columns(suffix: str) -> list[str]:
 
 
 def added_columns(outbox: TableName, suffix: str) -> list[AddedColumn]:
-    """Return the columns that a table lacks if an earlier release created it."""
+    """Return the columns that may be missing from a table created by an earlier release."""
     table = sql.Identifier(outbox.schema, name(outbox, suffix).name)
     return table_upgrades.added_columns(table, statements.get(CREATE_STATEMENTS[suffix]))

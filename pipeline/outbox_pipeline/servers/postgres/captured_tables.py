@@ -73,7 +73,7 @@ class CapturedTables:
     """All logged tables of a database, and the connector's publication.
 
     `publication` is the configured name, whether or not it exists (see `publication_exists`). It is None if
-    the plug-in uses no publication, and so sends every change of every table.
+    the plug-in does not use publications. Such a plug-in sends all changes of all tables.
     """
 
     config: Mapping[str, str]
@@ -97,7 +97,7 @@ class CapturedTables:
         return table.published or self.publication is None
 
     def is_wanted(self, table: SourceTable) -> bool:
-        """Return whether the connector's filters accept the name under which the table's changes are sent."""
+        """Return whether the table passes the connector's filters. With `via_root`, its root is checked."""
         return passes_filters(self.config, table.root if self.via_root else table.name)
 
     def is_named(self, table: SourceTable) -> bool:
@@ -107,9 +107,10 @@ class CapturedTables:
         return bool(names) and (passes_filters(by_name, table.name) or passes_filters(by_name, table.root))
 
     def is_left_out(self, table: SourceTable) -> bool:
-        """Return whether a manually created publication omits a table that the connector does not list.
+        """Return whether the table appears to be deliberately omitted from a manually created publication.
 
-        This is a common way to select some tables of a schema, and is not an error.
+        This is a common way to select some tables of a schema. It is not an error, unless the connector lists
+        the table by name.
         """
         if self.is_sent(table) or not self.publication_exists:
             return False
@@ -134,7 +135,7 @@ def _without_patterns(include_list: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SkippedTables:
-    """A `doctor` finding about changes that never become records, and the affected tables that have rows."""
+    """A `doctor` finding about skipped tables. `written` lists the affected tables that have rows."""
 
     finding: Finding
     written: tuple[str, ...]
@@ -179,7 +180,7 @@ class ConnectorPrivileges:
 def read_privileges(
     conn: psycopg.Connection[Any], view: View, tables: list[int]
 ) -> ConnectorPrivileges | None:
-    """Read the privileges of database.user on the tables with these oids; None if there is no such role.
+    """Read the privileges of database.user on the tables with these oids. Return None for an unknown role.
 
     A table is readable if the role has SELECT on every column. If the connector selects columns, SELECT on
     any column is enough.
@@ -232,7 +233,7 @@ class PublishingRights:
 def read_publishing_rights(
     conn: psycopg.Connection[Any], role: str, publication: str | None
 ) -> PublishingRights | None:
-    """Read a role's rights for a publication, which need not exist; None if there is no such role."""
+    """Read a role's privileges on a publication, which need not exist. Return None for an unknown role."""
     rows = read_rows(conn, PublishingRights, "read_publishing_rights", role=role, publication=publication)
     return rows[0] if rows else None
 

@@ -111,7 +111,7 @@ class Slot:
 
     @property
     def unread(self) -> bool:
-        """Whether the slot keeps WAL while nobody reads it."""
+        """Whether the slot is inactive but still retains WAL."""
         return not self.active and not self.lost
 
 
@@ -158,7 +158,7 @@ class OpenTransaction:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """A publication, and how it covers the outbox that was passed to `publication_values`, if any.
+    """A publication, including its coverage of the outbox passed to `publication_values`, if any.
 
     `all_tables`, `schemas`, `tables` and `excluded` only describe its definition. To find out whether it
     publishes a table, use `covers_table` and `covers_heartbeat`, or `captured_tables.read` for other tables.
@@ -203,7 +203,7 @@ def nearly_full(used: int, limit: int) -> bool:
 
 
 def absent_standbys(awaited: Iterable[str], slots: Iterable[Slot]) -> list[str]:
-    """Return the names in `awaited`, from synchronized_standby_slots, that lack an active physical slot."""
+    """Return the entries of synchronized_standby_slots (`awaited`) that have no active physical slot."""
     attached = {slot.name for slot in slots if slot.kind == "physical" and slot.active}
     return [name for name in awaited if name and name not in attached]
 
@@ -220,7 +220,7 @@ def read_slots(conn: Connection) -> dict[str, Slot]:
 
 
 def read_slot(conn: Connection, name: str) -> Slot | None:
-    """Read a slot; None if it does not exist."""
+    """Return the named slot, or None if it does not exist."""
     return read_slots(conn).get(name)
 
 
@@ -277,7 +277,7 @@ def publication_values(name: str | None, outbox: TableName | None, *, members: b
 def read_publication(
     conn: Connection, name: str | None, outbox: TableName | None = None
 ) -> Publication | None:
-    """Read a publication with its members, and how it treats `outbox`; None if it does not exist."""
+    """Read a publication, its members and its coverage of `outbox`. Return None if it does not exist."""
     statement = publication_statement("read_publication", server_major(conn))
     row = conn.execute(statement, publication_values(name, outbox, members=True)).fetchone()
     return Publication(**row[0]) if row else None

@@ -1,4 +1,4 @@
-"""The trigger that enforces `outbox.rows: kept`, and how our own deletes bypass it."""
+"""Manage the trigger that enforces `outbox.rows: kept`, and bypass it when outboxctl deletes rows."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class DeleteTrigger:
 
 @dataclass(frozen=True, slots=True)
 class Exemption:
-    """A default that turns `outbox.allow_delete` on, so that the trigger lets these sessions delete rows."""
+    """A role, database or server setting that enables `outbox.allow_delete` and so bypasses the trigger."""
 
     role: str | None  # None: every role
     database: str | None  # None: every database
@@ -40,7 +40,7 @@ class Exemption:
 
 
 def read(conn: Connection, table: TableName) -> DeleteTrigger | None:
-    """Read the trigger's state; None if it does not exist. One query, which needs no privilege."""
+    """Return the trigger's state, or None if it does not exist. Runs one query and needs no privilege."""
     triggers = read_rows(
         conn, DeleteTrigger, "delete_trigger_read", schema=table.schema, name=table.name, comment=_ORIGINAL
     )
@@ -54,12 +54,12 @@ def is_enabled(conn: Connection, table: TableName) -> bool:
 
 
 def read_exemptions(conn: Connection) -> list[Exemption]:
-    """Read the defaults that let sessions of this database bypass the trigger. Needs no privilege."""
+    """Return the default settings that bypass the trigger in this database. Needs no privilege."""
     return read_rows(conn, Exemption, "delete_trigger_read_exemptions")
 
 
 def statement(name: str, table: TableName) -> sql.Composed:
-    """Return a statement about the trigger of a table, or about its function."""
+    """Compose the named SQL statement for a table's delete trigger or trigger function."""
     function = auxiliary_tables.name(table, NAME)
     trigger = sql.Identifier(NAME)
     return statements.compose(name, table=table, trigger=trigger, function=function, comment=_ORIGINAL)

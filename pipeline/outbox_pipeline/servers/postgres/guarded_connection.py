@@ -40,7 +40,7 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True, slots=True)
 class NamedTables:
-    """The quoted names in a statement that may be tables, and the subset that must exist."""
+    """The quoted names in a statement that may refer to tables. The `required` tables must exist."""
 
     possible: tuple[str, ...]
     required: tuple[str, ...]
@@ -50,10 +50,10 @@ class NamedTables:
 def tables_in(statement: str) -> NamedTables:
     """Return the tables whose code a statement could run. Comments and string literals are ignored.
 
-    A quoted name is `possible` if it has a schema or follows a keyword such as FROM. It is also `required` if
-    both are true and the text is a single statement that reads or writes rows. Text with a semicolon is
-    treated as a script, in which no name is required. A single statement that runs no code, such as LOCK or
-    GRANT, yields no names.
+    A quoted name is `possible` if it has a schema or follows a keyword such as FROM. A name that meets both
+    conditions is also `required`, provided that the text is a single statement that reads or writes rows.
+    Text with a semicolon is treated as a script, in which no name is required. A single statement that runs
+    no code, such as LOCK or GRANT, yields no names.
     """
     possible: list[str] = []
     required: list[str] = []
@@ -87,11 +87,12 @@ class GuardedConnection(psycopg.Connection[TupleRow]):
 
     A table is checked on first use and again after RECHECK_SECONDS. If its name came from a connector, it is
     checked before every statement. If a response takes longer than `answer_seconds`, the connection is closed
-    and psycopg.OperationalError is raised. TCP keepalives cannot detect a hung server, because the kernel
-    responds to them.
+    and psycopg.OperationalError is raised. TCP keepalives cannot detect a hung server, because the server's
+    kernel still responds to them.
 
     If a statement fails after waiting time_limits.LOCK_WAIT for a lock, the result of `describe_locks` is
-    added to the error as a note. Shorter timeouts belong to callers that handle the error themselves.
+    added to the error as a note. No note is added after a shorter timeout, because callers that set one
+    handle the error themselves.
     """
 
     policy: trust.TrustPolicy = trust.NAMED_BY_OPERATOR
@@ -175,8 +176,8 @@ def _unquoted(name: str) -> str:
 def _run_until(deadline: float, operation: Generator[Any, Any, Result]) -> Generator[Any, Any, Result]:
     """Drive one of psycopg's operations, and raise _NoAnswer if it is unfinished after `deadline`.
 
-    `deadline` is a time.monotonic() value. It also works on an idle socket, because psycopg resumes the
-    operation ten times a second even if no data arrives.
+    `deadline` is a time.monotonic() value. The deadline also works on an idle socket, because psycopg resumes
+    the operation ten times a second even if no data arrives.
     """
     try:
         awaited = next(operation)

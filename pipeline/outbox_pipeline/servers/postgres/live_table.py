@@ -31,6 +31,6 @@ class LiveTable:
 
 
 def read(conn: Connection, table: TableName) -> LiveTable | None:
-    """Read the structure of a table; None if it does not exist. Reads only catalogs."""
+    """Read a table's structure from the catalogs. Return None if the table does not exist."""
     rows = read_rows(conn, LiveTable, "read_outbox_table", schema=table.schema, name=table.name)
     return replace(rows[0], keep_rows=delete_trigger.read(conn, table)) if rows else None

@@ -98,7 +98,7 @@ def candidates(
 
 
 def with_fallbacks(first: Login, others: Sequence[Login]) -> list[Login]:
-    """Return `first`, then the other distinct logins with TLS settings at least as strict as its own."""
+    """Return `first`, followed by the other logins. Their TLS settings are raised to those of `first`."""
     fallbacks = (login.at_least(first.conninfo) for login in others)
     return [first, *(login for login in fallbacks if login.conninfo != first.conninfo)]
 
@@ -106,7 +106,7 @@ def with_fallbacks(first: Login, others: Sequence[Login]) -> list[Login]:
 def from_environment(
     environ: Mapping[str, str], definition: Definition | None, name: str = ADMIN_VARIABLE
 ) -> Secret:
-    """Return the login in the variable `name`, with the definition's TLS settings unless it has its own."""
+    """Return the login in the variable `name`. The definition's TLS settings apply unless it sets sslmode."""
     return _with_tls_of(definition, Secret(environ.get(name, "")))
 
 
@@ -191,7 +191,7 @@ def is_connectors_own(settings: Mapping[str, object]) -> bool:
 
 
 def _own_logins(view: View, connect_host: str) -> list[Login]:
-    """Return logins with the connector's credentials: at its database's host, then at Connect's host.
+    """Return logins that use the connector's credentials on the database host and on Connect's host.
 
     The list is empty unless host, port, user and password are all literal, because libpq would fill in the
     operator's own values for missing ones.

@@ -38,5 +38,5 @@ def text(position: int) -> str:
 
 
 def shown(position: int | None) -> str | None:
-    """Like `text`, passing None through."""
+    """Format a position like `text`, or return None if the position is None."""
     return None if position is None else text(position)

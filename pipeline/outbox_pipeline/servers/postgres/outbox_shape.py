@@ -222,9 +222,10 @@ class OutboxShape:
 
 @contextmanager
 def preferring_indexes(conn: Connection) -> Iterator[None]:
-    """Run the block in a transaction with sequential scans disabled, to find the oldest or newest rows.
+    """Run the block in a transaction with sequential scans disabled.
 
-    After the table's space has been reused, the planner no longer sees that such rows are stored together.
+    Use this to find the oldest or newest rows. Once space in the table has been reused, the planner's
+    statistics no longer show that such rows are stored together.
     """
     with conn.transaction():
         conn.execute(statements.get("prefer_indexes"))
@@ -256,8 +257,8 @@ def _base_type(live: Mapping[str, TableColumn], name: str | None) -> str:
 def read(conn: Connection, outbox: Outbox) -> OutboxShape:
     """Map the standard outbox column names to the actual columns of the outbox table.
 
-    A standard outbox needs no query, a custom table one. If the table has no `position` column but has a
-    numeric id, rows are ordered by the id.
+    This runs one query for a custom table, and none for a standard outbox. If the table has no `position`
+    column but has a numeric id, rows are ordered by the id.
 
     Raises Refused if the custom table or a configured column does not exist.
     """
@@ -368,7 +369,7 @@ def read_text_ids(conn: Connection, shape: OutboxShape, ids: Sequence[bytes]) ->
 
 
 def id_text(kind: IdKind, id_bytes: bytes, known: Mapping[bytes, str]) -> str:
-    """Format an event id for display. `id_bytes` is the id packed into 16 bytes, as by `packed_value`.
+    """Format a packed event id (see `packed_value`) for display.
 
     For a text id, the bytes are only a hash, and `known` maps hashes to their texts.
     """
@@ -411,7 +412,7 @@ def packed_id(headers: Headers, names: HeaderNames) -> bytes | None:
 
 
 def header_id_text(headers: Headers, names: HeaderNames) -> bytes | None:
-    """Return the event id in `headers` as a text that the id column accepts, or None if there is none."""
+    """Return the event id in `headers` as valid input for the id column, or None if there is none."""
     if names.id_kind is IdKind.UUID:
         id_bytes = packed_id(headers, names)
         return id_bytes and id_bytes.hex().encode()
@@ -433,7 +434,7 @@ def occurred_before(headers: Headers, names: HeaderNames, since: bytes) -> bool:
 
 
 def unwrapped(value: str | bytes | None) -> bytes:
-    """Return a header's value or a key without JSON quotes and the schema that JsonConverter may add."""
+    """Strip JSON quotes and any JsonConverter schema envelope from a header value or key."""
     raw = value.encode() if isinstance(value, str) else value or b""
     raw = raw.strip()
     if raw[:1] not in (b'"', b"{"):

@@ -156,9 +156,11 @@ def holder_kind(
     """Classify the process that holds a slot as the connector, another client, or unknown.
 
     `config` is the live connector's configuration, whose role can differ from the definition's. If it is
-    None, the role is compared with `expected_user`. A process that shows no application name counts as the
-    connector. Its address is compared with `worker`, the host:port of the Connect worker, only if the task is
-    not `running`, because NAT and proxies can change addresses.
+    None, the role is compared with `expected_user`. A process without a visible application name is assumed
+    to be the connector.
+
+    `worker` is the host:port of the Connect worker. It is compared with the process's address only if the
+    task is not `running`, because NAT and proxies can change addresses.
     """
     if not process.application:
         return HolderKind.CONNECTOR
@@ -291,11 +293,11 @@ def _lost(name: str, slot: Slot) -> Finding:
 
 
 def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
-    """Yield a finding if the process that holds the slot is not, or may not be, the connector.
+    """Yield a finding unless the slot is idle or is held by the connector.
 
-    A Debezium process that may be the connector is accepted while the connector's task runs, and is otherwise
-    a warning. Any other holder is critical. Ending its session is advised only if it is known to be another
-    client, is not Debezium, and has a known start time.
+    An unidentified Debezium process causes a warning, but only while the connector's task is not running. Any
+    other holder is critical. The finding suggests terminating the session only for a client that is known to
+    be neither the connector nor Debezium, and only if its start time is known.
     """
     name = state.slot_name
     if holder is None or state.holder is HolderKind.CONNECTOR:

@@ -1,4 +1,4 @@
-"""Discover which shards of a pipeline exist on the server, and how far `outboxctl reshard` has got.
+"""Discover a pipeline's shards on the server, and the progress of `outboxctl reshard`.
 
 Shards are found by the names of their slots and publications, such as `shop_1of4`. The shard count in the
 definition is ignored.
@@ -62,7 +62,7 @@ class LiveShard:
     phase: ShardPhase = ShardPhase.ACTIVE
 
     def definition(self, pipeline: Definition) -> Definition:
-        """Return this shard's definition, whatever number of shards `pipeline` specifies."""
+        """Return this shard's definition, ignoring the shard count in `pipeline`."""
         return pipeline.with_shards(self.shard.count).shards[self.shard.number - 1]
 
 
@@ -116,7 +116,7 @@ def parse(
 
 
 def judge(layout: ShardLayout, count: int) -> Finding | None:
-    """Return a finding if a reshard is unfinished or there are not `count` shards, else None. Pure."""
+    """Return a finding if a reshard is unfinished or the number of shards differs from `count`. Pure."""
     active = layout.counts(ShardPhase.ACTIVE)
     live = active[0] if active else count
     if len(active) > 1:

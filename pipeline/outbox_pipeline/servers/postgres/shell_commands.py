@@ -144,7 +144,7 @@ class CommandTarget:
 
     @classmethod
     def of(cls, definition: Definition) -> Self:
-        """Return the target of a definition. It contains no password."""
+        """Build the target for a definition. Passwords are omitted."""
         return replace(
             cls.of_login(
                 definition.postgres.admin, definition.postgres.database, is_foreign=definition.observed
@@ -156,7 +156,7 @@ class CommandTarget:
 
     @classmethod
     def of_login(cls, login: Secret, database: str, *, is_foreign: bool) -> Self:
-        """Return a target for psql alone. It contains no password."""
+        """Build a target that applies only to psql commands. Passwords are omitted."""
         try:
             admin = conninfo_to_dict(login.value)
         except ProgrammingError:  # the attempt to connect reports it
@@ -177,9 +177,9 @@ class CommandTarget:
     def address(self, step: NextStep) -> NextStep:
         """Return the step with this target's options added to its outboxctl and psql commands.
 
-        With --connector, the first command that needs a definition file, and all later ones, are replaced
-        with the command that writes such a file. A step is reduced to advice without commands if it needs an
-        outbox and there is none, or if it needs the REST API of an external connector.
+        With --connector, there is no definition file. The commands are then cut off at the first one that
+        needs a file, and `outboxctl adopt` is suggested instead. All commands are dropped if the step needs
+        an outbox that does not exist, or the REST API of an external connector.
         """
         if not self.has_file and step.commands == (ADOPT,):
             return replace(step, commands=(self.adoption()[1],))
@@ -210,7 +210,6 @@ class CommandTarget:
         return file, shell.command("outboxctl -f {} adopt {}", file, connector)
 
     def _can_run(self, command: str) -> bool:
-        """Return whether the command can run: some need a definition file or an outbox."""
         program, name, *_ = command.split()
         if program != "outboxctl" or self.has_file:
             return True
@@ -219,7 +218,6 @@ class CommandTarget:
         return name in POSSIBLE.get(self.capture, WITHOUT_FILE) and "connectors register" not in command
 
     def _addressed(self, command: str) -> str:
-        """Return the command with outboxctl's options for this pipeline, or psql's for its database."""
         if command.startswith(_PSQL_ON_PRIMARY):
             parameters = conninfo_to_dict(self.conninfo)
             shared = {key: value for key, value in parameters.items() if key not in _OF_ONE_SERVER}

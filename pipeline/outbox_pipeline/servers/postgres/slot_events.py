@@ -75,7 +75,7 @@ def _column_names(message: bytes) -> list[bytes]:
 
 
 def _value(message: bytes, place: int) -> bytes | None:
-    """Return the text of column number `place`, from 0, in an Insert message; None if it is NULL."""
+    """Return the text of the column at index `place` in an Insert message, or None if it is NULL."""
     value, start = None, 8  # after the table, "N" and the number of columns
     for _ in range(place + 1):
         value, start = None, start + 1

@@ -74,7 +74,7 @@ def predates_publication(
     the slot, but consumes nothing.
 
     Returns None if the slot could not be decoded, because the role lacks REPLICATION or time ran out. Returns
-    False for a slot that is in use, and if the slot or the publication does not exist.
+    False if the slot is in use, or if the slot or the publication does not exist.
     """
     if live is None or live.active or live.lost or live.plugin != PLUGIN or live.database != conn.info.dbname:
         return False
@@ -105,7 +105,7 @@ def predates_publication(
 
 
 def is_undecodable(conn: Connection, live: Slot | None, publication: str, seconds: float) -> bool:
-    """Return whether a slot is known to predate its publication, on a server that fails on such changes."""
+    """Return whether the slot is known to predate its publication on PostgreSQL 17 or earlier."""
     return postgres.server_major(conn) < 18 and bool(predates_publication(conn, live, publication, seconds))
 
 
@@ -363,7 +363,7 @@ def steps_past_publication(definition: Definition, slot: Slot) -> str:
 
 
 def advance_to_end(slot: Slot) -> str:
-    """Return the statement that skips everything in a slot, unless it has moved since it was read."""
+    """Return a statement that advances a slot to the end of the WAL, unless the slot has moved meanwhile."""
     advance = (
         "SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) FROM pg_replication_slots "
         "WHERE slot_name = {} AND confirmed_flush_lsn = {}"

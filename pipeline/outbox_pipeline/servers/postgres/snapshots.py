@@ -50,7 +50,7 @@ class ExportedSnapshot:
 
     @classmethod
     def take(cls, keeper: Connection, reader: Connection, tables: Collection[str]) -> Self:
-        """Take a snapshot while `reader` locks the tables. It lasts until `keeper` is closed."""
+        """Take a snapshot while `reader` locks the tables. The snapshot is valid until `keeper` is closed."""
         keeper.autocommit = False
         keeper.execute(statements.get("snapshot_begin"))
         with reader.transaction():
@@ -89,7 +89,10 @@ def repeated_after_rewrite(function: Callable[Arguments, Result]) -> Callable[Ar
 
 
 def read_files(conn: Connection, tables: Collection[str]) -> dict[int, int]:
-    """Read the file number of the quoted `tables` and their partitions, by oid. A rewrite changes it."""
+    """Return the file numbers of the quoted `tables` and their partitions, keyed by oid.
+
+    A table's file number changes when the table is rewritten.
+    """
     return dict(conn.execute(statements.get("snapshot_read_files"), {"tables": list(tables)}).fetchall())
 
 

@@ -30,9 +30,9 @@ from outbox_pipeline.servers.postgres.auxiliary_tables import SUFFIXES
 class TrustPolicy:
     """Which roles a session trusts. `owner` is an additional trusted role, from `outbox.owner`.
 
-    `named_by_operator` is False if the database and table come from a connector's configuration, whose author
-    may own both. The database and schema owners are then trusted only to own plain tables, not code that
-    would run when a table is read.
+    `named_by_operator` is False if the database and table come from a connector's configuration. The author
+    of that configuration may own both. In that case, the database and schema owners may own plain tables, but
+    any code of theirs that would run when a table is read is untrusted.
     """
 
     owner: str = ""
@@ -67,7 +67,7 @@ class Untrusted:
 
     @property
     def remedy_in_outbox(self) -> str:
-        """The remedy for one of the outbox's objects, whose owner the definition can declare trusted."""
+        """The remedy for an outbox object, which also suggests trusting its owner through `outbox.owner`."""
         return f"{self.remedy}; if your migrations run as {self.owner}, set outbox.owner to that role"
 
 

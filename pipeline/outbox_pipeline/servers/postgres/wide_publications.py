@@ -41,7 +41,7 @@ class WidePublications:
 
     @property
     def harm(self) -> str:
-        """Why the new tables must not be created, or "" if no subscriber would stop."""
+        """The reason why the new tables would break a subscription, or "" if they would not."""
         for name in self.publications if self.new_tables else ():
             if self.is_subscribed(name) or _HIDDEN in self.readers:
                 return (

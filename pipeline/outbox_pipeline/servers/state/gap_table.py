@@ -2,11 +2,11 @@
 
 For example, a lost slot may have held events that were written with `keep=False` and so have no row. After
 the repair, the servers show no trace of that loss. The gap therefore stays open until an operator writes it
-off, or until an audit has compared every event, which is possible only if rows were kept at the time. A gap
-found by an audit stores the ids of its events, and is also closed once those events are found in Kafka.
+off, or until an audit has compared every event. Such an audit is possible only if rows were kept at the time.
+A gap found by an audit stores the ids of its events, and is also closed once those events are found in Kafka.
 
-Records that expired before a consumer group read them are a gap too, which only a write-off can close.
-Reading gaps needs SELECT on the table, recording them needs INSERT, and closing them needs UPDATE.
+Records that expired before a consumer group read them also form a gap. Only a write-off can close it. Reading
+gaps needs SELECT on the table, recording them needs INSERT, and closing them needs UPDATE.
 """
 
 from __future__ import annotations
@@ -153,9 +153,10 @@ def usable(conn: Connection, definition: Definition) -> bool:
 
 
 def read_open_gaps(conn: Connection, definition: Definition, *, of_groups: bool = False) -> tuple[Gap, ...]:
-    """Return the open gaps, oldest first within each shard; none if the table cannot be used or read.
+    """Return the open gaps, oldest first within each shard.
 
-    Gaps of consumer groups do not affect delivery to Kafka, and are included only with `of_groups`.
+    The result is empty if the table is unusable or unreadable. Gaps of consumer groups do not affect delivery
+    to Kafka, and are included only if `of_groups` is set.
     """
     try:
         shards = definition.shards if usable(conn, definition) else ()
@@ -172,10 +173,11 @@ def read_diverged_offsets(conn: Connection, definition: Definition) -> frozenset
 
 
 def record(conn: Connection, shard: Definition, gap: Gap, event_ids: list[str] | None = None) -> int | None:
-    """Store a gap and return its id; None if the table cannot be used.
+    """Store a gap and return its id, or None if the table cannot be used.
 
     `event_ids` lists all events of the gap, if they are known. If the same gap is already open, the events
-    are added to it and it gets a new id, so that a process that read it earlier cannot close it.
+    are added to that gap. The gap then gets a new id, so that a process with an outdated copy cannot close
+    it.
 
     A gap of expired records includes the earlier gaps for the same group and topic, and so closes them.
     Raises psycopg errors, and Failed if the table stays locked.
@@ -215,7 +217,7 @@ def await_checkable(conn: Connection, definition: Definition, seconds: float) ->
 
 
 def close(conn: Connection, definition: Definition, gaps: Iterable[Gap], by: str) -> None:
-    """Close stored gaps, and keep `by` as the reason. Raises psycopg errors."""
+    """Close the given gaps, recording `by` as the reason. Raises psycopg.Error."""
     if ids := [gap.id for gap in gaps]:
         _execute(conn, definition, "gap_close", ids=ids, by=by)
 
@@ -229,7 +231,7 @@ def mark_repaired(conn: Connection, definition: Definition) -> None:
 
 
 def move(conn: Connection, old: Definition, successor: Definition) -> None:
-    """Assign the open gaps of the shard `old` to `successor`, and forget the offsets that they hold."""
+    """Reassign the open gaps of the shard `old` to `successor`, and clear their stored offsets."""
     if read_open_gaps(conn, old, of_groups=True):
         _execute(conn, old, "gap_move", successor=successor.postgres.slot)
 

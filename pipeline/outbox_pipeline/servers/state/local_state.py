@@ -33,7 +33,7 @@ def write(path: Path, text: str) -> None:
 
 
 def find_temporary_folder() -> str:
-    """Return the folder for temporary files. Raises Failed if there is none that can be written."""
+    """Return the folder for temporary files. Raises Failed if no writable folder exists."""
     try:
         return tempfile.gettempdir()
     except FileNotFoundError:

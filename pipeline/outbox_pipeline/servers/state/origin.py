@@ -5,7 +5,7 @@ unchanged into a database with a different identity. Any role can read the comme
 code, and only the table's owner can change it.
 
 A standby, a promoted standby and a physical backup have the identity of their source, so a failover changes
-nothing. `initdb`, and with it `pg_upgrade`, gives a server a new one (PostgreSQL docs: pg_control_system).
+nothing. `initdb` and `pg_upgrade` give a server a new identity (PostgreSQL docs: pg_control_system).
 """
 
 from __future__ import annotations

@@ -65,13 +65,13 @@ def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
 
 
 def read_reason(conn: Connection, definition: Definition) -> tuple[Why, str]:
-    """Return the code and the detail that were stored with the last publisher; OTHER if none is stored."""
+    """Return the stored reason code and detail for the last publisher. The code defaults to OTHER."""
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     return parse_why(str(row[1]) if row else "")
 
 
 def read_time_of_switch_to_relay(conn: Connection, definition: Definition) -> float | None:
-    """Return the epoch time at which a switch made the relay the publisher, if that was the last change."""
+    """Return the epoch time of the switch to the relay, or None if the last change was not such a switch."""
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     if row is None or parse_why(str(row[1]))[0] is not Why.SWITCH_TO_RELAY:
         return None
@@ -79,10 +79,10 @@ def read_time_of_switch_to_relay(conn: Connection, definition: Definition) -> fl
 
 
 def read_current(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return which publisher is in charge of the outbox.
+    """Return the outbox's current publisher.
 
-    If the connector's replication slot exists, the result is `Publisher.CDC`, even if the slot is
-    invalidated. Without Kafka it is always the relay. Otherwise it is the stored publisher, or None if
+    A pipeline without Kafka always uses the relay. If the connector's replication slot exists, even an
+    invalidated one, the result is `Publisher.CDC`. Otherwise the stored publisher is returned, or None if
     none is stored.
     """
     if not definition.has_kafka:
@@ -93,7 +93,7 @@ def read_current(conn: Connection, definition: Definition) -> Publisher | None:
 
 
 def read_relay_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None:
-    """Return the pipeline whose relay is set up on the outbox and its number of stripes, if there is one."""
+    """Return the pipeline name and stripe count of the outbox's relay, or None if no relay is set up."""
     query = statements.compose("relay_read_settings", settings=names.qualified(names.settings))
     try:
         row = conn.execute(query).fetchone()
@@ -232,7 +232,6 @@ def _table(definition: Definition) -> sql.Identifier:
 def _run(
     conn: Connection, definition: Definition, name: LiteralString, **values: object
 ) -> tuple[object, ...] | None:
-    """Run the statement `name`, and return its first row; None if it returns none."""
     outbox = definition.outbox.table
     identifiers = {"publisher": _table(definition), "table": sql.Identifier(outbox.schema, outbox.name)}
     cursor = conn.execute(statements.compose(name, **identifiers), values or None)

@@ -50,7 +50,7 @@ class RelayNames:
 
     @property
     def legacy(self) -> str:
-        """The table of the rows that the application's own poller had published before the relay."""
+        """The table of rows that the application's poller published before the switch to the relay."""
         return f"{self.outbox}_legacy"
 
     @property
@@ -70,7 +70,7 @@ class RelayNames:
 
     @property
     def channel(self) -> str:
-        """The channel of LISTEN and NOTIFY, at most 63 bytes."""
+        """The LISTEN/NOTIFY channel name, truncated to 63 bytes."""
         return f"{self.schema}.{self.outbox}".encode()[:63].decode(errors="ignore")
 
     @property
@@ -112,7 +112,7 @@ def stripe_of(stripes: int, key: sql.Composable | None = None) -> sql.Composed:
 
 
 def internal_topics(definition: Definition) -> set[str]:
-    """Return the names of the topics of heartbeats and logical messages, and the relay progress topic.
+    """Return the names of the heartbeat topics, the logical message topics and the relay's progress topic.
 
     These topics hold no events, even if their names match the `kafka.topic` template.
     """
