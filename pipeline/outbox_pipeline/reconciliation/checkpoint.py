@@ -35,10 +35,10 @@ _PREPARED_BEFORE_RESTART: Final = "-1/"  # how pg_locks names a prepared transac
 
 @dataclass(slots=True)
 class Mark:
-    """A set of positions read from PostgreSQL and Kafka, in the order of the fields.
+    """A reading of the current positions in PostgreSQL and Kafka. The fields are read in the order listed.
 
     The mark is *settled* once its `writers` have finished (see `relay.scan_start`). After that, no new row
-    can become visible at or below `position`, or for a record before `ends`.
+    can appear at or below `position`, and the rows of all records before `ends` are visible.
     """
 
     at: float  # epoch seconds on the database server's clock
@@ -63,7 +63,10 @@ class TopicProgress:
 
 @dataclass(slots=True)
 class OutcomeGroup:
-    """Rows with the same outcome, topic and reason. `unlisted` counts further events that have no row."""
+    """A group of rows with the same outcome, topic and reason.
+
+    `unlisted` is the number of additional events in the group that have no row.
+    """
 
     outcome: Outcome
     topic: str
@@ -83,7 +86,7 @@ class OutcomeGroup:
 
     @property
     def judged_at(self) -> float:
-        """A time by which all rows in the group had been written."""
+        """An upper bound for the time at which the group's rows were written."""
         return max(self.since, self.extended_at)
 
     def counted(self) -> OutcomeCount:
@@ -106,7 +109,7 @@ class RowDigest:
 
 @dataclass(frozen=True, slots=True)
 class LateTrigger:
-    """A delete trigger that was created or enabled later than its table. See the module `kept_rows`."""
+    """A delete trigger that was added or enabled after its table was created. See `kept_rows`."""
 
     version: str
     table_version: str
@@ -186,13 +189,13 @@ class Checkpoint:
 
     @property
     def topics_in_use(self) -> set[str]:
-        """The topics in which a row's record has been found, or from which one is missing."""
+        """The topics in which at least one record was found or is missing."""
         found_in = {name for name, topic in self.topics.items() if topic.routed and topic.id}
         missing = (group for group in self.groups if group.outcome is Outcome.MISSING and group.positions)
         return found_in.difference(self.former_topics) | {group.topic for group in missing}
 
     def start_over(self, why: str) -> None:
-        """Forget the progress, so that everything is compared again. See `survives_start_over`."""
+        """Reset the progress, so that all rows are compared again. See `survives_start_over`."""
         self.groups = [
             group
             for group in self.groups
@@ -211,9 +214,10 @@ class Checkpoint:
         self.started_over = why
 
     def note_deleted_topic(self, name: str, by_topic: Mapping[str, PositionSet], at: float) -> None:
-        """Mark the delivered rows of a deleted topic as missing, and its events without a row as unknown.
+        """Record that a topic was deleted.
 
-        `by_topic` must contain all rows up to the checkpoint's position.
+        The topic's delivered rows become missing, and its events that have no row become unknown. `by_topic`
+        must contain all rows up to the checkpoint's position.
         """
         before = self.topics[name]
         numbers = by_topic.get(name, PositionSet())
@@ -240,7 +244,7 @@ class Checkpoint:
             self.groups.append(OutcomeGroup(Outcome.UNKNOWN, name, reason, at, unlisted=without_row))
 
     def needs_step_before(self, compared: Checkpoint, found: PositionSet) -> bool:
-        """Return whether a comparison found records or a deleted topic that no step has seen yet."""
+        """Return whether a comparison found records or a topic deletion that this checkpoint lacks."""
         for name, topic in self.topics.items():
             if topic.id and compared.topics.get(name, topic).id != topic.id:
                 return True
@@ -257,7 +261,7 @@ class Checkpoint:
     # -- marks
 
     def add_mark(self, mark: Mark) -> None:
-        """Add the newest mark, and thin out the others so that marks of every age remain."""
+        """Append a mark. If there are too many, remove one, keeping both old and recent marks."""
         target = self.target
         marks = self.marks
         marks.append(mark)
@@ -290,12 +294,12 @@ class Checkpoint:
         return next((mark for mark in reversed(self.marks) if mark.lsn is not None), None)
 
     def passed_position(self, confirmed: int) -> int:
-        """Return the position up to which a slot that has confirmed this LSN will send no more rows."""
+        """Return the highest row position that a slot has passed, given its confirmed LSN."""
         settled = (mark for mark in self.marks if mark.lsn is not None and mark.lsn <= confirmed)
         return max((mark.position for mark in settled), default=-MAX_BIGINT)
 
     def advance_compared_until(self) -> None:
-        """Move `compared_until` to the newest mark whose rows are all decided, and drop older marks."""
+        """Advance `compared_until` to the newest mark with no rows in flight, and drop older marks."""
         decided = self.decided
         done = [mark for mark in self.marks if mark.lsn is not None and mark.position <= decided]
         if done:
@@ -326,30 +330,30 @@ class Checkpoint:
         self.position = position
 
     def note_holes(self, after: int, by_topic: Mapping[str, PositionSet]) -> None:
-        """Add the recent positions above `after` that have no row to `holes`."""
+        """Record recent positions in `holes` if they are above `after` and have no row."""
         oldest = self.position - HOLE_POSITIONS
         passed = PositionSet.of(range(max(after, oldest) + 1, self.position + 1))
         self.holes |= passed - PositionSet.union(by_topic.values())
 
     def keep_holes(self, dead: PositionSet, *, recent_too: bool) -> None:
-        """Reset `holes` to the positions of the `dead` letters. With `recent_too`, recent holes are kept."""
+        """Reset `holes` to the dead letters' positions, keeping recent holes if `recent_too` is set."""
         recent = self.holes.within(self.position - HOLE_POSITIONS + 1, self.position)
         self.holes = dead | recent if recent_too else dead
 
     def add_late_rows(self, by_topic: Mapping[str, PositionSet], lsn: int) -> None:
-        """Add rows that have appeared in `holes`. `lsn` must have been read after them."""
+        """Add rows that have appeared at positions in `holes`. Read `lsn` after reading the rows."""
         new = PositionSet.union(by_topic.values())
         self.late = [[position, end] for position, end in self.late if position in self.in_flight]
         self.late += [[position, lsn] for position in new]
         self.add_rows(by_topic, self.position)
 
     def delivered_among(self, numbers: PositionSet) -> PositionSet:
-        """Return the delivered rows among `numbers`, which must all exist."""
+        """Return the delivered rows among `numbers`. Every number must refer to an existing row."""
         return numbers.up_to(self.position) - self.in_flight - self.positions(*Outcome)
 
     @property
     def unresolved(self) -> PositionSet:
-        """The rows whose records are still looked for: those in flight, missing or unknown."""
+        """The rows that are in flight, missing or unknown. The search for their records continues."""
         return self.in_flight | self.positions(*UNRESOLVED)
 
     def note_found(self, numbers: PositionSet) -> PositionSet:
@@ -361,7 +365,10 @@ class Checkpoint:
         return new
 
     def note_routed(self, name: str, at: float) -> None:
-        """Record that a topic does receive the rows' records. Rows assumed to be elsewhere become missing."""
+        """Record that rows are routed to this topic.
+
+        Rows that were assumed to be in another topic are marked as missing.
+        """
         self.topics[name].routed = True
         for group in list(self.groups):
             if group.topic == name and group.reason is ReasonCode.OTHER_TOPIC:
@@ -373,7 +380,7 @@ class Checkpoint:
         partition.offset = max(offset, partition.offset)
 
     def has_read(self, name: str, mark: Mark) -> bool:
-        """Return whether every partition of a topic has been read up to where it ended at `mark`."""
+        """Return whether all partitions of a topic have been read up to the end offsets in `mark`."""
         if name not in mark.ends or name not in self.topics:
             return False
         pairs = zip(mark.ends[name], self.topics[name].partitions, strict=False)
@@ -400,7 +407,7 @@ class Checkpoint:
     def note_not_found(
         self, name: str, due: PositionSet, expired: PositionSet, at: float, why_elsewhere: str | None = None
     ) -> None:
-        """Mark overdue rows without a record as missing, or as unknown if there may be a harmless cause.
+        """Mark overdue rows as missing, or as unknown if their records may be expired or in another topic.
 
         `expired` holds the rows whose records may have expired before they were read. `why_elsewhere`
         explains why records may be in another topic.
@@ -459,7 +466,7 @@ class Checkpoint:
         return ScopePart.of(kind, last, rows, unlisted, int(self.restarted_at))
 
     def write_off(self, losses: Sequence[OutcomeGroup], reason: str, at: float) -> None:
-        """Write off the events in `losses` whose outcome has not changed, including events without a row."""
+        """Write off the events in `losses`, even if they have no row. Skip events whose outcome changed."""
         for loss in losses:
             positions = loss.positions & self.positions(loss.outcome)
 
@@ -479,7 +486,7 @@ class Checkpoint:
                 self.groups.append(replace(given_up, since=at, positions=positions, unlisted=unlisted))
 
     def apply_comparison(self, compared: Checkpoint, found: PositionSet, at: float) -> None:
-        """Merge the result of a full comparison. `found` holds the rows whose records it saw in Kafka."""
+        """Merge the result of a full comparison. `found` holds the rows whose records were found in Kafka."""
         unresolved = self.unresolved
         disagrees = self._disagrees_with(compared, found)
 
@@ -504,7 +511,6 @@ class Checkpoint:
             self.start_over("the checkpoint did not match the records in Kafka")
 
     def _disagrees_with(self, compared: Checkpoint, found: PositionSet) -> bool:
-        """Return whether the comparison contradicts this checkpoint about the existence of a record."""
         absent = compared.positions(Outcome.MISSING)
         absent |= compared.positions(Outcome.UNKNOWN, reason=ReasonCode.REMOVED_EARLY)
         if (absent - self.unresolved).up_to(self.position):
@@ -558,7 +564,7 @@ class Checkpoint:
 
     @property
     def waiting_for(self) -> str:
-        """What the oldest undecided row waits for, or ""."""
+        """A description of what the oldest undecided row is waiting for, or an empty string."""
         target = self.target
         if target is None:
             return OPEN_TRANSACTION if self.marks else CATCHING_UP

@@ -45,11 +45,10 @@ def find_possibly_superseded(
 
     A record is known to be older than a row only if the record's own row has a lower rank (see `Rows`). An
     equal rank is not enough, because the rows of one transaction usually have the same time. A record without
-    a row is older if a later record in its partition is older. Reads each compacted topic once. Raises
-    Unreachable and Failed.
+    a row is treated as older if it precedes a record that is known to be older, in the same partition.
 
-    A row of such a topic is also returned if it has no rank, or if a later row of its key precedes it in
-    `rows`.
+    A row in a compacted topic is also returned if it has no rank, or if `rows` lists a newer row with the
+    same key before it. Reads each compacted topic once. Raises Unreachable or Failed.
     """
     held: list[OutboxRow] = []
     for name in find_compacted_topics(definition, (row.topic for row in rows)):
@@ -76,7 +75,7 @@ def find_possibly_superseded(
 def find_followed_by_others(
     conn: Connection, definition: Definition, rows: Sequence[OutboxRow]
 ) -> list[OutboxRow]:
-    """Return the rows in compacted topics for which a later row with the same key exists outside `rows`.
+    """Return the rows in compacted topics whose key also occurs in a later row outside `rows`.
 
     The later row may be a tombstone that Kafka has removed together with the key. A row of equal rank is
     treated as later.
@@ -93,7 +92,7 @@ def find_followed_by_others(
 
 
 def read_newest_of_keys(conn: Connection, definition: Definition, ids: Sequence[object]) -> list[OutboxRow]:
-    """Return the newest row of each aggregate that has one of these events. Reads all rows."""
+    """Return the newest row of each aggregate to which these events belong. Scans all rows."""
     return _read_rows(conn, definition).read_newest_of_keys(ids)
 
 
@@ -103,7 +102,6 @@ def is_ordered_by_time(conn: Connection, definition: Definition) -> bool:
 
 
 def _read_rows(conn: Connection, definition: Definition) -> Rows:
-    """Scan the outbox and its history, and return their rows, ranked by time if positions are unreliable."""
     shape = outbox_shape.read(conn, definition.outbox)
     rows = Rows(conn, definition.whole, shape, read_state(conn, definition.whole, shape))
 
@@ -123,7 +121,7 @@ def _read_ranks(session: Rows, rows: Sequence[OutboxRow]) -> list[tuple[OutboxRo
 def _read_newest_ranks(
     kafka: Topics, form: RecordForm, name: str, keys: Collection[bytes], ranks: Ranks
 ) -> dict[bytes, Rank]:
-    """Return, for each key that has a record, an upper bound for the rank of its last record.
+    """Return an upper bound for the rank of each key's last record. Keys without a record are omitted.
 
     The bound is infinite if neither that record nor a later one in its partition has a row.
     """

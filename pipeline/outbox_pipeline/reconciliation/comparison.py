@@ -82,11 +82,11 @@ class Comparison:
         return self._rows.read_batches(self.numbers(*outcomes))
 
     def read_unarchived(self) -> PositionSet:
-        """Return the in-flight rows that were in the outbox, not the history, at the snapshot."""
+        """Return the in-flight rows that had not been moved to the history when the snapshot was taken."""
         return self._rows.read_in_outbox(self.checkpoint.in_flight)
 
     def session(self, conn: Connection | None = None) -> Rows:
-        """Return the compared rows. With `conn`, return those that are still unchanged in that session."""
+        """Return the compared rows. If `conn` is given, omit rows that have changed since the snapshot."""
         return self._rows if conn is None else self._rows.read_unchanged_in(conn)
 
     def write_off(self, conn: Connection, numbers: PositionSet, reason: str) -> None:
@@ -108,7 +108,7 @@ class Comparison:
     def update_checkpoint(self, reconciler: Reconciler) -> bool:
         """Update the stored checkpoint with this result. Return False if that is not possible.
 
-        This commits on the session of `reconciler`, which may first run a step and so read Kafka.
+        The update is committed on the session of `reconciler`. The reconciler may need to read Kafka first.
         """
         if self._rows.state.sequence is None:  # the checkpoint knows rows only by their positions
             return False
@@ -116,7 +116,6 @@ class Comparison:
 
 
 def _read_status(checkpoint: Checkpoint, rows: Rows, kept_since: float | None) -> ReconciliationStatus:
-    """Return the status of a comparison's checkpoint, with the ids of the first missing rows."""
     return replace(
         checkpoint.status(rows.state.at),
         missing_ids=rows.read_first_ids(checkpoint.positions(Outcome.MISSING)),
@@ -197,7 +196,6 @@ def compare(
 
 
 def _load_checkpoint(definition: Definition) -> Checkpoint | None:
-    """Return the stored checkpoint, or None if it does not apply to the current rows."""
     with Reconciler(definition, store=False) as reconciler:
         stored = reconciler.load_checkpoint()
         if stored and stored.former_topics:  # only a step finds the last rows that were sent there
@@ -214,7 +212,7 @@ def _begin_run(
     old: OldRows | None,
     on_progress: OnProgress | None,
 ) -> ComparisonRun:
-    """Select the rows to compare. With `old`, newer rows are left out if that cannot change the result."""
+    """Select the rows to compare. If `old` is set, omit newer rows unless they can affect the result."""
     if old and rows.state.ids_indexed and rows.detect_renumbering(share_positions=False) is rows:
         run = ComparisonRun(definition, rows.only(old), routing, stored, on_progress)
         if not run.depends_on_others(rows, old):
@@ -237,7 +235,6 @@ def _take_snapshot(
     shape: OutboxShape,
     condition: sql.Composable,
 ) -> Rows:
-    """Return the current rows, which `conn` reads from a snapshot that stays open on `keeper`."""
     names = relay_names(definition)
     history = [names.history] if "history" in read_state(conn, definition, shape).present else []
     tables = [names.qualified(table).as_string(conn) for table in (names.outbox, *history)]
@@ -264,7 +261,10 @@ def _condition(
 
 
 class ComparisonRun:
-    """One comparison. All `rows` are matched, because a record may belong to another row with the same id."""
+    """The state of a single comparison.
+
+    Records are matched against all `rows`, because several rows may have the same id.
+    """
 
     def __init__(
         self,
@@ -350,7 +350,10 @@ class ComparisonRun:
             self._checkpoint.topics.setdefault(name, TopicProgress())
 
     def resume_reading(self, kafka: Topics) -> None:
-        """Start reading near the stored checkpoint's offsets. It must not have found any of the rows."""
+        """Start reading near the stored checkpoint's offsets.
+
+        None of the compared rows may be marked as delivered in that checkpoint.
+        """
         topics = self._checkpoint.topics
         for name, topic in deepcopy(self._stored.topics).items():
             if name in self._by_topic:
@@ -370,7 +373,7 @@ class ComparisonRun:
         *,
         final: bool,
     ) -> Comparison:
-        """Run rounds until no row is in flight, or until `wait` seconds after the first round.
+        """Run rounds until no row is in flight, for at most `wait` seconds after the first round.
 
         Rows that are missing according to the stored checkpoint are not waited for. `final` means that the
         publisher is stopped, so the slots are treated as having passed every row.
@@ -430,7 +433,7 @@ class ComparisonRun:
             self._on_progress(f"waiting for {awaited}: {waited:.0f} s of at most {limit:.0f}")
 
     def _judge_passed(self, round_: Round, mark: Mark) -> None:
-        """Classify the rows that the stored checkpoint has decided, even if the slot is now behind them."""
+        """Classify the rows that have an outcome in the stored checkpoint, without waiting for the slot."""
         checkpoint, state = self._checkpoint, self._rows.state
         if not state.always:  # a writer may just have filled such a position
             return
@@ -447,7 +450,7 @@ class ComparisonRun:
         self._take_round(round_, mark, first=False)
 
     def _take_round(self, round_: Round, mark: Mark, *, first: bool) -> None:
-        """Read and classify up to `mark`. Raises Failed if a partition was truncated in the meantime."""
+        """Read records and classify rows up to `mark`. Raises Failed if a partition was truncated."""
         checkpoint = self._checkpoint
         if first and not (self._on_records or self._resumed):
             self._read_recent_first(round_, mark)
@@ -465,7 +468,7 @@ class ComparisonRun:
                 self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)
 
     def _still_needed(self, mark: Mark) -> Mark:
-        """Return `mark`. If only old rows are compared, omit the topics in which all of them were found."""
+        """Omit from `mark` the topics in which all old rows were found, if only old rows are compared."""
         if self._before is None:
             return mark
         unfound = (self._checkpoint.unresolved & self._wanted) - self._delivered_earlier
@@ -473,7 +476,7 @@ class ComparisonRun:
         return replace(mark, ends={name: ends for name, ends in mark.ends.items() if name in needed})
 
     def _read_recent_first(self, round_: Round, mark: Mark) -> None:
-        """Read from the time of the oldest row first, and read earlier records only if necessary."""
+        """Read the records written since the oldest row. Read earlier records only if necessary."""
         if self._earliest is None or not MARGIN_SECONDS < self._earliest < mark.at:
             return
 
@@ -513,9 +516,9 @@ class ComparisonRun:
     def _read_skipped(
         self, round_: Round, skipped: Mark, first_reading: dict[Partition, expiry.PartitionProgress]
     ) -> None:
-        """If rows are still unfound, read each partition from its start to where the first reading began.
+        """Read the records that the first pass skipped, if some rows have not been found yet.
 
-        `skipped.ends` holds those offsets. `first_reading` holds the progress of the first reading.
+        `skipped.ends` holds the offsets at which the first pass started, and `first_reading` its progress.
         """
         topics = self._checkpoint.topics
         first_reading = {key: first for key, first in first_reading.items() if key[0] in skipped.ends}
@@ -546,7 +549,7 @@ class ComparisonRun:
         return False
 
     def _find_delivered_before(self, round_: Round, name: str, numbers: PositionSet) -> PositionSet:
-        """Return the rows that the stored checkpoint found earlier, and whose records must have expired."""
+        """Return the previously delivered rows whose records must have expired since."""
         checkpoint, stored = self._checkpoint, self._stored
         topic = checkpoint.topics[name]
         if stored.topics.get(name, TopicProgress()).id != topic.id:
@@ -569,10 +572,10 @@ class ComparisonRun:
         return gone
 
     def _missed_before(self, name: str) -> PositionSet:
-        """Return the rows of a topic that only the stored checkpoint can identify as missing.
+        """Return the rows of a topic that are known to be missing only from the stored checkpoint.
 
-        These are the rows that it lists as missing, and rows that appear to have expired although it read all
-        of the expired records without finding theirs.
+        A row is returned if the checkpoint lists it as missing. A row is also returned if its record appears
+        to have expired, but the checkpoint had read all the expired records without finding it.
         """
         checkpoint, stored = self._checkpoint, self._stored
         numbers = self._by_topic[name]
@@ -590,7 +593,7 @@ class ComparisonRun:
         return missed
 
     def _find_removed_after_delivery(self, name: str) -> PositionSet:
-        """Return the rows that the stored checkpoint has found, and whose records Kafka has removed early.
+        """Return the previously delivered rows whose records Kafka has removed early.
 
         The partition must confirm this: either it is empty, or its oldest record is newer than the row.
         """
@@ -610,7 +613,7 @@ class ComparisonRun:
         return older | expiry.in_emptied_partition(topic.partitions, candidates)
 
     def _under_former_name(self, name: str) -> PositionSet:
-        """Return the unfound rows that the stored checkpoint has found before `kafka.topic` was changed."""
+        """Return the unresolved rows that were delivered before `kafka.topic` was changed."""
         checkpoint, stored = self._checkpoint, self._stored
         unfound = self._by_topic[name] & checkpoint.positions(*UNRESOLVED)
         known = unfound & stored.positions(Outcome.UNKNOWN, reason=ReasonCode.TOPIC_RENAMED)
@@ -619,7 +622,7 @@ class ComparisonRun:
         return known | stored.delivered_among(unfound.up_to(stored.renamed_after))
 
     def _find_once_delivered(self) -> list[tuple[str, ReasonCode, PositionSet]]:
-        """Return, by topic and reason, the rows that were delivered according to the stored checkpoint only.
+        """Return the rows whose only evidence of delivery is the stored checkpoint, by topic and reason.
 
         The checkpoint may be wrong, so these rows become unknown. Rows outside the selection are included.
         """
@@ -632,7 +635,6 @@ class ComparisonRun:
         return groups
 
     def _conclude(self) -> Comparison:
-        """Combine the outcomes of the rounds with the stored checkpoint, and return the final result."""
         checkpoint, rows = self._checkpoint, self._rows
         duplicated = max(0, self._matched - checkpoint.delivered)
         once_delivered = self._find_once_delivered()

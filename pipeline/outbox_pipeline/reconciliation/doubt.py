@@ -34,13 +34,12 @@ def follow_sequence(checkpoint: Checkpoint, rows: Rows) -> None:
 
 
 def _read_older_rows(rows: Rows, positions: PositionSet, before: float) -> PositionSet:
-    """Return the positions whose row occurred, or was relayed, before the epoch time `before`."""
     groups = rows.read_groups(positions.first, positions.last, only=positions, before=before)
     return PositionSet.union(group.numbers for group in groups)
 
 
 def _find_sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
-    """Return why positions that were compared may now belong to other rows, or None. May query the table."""
+    """Return evidence that compared positions have been reused, or None. May query the table."""
     state = rows.state
     known = checkpoint.last_known
     if not known:
@@ -85,7 +84,7 @@ def shortened_partition(checkpoint: Checkpoint, name: str, ends: Sequence[int]) 
 def find_rewritten_partition(
     checkpoint: Checkpoint, kafka: Topics, form: RecordForm, partitions: Collection[Partition]
 ) -> Partition | None:
-    """Return a partition in which the last record that was read has since changed or vanished, or None.
+    """Return a partition whose last-read record has changed or disappeared, or None if there is none.
 
     Fetches these records from Kafka again, without a deadline.
     """

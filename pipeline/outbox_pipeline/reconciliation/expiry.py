@@ -36,7 +36,7 @@ class RecordDigest:
 
 @dataclass(slots=True)
 class PartitionProgress:
-    """How far a partition has been read, and which rows' records may have expired before they were read."""
+    """The read position in a partition, and the range of rows whose records may have expired unread."""
 
     start: int = 0  # the first offset that Kafka had at the last look
     offset: int = 0  # the next to read
@@ -64,7 +64,7 @@ class PartitionProgress:
         self.awaits_record = False
 
     def note_oldest_rows(self, rows: Sequence[tuple[int, int]]) -> None:
-        """Lower `expired_position`, using rows whose records are newer than all expired records here.
+        """Lower `expired_position`, given rows that are newer than all expired records of this partition.
 
         Each row is given as (record timestamp in epoch milliseconds, position). The records may be from any
         partition of the topic.
@@ -99,7 +99,7 @@ def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[Row
 def in_emptied_partition(
     partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]
 ) -> PositionSet:
-    """Return the rows whose partition has lost all of its records. It must have been read to its end."""
+    """Return the rows whose partition has lost all its records. Read the partitions to the end first."""
 
     def is_emptied(key: str | None) -> bool:
         return any(0 < partition.start == partition.offset for partition in _of_key(partitions, key))
@@ -114,10 +114,10 @@ def expired_by_now(
     *,
     by_size: bool,
 ) -> PositionSet:
-    """Return the rows whose records would have expired by now, had they been delivered immediately.
+    """Return the rows whose records would have expired by now, assuming that they were delivered immediately.
 
-    For a row older than the retention period, expiry in any partition counts, because adding partitions moves
-    keys. A newer record can expire only if the topic has a size limit (`by_size`).
+    If a row is older than the retention period, all partitions are considered, because its key may have moved
+    when partitions were added. A newer record can expire only if the topic has a size limit (`by_size`).
     """
     latest = max((partition.expired_before for partition in partitions), default=0.0)
     anywhere = min(latest, retained_since)

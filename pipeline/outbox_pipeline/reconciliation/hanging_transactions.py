@@ -62,7 +62,7 @@ _STABLE_READERS = PerCluster(ClientPool[OffsetReader])
 
 @dataclass(frozen=True, slots=True)
 class OverdueTransaction:
-    """A transaction that is still open after its timeout. It is hanging unless the broker aborts it soon."""
+    """A transaction that is open past its timeout. It is considered hanging if it is not aborted soon."""
 
     topic: str
     partition: int
@@ -73,7 +73,7 @@ class OverdueTransaction:
 
     @property
     def place(self) -> str:
-        """Identifies the transaction from one sample to the next."""
+        """A key that identifies the transaction across samples."""
         return f"{self.topic}/{self.partition}@{self.offset}"
 
 
@@ -104,8 +104,8 @@ class TransactionFinder:
     ) -> tuple[OverdueTransaction, ...]:
         """Return the oldest transaction of each partition, if it is overdue.
 
-        `ends` has the end offsets of the event topics, and `cluster` the partitions of all topics. The
-        topics with Connect's offsets are examined too, because the connector reads them.
+        `ends` holds the end offsets of the event topics. `cluster` holds the partitions of all topics.
+        Connect's offset topics are checked too, because the connector reads them.
 
         This takes up to two requests, unless a transaction is open. Raises Unreachable and KafkaException.
         """
@@ -198,7 +198,7 @@ def _is_connect_offset(record: Message) -> bool:
 
 
 def _read_max_timeout(definition: Definition) -> float:
-    """Return a broker's transaction.max.timeout.ms in seconds, or its default if Kafka does not reveal it."""
+    """Return a broker's transaction.max.timeout.ms in seconds, or the default if it cannot be read."""
     admin, seconds = open_administrator(definition.kafka), time_limits.KAFKA_OFFSETS
     with suppress(AccessDenied, KafkaException):
         resource = ConfigResource(ResourceType.BROKER, str(min(admin.read_metadata(seconds).brokers)))
@@ -286,10 +286,10 @@ def _save_command(transaction: OverdueTransaction, servers: str) -> str:
 
 
 def _abort_command(transaction: OverdueTransaction, servers: str) -> str:
-    """Return the command that aborts the hanging transactions which start before the present end offset.
+    """Return a command that aborts the hanging transactions before the partition's current end offset.
 
-    A partition can have several, one for each producer, and only Kafka's tool can list them. The first
-    column of its table is the topic, and the sixth is the start offset.
+    A partition can have one hanging transaction per producer, and only kafka-transactions.sh can list them.
+    In its output, the first column is the topic and the sixth is the start offset.
     """
     place = ["--topic", transaction.topic, "--partition", transaction.partition]
     return shell.command(

@@ -1,4 +1,4 @@
-"""Determine since when the outbox table is known to hold a row for every event that could have been lost.
+"""Track when the delete trigger started to protect the outbox's rows.
 
 The reconciliation finds a lost event by its row, so it cannot notice the loss of an event whose row was
 deleted. With `outbox.rows: kept`, a trigger on the outbox table refuses deletes. If that trigger was created
@@ -6,8 +6,8 @@ together with the table and was never disabled, every event has its row.
 
 A trigger that was added or enabled later protects only the events written after that moment. Earlier events
 whose rows were deleted may still be waiting in the replication slot, or may have been lost in an outage that
-is not over yet. A late trigger is therefore relied on only once the publisher is seen to have delivered all
-events that were written before the trigger.
+is not over yet. The reconciliation therefore relies on a late trigger only after it has confirmed that all
+earlier events were delivered.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from outbox_pipeline.servers.postgres.delete_trigger import DeleteTrigger
 
 
 def kept_since(trigger: DeleteTrigger | None, noted: LateTrigger | None) -> float | None:
-    """Return the epoch time since which every lost event still has its row, or 0 if that was always so.
+    """Return the epoch time from which the delete trigger guarantees that every lost event has a row.
 
-    Returns None if an event could be lost without a row even now. `trigger` is the delete trigger as the
-    catalog shows it, and `noted` is the checkpoint's record of a trigger that was added late. No I/O.
+    Returns 0 if the guarantee has always applied, and None if it does not apply now. `trigger` is the
+    trigger's state in the catalog. `noted` is the checkpoint's entry for a trigger that was added late. No
+    I/O.
     """
     if trigger is None or not trigger.enabled:
         return None
@@ -38,11 +39,11 @@ def kept_since(trigger: DeleteTrigger | None, noted: LateTrigger | None) -> floa
 
 
 def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
-    """Update `checkpoint.late_trigger` for a delete trigger that was added or enabled after its table.
+    """Update `checkpoint.late_trigger` if the delete trigger was added or enabled after table creation.
 
     When the trigger is first seen, the outbox's last position and the end of the WAL are recorded. Once the
-    publisher has delivered the events up to there, the time is recorded as well. Call this function after the
-    rows up to `target` have been compared with Kafka.
+    publisher has delivered the events up to that point, the time is recorded as well. Call this function
+    after the rows up to `target` have been compared with Kafka.
     """
     trigger, noted = rows.state.trigger, checkpoint.late_trigger
     since = kept_since(trigger, noted)
@@ -58,7 +59,7 @@ def follow_trigger(checkpoint: Checkpoint, rows: Rows, target: Mark) -> None:
 
 
 def _has_passed(checkpoint: Checkpoint, rows: Rows, target: Mark, trigger: LateTrigger) -> bool:
-    """Return whether the publisher is seen to have delivered all events written before the trigger."""
+    """Return whether all events written before the trigger are known to have been delivered."""
     position = min(trigger.position, rows.read_last_position())  # the sequence may have been restarted
     if checkpoint.decided < position or checkpoint.positions(Outcome.MISSING):
         return False

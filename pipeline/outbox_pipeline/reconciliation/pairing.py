@@ -39,14 +39,15 @@ def _seconds(timestamp: int) -> float:
 def without_older(
     matches: Matches, times: Sequence[int], skew: float, restarted_at: float
 ) -> tuple[Matches, PositionSet]:
-    """Return the pairs whose record is not older than its row, and the rows for which this is uncertain.
+    """Discard the pairs in which the record is older than the row.
 
-    A row's clock may be up to `skew` seconds ahead. This tolerance does not apply to a record from before
-    `restarted_at`. If such a record is older than the row, it belongs to an earlier row, and the pair is
-    dropped. If `skew` is infinite, the times are not comparable, and the row is returned as uncertain
-    instead.
+    Returns the remaining pairs, and the rows whose match is uncertain.
 
-    `restarted_at` is when the outbox's sequence was last seen to have been set back, or 0.
+    A row's timestamp may be up to `skew` seconds ahead of its record. This tolerance does not apply to
+    records written before `restarted_at`. If such a record is older than the row, it belongs to an earlier
+    row. If `skew` is infinite, the times cannot be compared, and the row is returned as uncertain instead.
+
+    `restarted_at` is the time at which a reset of the outbox's sequence was last detected, or 0.
     """
     proving, undecided = [], []
     for pair, (index, occurred) in enumerate(zip(matches.record_indexes, matches.occurred, strict=True)):
@@ -79,7 +80,10 @@ def without_earlier(
 
 
 def one_row_each(matches: Matches, times: Sequence[int], unresolved: PositionSet) -> Matches:
-    """Assign each record to one row, preferring rows without a record, then the closest preceding row."""
+    """Assign each record to a single row.
+
+    Rows that have no record yet are preferred. Among those, the closest row before the record is chosen.
+    """
     if len(set(matches.record_indexes)) == len(matches.record_indexes):
         return matches
 

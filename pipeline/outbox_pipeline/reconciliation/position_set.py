@@ -1,4 +1,4 @@
-"""A set of row positions as a bitmap: a million consecutive rows take 150 kB, and far less when stored."""
+"""A set of row positions, stored as a bitmap. A million consecutive rows take 150 kB before compression."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ class PositionSet:
             yield PositionSet({index: self.blocks[index] for index in indexes[start : start + step]})
 
     def spans(self, most: int) -> list[tuple[int, int]]:
-        """Return at most `most` ascending ranges that cover the set, each as its first and last position.
+        """Return at most `most` ranges that cover the set, as (first, last) pairs in ascending order.
 
         The set is cut at the widest gaps between its blocks.
         """

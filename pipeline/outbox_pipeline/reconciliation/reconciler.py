@@ -149,7 +149,10 @@ def with_limits(
     *,
     relayed: bool,
 ) -> ReconciliationStatus:
-    """Add to a status any reason why not all events can be verified, and whether that is a fault. Pure."""
+    """Return a copy of `status` that explains why some events cannot be verified, if applicable. Pure.
+
+    The reason is reported as a fault if the outbox is configured for full verification or needs a repair.
+    """
     status = replace(status, rows_kept=state.rows_kept)
     # An `observed` definition is derived from live servers, not from a file, so it promises nothing.
     promised = definition.outbox.rows is RowPolicy.KEPT and not definition.observed
@@ -179,9 +182,9 @@ def with_limits(
 
 
 def count_stored_missing(conn: Connection, definition: Definition) -> int:
-    """Return the number of missing events in the stored checkpoint, or 0 if it is unreadable or untrusted.
+    """Return the number of missing events in the stored checkpoint.
 
-    Raises UnknownFormat if another release has written it.
+    Returns 0 if the checkpoint is unreadable or untrusted. Raises UnknownFormat if its format is unsupported.
     """
     table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
     name = sql.Identifier(table.schema, table.name)
@@ -246,9 +249,9 @@ class Reconciler:
     ) -> ReconciliationStatus:
         """Compare new rows and records for up to about `seconds`, and store the checkpoint.
 
-        With `wait`, continues until every row committed before the call has an outcome, or the time is up.
-        While rows are waiting for a slot's confirmation, calls `send_heartbeat` once a second, because an
-        idle slot advances only after a heartbeat.
+        If `wait` is set, the step continues until every row committed before the call has an outcome, or the
+        time is up. While rows are waiting for a slot's confirmation, it calls `send_heartbeat` once a second,
+        because an idle slot advances only after a heartbeat.
 
         If there is a `Blocker`, nothing is compared, and the cause is returned in the status's `unavailable`.
         """
@@ -353,18 +356,18 @@ class Reconciler:
                     return
 
     def read_losses(self, *outcomes: Outcome) -> list[OutcomeGroup]:
-        """Return the events that have these outcomes now."""
+        """Return the groups of events that currently have one of these outcomes."""
         with self._connect_and_load():
             return self._checkpoint.losses(*outcomes)
 
     def read_losses_in(self, part: ScopePart) -> list[OutcomeGroup]:
-        """Return the events that a scope part identifies, or none if they have changed since then."""
+        """Return the events that a scope part identifies, or an empty list if the scope is out of date."""
         with self._connect_and_load():
             losses = self._checkpoint.losses(Outcome(part.kind), up_to=part.number)
             return losses if self._checkpoint.scope_of(part.kind, losses) == part else []
 
     def count_without_row(self, losses: Sequence[OutcomeGroup]) -> int:
-        """Count the events in `losses` that have no row, and that `compare` therefore cannot see."""
+        """Count the events in `losses` that have no row. Such events are invisible to `compare`."""
         with self._connect_and_load() as rows:
             positions = PositionSet.union(group.positions for group in losses)
             gone = PositionSet() if self._blocker else positions - rows.read_existing(positions)
@@ -424,7 +427,10 @@ class Reconciler:
             raise postgres.failure(error) from error
 
     def _follow_sequence(self, rows: Rows) -> Blocker | None:
-        """Start over if positions were reused. Return a blocker if some rows are ahead of the sequence."""
+        """Restart the comparison if positions were reused.
+
+        Returns a Blocker if some rows have positions beyond the sequence's current value.
+        """
         doubt.follow_sequence(self._checkpoint, rows)
         if not rows.is_ahead_of_sequence():
             return None
@@ -443,7 +449,7 @@ class Reconciler:
         return Blocker(why, remedy, (psql(statement),))
 
     def _connect(self) -> Rows:
-        """Read the server's state on the open session, or else on a new one.
+        """Read the server's state, opening a new session if necessary.
 
         If a new session finds that the server has restarted or changed, the checkpoint in memory is dropped.
         """
@@ -511,23 +517,18 @@ class Reconciler:
         self._version = version  # not after UnknownFormat, or the next step would overwrite the row
 
     def _note_start_over(self, rows: Rows) -> None:
-        """If the checkpoint has started over, keep the reason, to be reported for NOTED_SECONDS."""
         if self._checkpoint.started_over:
             self._started_over = self._checkpoint.started_over, rows.state.at
             self._checkpoint.started_over = ""
 
     def _note_locked(self, rows: Rows) -> None:
-        """Continue in memory, so that a role that can lock the checkpoint table cannot block a recovery."""
+        """Keep the checkpoint in memory, so that a lock on its table cannot block a recovery."""
         table = auxiliary_tables.name(self._definition.outbox.table, "checkpoint")
         self._table_usable = False
         self._started_over = f"another session holds a lock on table {table}", rows.state.at
 
     def _stores(self, state: ServerState) -> bool:
-        """Return whether `_save` writes to the table.
-
-        It does not with `store=False`, without the privilege, or if the table was last found missing,
-        unreadable, locked or not to be trusted.
-        """
+        """Return whether storing is enabled and the checkpoint table is usable and writable."""
         return self._store and self._table_usable and "checkpoint" in state.writable
 
     def _save(self, rows: Rows) -> _SaveResult:
@@ -561,7 +562,6 @@ class Reconciler:
         return str(self._checkpoint.scope_of(kind, losses)) if losses else ""
 
     def _read_status(self, rows: Rows) -> ReconciliationStatus:
-        """Return the checkpoint's status, with what is known about its missing rows and its limits."""
         checkpoint, state = self._checkpoint, rows.state
         status = checkpoint.status(state.at)
 
@@ -593,7 +593,7 @@ class Reconciler:
 def _read_missing_rows(rows: Rows, missing: PositionSet, known: _MissingRows) -> _MissingRows:
     """Find the missing events that still have a row. Until `known.due_at`, only new positions are queried.
 
-    While a slot is lost, every step adds missing rows, and must not read all the earlier ones again.
+    While a slot is lost, every step adds missing rows. Rereading all of them each time would be too slow.
     """
     if rows.state.at > known.due_at:
         began = time.monotonic()
@@ -615,7 +615,7 @@ def _before_recovery(definition: Definition, shape: OutboxShape, rewrite: str) -
 
 
 def _needs_another_round(checkpoint: Checkpoint) -> bool:
-    """Return whether the last round started over, or found a topic that its mark does not include."""
+    """Return whether the last round restarted the comparison or discovered a new topic."""
     if not checkpoint.marks:
         return True
     return checkpoint.target is not None and not checkpoint.topics.keys() <= checkpoint.marks[-1].ends.keys()

@@ -66,7 +66,7 @@ _HARMLESS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class RecordForm:
-    """Which header holds a record's id, how its key is encoded, and what to extract from it."""
+    """Settings for extracting the id, the key and other data from a Kafka record."""
 
     names: HeaderNames
     key: Encoding
@@ -77,7 +77,10 @@ class RecordForm:
 
 @dataclass(slots=True)
 class RecordIds:
-    """Data from consecutive records that have a valid id. Covers one partition, or several after `extend`."""
+    """The ids, keys and timestamps of consecutive records. Records without a valid id are omitted.
+
+    An instance covers one partition, or several after `extend`.
+    """
 
     ids: list[bytes] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)
@@ -103,7 +106,7 @@ class RecordIds:
 
 @dataclass(frozen=True, slots=True)
 class TopicOffsets:
-    """A topic's id, and the first and the next offset of each partition. Empty if it does not exist."""
+    """A topic's id, and the start and end offsets of its partitions. Empty if the topic does not exist."""
 
     id: str = ""
     starts: Sequence[int] = ()
@@ -298,7 +301,7 @@ def _date_header(message: Message, names: HeaderNames) -> Any:
 
 
 class _Reading:
-    """One pass over some partitions. `ends` holds those that are not finished."""
+    """One pass over a set of partitions. `ends` holds the end offsets of the unfinished partitions."""
 
     def __init__(self, consumer: Consumer, ends: dict[Partition, int], form: RecordForm, keep: bool) -> None:
         self._consumer = consumer
@@ -311,7 +314,7 @@ class _Reading:
         self.count, self.started = 0, False
 
     def take(self, messages: Sequence[Message]) -> list[tuple[KafkaError, str]]:
-        """Add the records to the batches, and return the errors among them, each with its topic."""
+        """Add the records to the batches, and return any errors as (error, topic) pairs."""
         failures, without_error = [], messages
         if any(map(Message.error, messages)):
             without_error = [message for message in messages if message.error() is None]
@@ -342,7 +345,7 @@ class _Reading:
         return failures
 
     def _add(self, partition: Partition, messages: Sequence[Message]) -> None:
-        """Add records to the partition's batch, except those without an id or from before `form.since`."""
+        """Add records to the partition's batch, skipping any that lack an id or predate `form.since`."""
         if not messages:
             return
 

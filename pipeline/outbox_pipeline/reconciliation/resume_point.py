@@ -49,7 +49,7 @@ class ResumePoint:
 
 @dataclass(frozen=True, slots=True)
 class NoResumePoint:
-    """The reason why all rows must be compared before any is published."""
+    """The reason why a recovery cannot start from the checkpoint, and must compare all rows first."""
 
     cause: str
 
@@ -81,7 +81,7 @@ def read_resume_point(definition: Definition, *, include_unknown: bool) -> Resum
 
 
 def _find_compacted_topic(kafka: Topics, checkpoint: Checkpoint) -> str | None:
-    """Return a topic that is compacted, or whose configuration may not be read."""
+    """Return a topic that is compacted or has an unreadable configuration, if there is one."""
     for name, topic in checkpoint.topics.items():
         if topic.id and kafka.read_retention(name).may_compact:
             return name
@@ -89,7 +89,7 @@ def _find_compacted_topic(kafka: Topics, checkpoint: Checkpoint) -> str | None:
 
 
 def not_found_by(checkpoint: Checkpoint, *, include_unknown: bool) -> PositionSet:
-    """Return the positions that the checkpoint has passed, but that a recovery may have to publish. Pure."""
+    """Return the positions within the checkpoint that a recovery may have to republish. Pure."""
     outcomes = (Outcome.MISSING, Outcome.UNKNOWN) if include_unknown else (Outcome.MISSING,)
     return checkpoint.in_flight | checkpoint.holes | checkpoint.positions(*outcomes)
 

@@ -116,9 +116,10 @@ def _allowed_skew(definition: Definition, shape: OutboxShape) -> float | None:
 
 
 def kafka_lender(definition: Definition) -> Callable[[], AbstractContextManager[Topics]]:
-    """Return a function that borrows Kafka clients from a pool. Without Kafka, it provides an empty stub.
+    """Return a function that borrows Kafka clients from a pool.
 
-    Idle clients stay open as long as the function is referenced. A failed request raises Unreachable.
+    If the pipeline does not use Kafka, the function provides a stub. Idle clients stay open as long as the
+    function is referenced. A failed request raises Unreachable.
     """
     if not definition.has_kafka:
         return lambda: nullcontext(Topics())
@@ -137,7 +138,7 @@ def _borrow_clients(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator
 def poll_until(
     deadline: float, send_heartbeat: Callable[[], object] | None, wanted: Callable[[], bool]
 ) -> Iterator[None]:
-    """Yield at once, and then after each short pause until `deadline`. Sends heartbeats if `wanted`."""
+    """Yield immediately, then periodically until `deadline`. Send heartbeats while `wanted()` is true."""
     sent_at = -HEARTBEAT_SECONDS
     yield
     while (now := time.monotonic()) < deadline:
@@ -240,10 +241,10 @@ class Round:
         """Read the partitions' end offsets, and detect partitions that have lost records.
 
         This changes the checkpoint: the delivered rows of a deleted topic become missing, and a truncated
-        partition makes it start over. To detect truncation, the last record read from each partition is
+        partition restarts the comparison. To detect truncation, the last record read from each partition is
         fetched again. With `skips_idle`, this check is postponed for idle partitions until a row is not
-        found. It cannot be omitted, because a truncated partition may have grown back to exactly its former
-        end.
+        found. The check cannot be omitted, because a truncated partition may have grown back to exactly its
+        former end.
         """
         checkpoint = self.checkpoint
         for name in self.routing.declared:
@@ -270,7 +271,7 @@ class Round:
         return dict(self._present_ends)
 
     def _start_over_if_rewritten(self, partitions: Collection[Partition]) -> bool:
-        """Start over if one of the partitions was truncated and has grown again. Returns whether it did."""
+        """Restart the comparison and return True if a partition was truncated and has grown again."""
         rewritten = doubt.find_rewritten_partition(self.checkpoint, self.kafka, self.routing.form, partitions)
         if rewritten:
             self._start_over(rewritten)
@@ -296,7 +297,7 @@ class Round:
             time.sleep(POLL_SECONDS)
 
     def add_rows(self, target: Mark) -> None:
-        """Add the rows up to the target as in flight, or as many as there is time for."""
+        """Add the rows up to the target as in flight, stopping early if the deadline passes."""
         checkpoint = self.checkpoint
         self._add_late_rows()
 
@@ -317,7 +318,6 @@ class Round:
         checkpoint.keep_holes(dead - reused, recent_too=not rows.state.always)
 
     def _add_next_rows(self, limit: int) -> None:
-        """Add the rows of the next WINDOW positions as in flight, but none beyond the position `limit`."""
         checkpoint = self.checkpoint
         after = checkpoint.position
         last = min(after + WINDOW, limit)
@@ -368,7 +368,6 @@ class Round:
                 self._report_reading(unread, time.monotonic() - began)
 
     def _report_reading(self, unread: Mapping[Partition, range], seconds: float) -> None:
-        """Report the progress of reading `unread`, if `seconds` is long enough to warrant a message."""
         if self.on_progress is None or seconds < time_limits.FIRST_LINE:
             return
 
@@ -378,7 +377,6 @@ class Round:
             self.on_progress(describe_reading(done, total, seconds))
 
     def _unread(self, target: Mark) -> dict[Partition, range]:
-        """Return the offsets of each partition that are still to be read up to the target."""
         unread = {}
         for name, ends in target.ends.items():
             partitions = self.checkpoint.topics[name].partitions
@@ -424,14 +422,13 @@ class Round:
                     return
 
     def read_retained_since(self, name: str) -> float:
-        """Return the epoch time after which no record can have been removed by time-based retention.
+        """Return the epoch time at which the topic's retention window starts.
 
-        Returns the current time if the user may not read the topic's configuration.
+        Returns the current time if the user lacks permission to read the topic's configuration.
         """
         return max(0.0, self.rows.state.at - self.kafka.read_retention(name).seconds)
 
     def _match(self, batches: Batches) -> None:
-        """Find the rows of these records, then note that the records have been read."""
         by_topic: defaultdict[str, RecordIds] = defaultdict(RecordIds)
         for partition, batch in batches.items():
             self._note_oldest_time(partition, batch)
@@ -541,7 +538,7 @@ class Round:
                 other.note_oldest_rows(retained)
 
     def judge(self, target: Mark) -> None:
-        """Give an outcome to the rows whose records should have been read by now."""
+        """Classify the rows whose records should have been read by now."""
         checkpoint, now = self.checkpoint, self.rows.state.at
         self._leave_out_dead_letters()
         self._note_newly_superseded()
@@ -664,9 +661,9 @@ class Round:
     ) -> PositionSet:
         """Classify the rows whose records compaction may have removed, and return the remaining rows.
 
-        Superseding rows are searched for in the range of `numbers`, and from position `after` on. An old
-        tombstone is accepted as an explanation only if `first_time` is set, not for a row that is already
-        missing.
+        The search for superseding rows covers the range of `numbers` and all positions from `after`. An old
+        tombstone can explain an absent record only if `first_time` is set. Pass False for rows that are
+        already marked as missing.
         """
         checkpoint, now = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id

@@ -99,7 +99,7 @@ class OldRows:
 
 
 def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> ServerState:
-    """Read the server's state. Three queries, on catalogs."""
+    """Read the server's state with three catalog queries."""
     outbox = definition.outbox.table
     suffixes = ("history", "publisher", "relay", "dead_letter", "checkpoint", "write_off")
     names = [outbox, *(auxiliary_tables.name(outbox, suffix) for suffix in suffixes)]
@@ -122,7 +122,7 @@ def read_state(conn: Connection, definition: Definition, shape: OutboxShape) -> 
 
 
 def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, int]:
-    """Return the LSN up to which each of the pipeline's slots will send nothing more. Pure."""
+    """Return each shard's confirmed LSN, or MAX_BIGINT if the shard's slot is lost. Pure."""
     passed = {}
     for slot in state.slots.values():
         if slot.database != state.database:
@@ -133,9 +133,9 @@ def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, 
 
 
 def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
-    """Return the LSN from `own_slots` for each of `count` shards; MAX_BIGINT if it has no slot. Pure.
+    """Return the confirmed LSN of each of `count` shards, given the result of `own_slots`. Pure.
 
-    With MAX_BIGINT, the publisher is treated as having passed every row, so no row is waited for.
+    A shard without a slot gets MAX_BIGINT, so the comparison does not wait for its rows.
     """
     if any(shard.count != count for shard in slots):
         return [min(slots.values())] * count  # any of them may be the one that sends a row
@@ -143,7 +143,7 @@ def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
 
 
 class Rows:
-    """The rows that are compared: those of the outbox and the history that meet `condition`.
+    """The rows to compare, selected by `condition` from the outbox and its history table.
 
     With a `snapshot`, methods read from it and may raise TableRewritten. No lock is held between calls.
     """
@@ -212,14 +212,14 @@ class Rows:
         return selected
 
     def repeats_an_id_of(self, some: Rows) -> bool:
-        """Return whether the id of any row in `some` occurs twice in these rows. Does one lookup per row."""
+        """Return whether any id in `some` is duplicated in these rows. Performs one lookup per row."""
         return bool(self._fetch_one("reconcile_read_repeated_id", {}, some=some._rows)[0])
 
     def detect_renumbering(self, *, share_positions: bool) -> Rows:
-        """Return `self`, or the same rows numbered by physical location if the sequence was set back.
+        """Return these rows, renumbered by physical location if the sequence was reset.
 
-        The sequence counts as set back if the caller has seen two rows with one position (`share_positions`),
-        or if a query finds a row ahead of the sequence.
+        A reset is assumed if the caller has seen two rows with the same position (`share_positions`), or if a
+        query finds a row ahead of the sequence. Otherwise `self` is returned.
         """
         readable = self.state.sequence is not None and self.state.last is not None
         if not (share_positions or (readable and self.is_ahead_of_sequence())):
@@ -256,7 +256,7 @@ class Rows:
         return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
 
     def is_relayed(self) -> bool:
-        """Read whether the relay publishes the outbox. False while the pipeline has a slot."""
+        """Return whether the relay publishes the outbox. Always False if the pipeline has a slot."""
         if own_slots(self.state, self._definition):
             return False
         if "publisher" in self.state.readable:
@@ -275,7 +275,7 @@ class Rows:
         return [row[0] for row in self.conn.execute(statements.get("relay_read_writers"), table)]
 
     def read_log_end(self) -> int:
-        """Read a WAL position after the commit of every visible row."""
+        """Return a WAL position that is later than the commit of every visible row."""
         return int(self._fetch_one("reconcile_read_log_end", {})[0])
 
     def read_unchanged_in(self, conn: Connection) -> Rows:
@@ -307,7 +307,7 @@ class Rows:
         return digest
 
     def read_last_number(self) -> int:
-        """Read the highest number of a row that is ahead of the sequence, or 1 if no row is."""
+        """Return the highest row number beyond the sequence's current value, or 1 if there is none."""
         ahead = self.read_groups(self.read_last_position() + 1, MAX_BIGINT)
         return max((group.numbers.last for group in ahead), default=1)
 
@@ -338,8 +338,8 @@ class Rows:
     ) -> Iterator[RowGroup]:
         """Yield the rows with numbers from `first` to `last`, in groups of bounded size.
 
-        `before` selects the rows that occurred, or in the history were relayed, before that time.
-        Each group says whether its rows were `archived` at the time `as_of`.
+        `before` selects rows older than that time. For history rows, the time of publication is used. A
+        group's `archived` flag shows whether its rows were in the history at the time `as_of`.
         """
         values = {
             "first": first,
@@ -405,13 +405,13 @@ class Rows:
         return self.names.qualified(auxiliary_tables.name(self._definition.outbox.table, "write_off").name)
 
     def read_latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], Decimal]:
-        """Return, for each topic and key in `rows`, the highest rank of any row outside `rows`."""
+        """Return the highest rank for each topic and key in `rows`, considering only the other rows."""
         values = {"ids": [str(row.id) for row in rows], "keys": list({row.key for row in rows})}
         answer = self._fetch_all("reconcile_read_latest_others", values)
         return {(self._topic(kind), key): rank for kind, key, rank in answer}
 
     def read_newest_of_keys(self, ids: Sequence[object]) -> list[OutboxRow]:
-        """Read the newest row of each aggregate that has a row with one of these ids."""
+        """Return the newest row of each aggregate to which these event ids belong."""
         return self._to_outbox_rows(
             self._fetch_all("reconcile_read_newest_of_keys", {"ids": list(map(str, ids))})
         )
@@ -432,7 +432,7 @@ class Rows:
         """Find the rows that match a topic's records, within the inclusive range of numbers in `span`.
 
         `ids` are valid values of the id column, as UTF-8. `keys` and `digests` (SHA-256 of the payloads) are
-        compared unless they are empty. A `former_template` routes the rows in place of `kafka.topic`.
+        compared unless they are empty. If `former_template` is given, it replaces `kafka.topic` for routing.
         """
         values = {
             "ids": self.id_array(ids),
@@ -473,9 +473,11 @@ class Rows:
     ) -> tuple[PositionSet, PositionSet]:
         """Return two sets of rows among `numbers` whose records compaction may have removed.
 
-        A row is in the first set if a later row with the same key is in the range `later` and not in
-        `unfound`. Any other row is in the second set if it is, or precedes, a tombstone for its key that
-        Kafka may have removed too. That tombstone must be in `numbers` and older than `tombstones_ms`. If
+        The first set holds the rows that are superseded by a later row with the same key. The later row must
+        be in the range `later` and not in `unfound`.
+
+        Of the remaining rows, the second set holds tombstones that Kafka may have removed, and earlier rows
+        with the same key. Such a tombstone must be in `numbers` and older than `tombstones_ms`. If
         `tombstones_ms` is None, the second set is empty.
         """
         values = {
@@ -529,7 +531,7 @@ class Rows:
         return statements.compose(name, id_type=id_type, **rows, **placeholders)
 
     def _reading(self) -> AbstractContextManager[None]:
-        """Return the context in which a query sees the snapshot, if there is one. It may be nested."""
+        """Return a context manager that runs queries in the snapshot, if any. It can be nested."""
         if self.snapshot is None or self.conn.info.transaction_status is TransactionStatus.INTRANS:
             return nullcontext()
         return self.snapshot.reading(self.conn)
@@ -566,7 +568,7 @@ def open_session(conn: Connection, definition: Definition, statement_seconds: fl
 
 
 def unreadable(state: ServerState, definition: Definition) -> str:
-    """Return the name of a table with rows that this role may not read, or "". Pure.
+    """Return the name of the outbox or history table if this role cannot read it, or else "". Pure.
 
     A table is also treated as unreadable if row-level security applies to this role.
     """

@@ -165,11 +165,11 @@ class ReconciliationStatus:
 
     @property
     def covers_every_event(self) -> bool:
-        """Whether each event that is written now has a row, and that row is compared."""
+        """Whether every new event has a row that is compared with Kafka."""
         return self.rows_kept and not self.unavailable
 
     def had_rows_at(self, seen_at: float | None) -> bool:
-        """Return whether every event that a failure at time `seen_at` may have lost still has its row."""
+        """Return whether rows were already protected from deletion when a failure was seen at `seen_at`."""
         return self.kept_since is not None and self.kept_since <= (seen_at or 0.0)
 
     def document(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Convert the checkpoint to and from JSON. It is validated, because the monitoring role can write it."""
+"""Convert the checkpoint to and from JSON. Input is validated, because the monitoring role can modify it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def without_times(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def parse(text: str, where: str = "the checkpoint") -> Checkpoint:
-    """Parse a stored checkpoint. Raises MalformedCheckpoint, or UnknownFormat mentioning `where`."""
+    """Parse a stored checkpoint. Raises MalformedCheckpoint or UnknownFormat.
+
+    `where` describes the source in the message of UnknownFormat.
+    """
     try:
         stored = json.loads(text)
         format_number.check(stored, FORMAT, where)
@@ -82,7 +85,6 @@ def _to_json(value: Any) -> Any:
 
 @cache
 def _stored_fields(kind: type) -> dict[str, Any]:
-    """Return the annotation of each field of a dataclass that is stored, by name."""
     hints = get_type_hints(kind)
     return {field.name: hints[field.name] for field in fields(kind) if field.compare}
 
