@@ -47,8 +47,8 @@ _FROM_POLLER = (
 def check_start(conn: Connection, definition: Definition, on_progress: OnProgress = silent) -> int:
     """Check that the relay can start without losing or duplicating events.
 
-    Returns the number of stripes. If the history table is needed and missing, and this role has set up the
-    relay, the table is created.
+    Returns the number of stripes. Also creates a missing history table if one is required, provided that the
+    current role is the one that set up the relay.
 
     Raises Failed if something that the relay needs, such as a table, is missing. Raises Unreachable
     if a server does not respond. Raises Refused in these cases:
@@ -105,8 +105,7 @@ def open_session(
 ) -> RelaySession | None:
     """Open a database session and register it as a relay worker.
 
-    Waits while `outboxctl switch` has the workers locked out, and returns None if `stop` is set during
-    the wait.
+    Waits while `outboxctl switch` is blocking new workers. Returns None if `stop` is set during the wait.
 
     Raises Refused if the connector now publishes the outbox, or if this database is a copy. Other failures
     raise Unreachable or psycopg.Error.
@@ -166,8 +165,8 @@ def refuse_relay_elsewhere(
 ) -> dict[int, int]:
     """Raise Refused if this database is a physical copy, and a relay is still running on the original.
 
-    Otherwise, return Kafka's batch numbers that are ahead of this database, by stripe. If there are any, the
-    check takes about six seconds. If the numbers cannot be read, it only logs a warning.
+    Otherwise, return the batch numbers in Kafka that are higher than those in this database, keyed by stripe.
+    The check takes about six seconds if such numbers exist. If Kafka cannot be read, a warning is logged.
     """
     if publisher.read_stored(conn, definition) is not Publisher.RELAY:
         return {}

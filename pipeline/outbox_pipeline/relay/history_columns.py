@@ -62,9 +62,9 @@ def read_changes(conn: Connection, definition: Definition, shape: OutboxShape) -
 
 
 def can_store(target: str, source: str) -> bool:
-    """Return whether a column of the type `target` is known to hold every value of the type `source`.
+    """Return whether every value of the type `source` is known to fit into the type `target`.
 
-    Such a column is not narrowed, because its old rows might not fit.
+    If so, a column of the type `target` is left unchanged, because its existing rows might not fit `source`.
     """
     if target in _INTEGERS and source in _INTEGERS:
         return _INTEGERS.index(target) >= _INTEGERS.index(source)

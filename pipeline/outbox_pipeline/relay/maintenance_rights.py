@@ -1,4 +1,4 @@
-"""Find the privileges that a relay's role lacks for comparing the history table with Kafka and pruning it."""
+"""Check that the relay's role has the privileges to verify and prune the history table."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ class TypeRetry:
     suspects: int = 0  # a bad row is among this many of the type's next rows; 0 if there is none
 
     def select(self, rows: Sequence[Row]) -> Sequence[Row]:
-        """Return the rows to send in the next attempt. While bisecting, this is half of the suspects."""
+        """Return the rows to send next. During bisection, only half of the suspect rows are sent."""
         return rows[: max(1, self.suspects // 2)] if self.suspects else rows
 
     def refused(self, fault: Fault, count: int, now: float) -> TypeRetry:
@@ -41,12 +41,12 @@ class TypeRetry:
         return TypeRetry(now + backoff.delay(failures, FIRST_SECONDS, LONGEST_SECONDS), fault, failures)
 
     def confirmed(self, count: int, now: float) -> TypeRetry | None:
-        """Return the next retry after `count` rows were published, or None if the type works again."""
+        """Return the retry state after `count` rows were published, or None if no retry is needed."""
         return TypeRetry(now, Fault.ROW, suspects=self.suspects - count) if self.suspects > count else None
 
 
 def choose_dead_letters(found: Sequence[tuple[Row, str]], on_poison: OnPoison) -> list[tuple[Row, str]]:
-    """Return which of these undeliverable rows become dead letters now, each with its cause.
+    """Select the undeliverable rows to move to the dead-letter table now, and return them with their causes.
 
     Raises Failed if `on_poison` is STOP.
     """

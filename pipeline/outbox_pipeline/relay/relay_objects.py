@@ -66,7 +66,7 @@ _HISTORY_DDL: Final = (
 
 @dataclass(frozen=True, slots=True)
 class SetUpOptions:
-    """How the relay should be set up."""
+    """The options for setting up the relay."""
 
     stripes: int
     notify: bool = True  # create a trigger that notifies the workers; without it they poll

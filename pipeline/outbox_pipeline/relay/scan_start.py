@@ -67,9 +67,8 @@ class ScanStarts:
     def settled(self, seen: Horizon, now: float) -> int | None:
         """Return an outbox position at or below which no new row can appear, or None if not yet known.
 
-        Call this method repeatedly. The method remembers one `seen` and returns None until all of its
-        transactions have ended. It then returns the remembered sequence value, and remembers the current
-        `seen` instead.
+        Call this method repeatedly. It saves one reading (`seen`), and returns None until all transactions in
+        that reading have finished. It then returns the saved sequence value and saves the current reading.
         """
         if now >= self._since + FORGET_SECONDS:
             self.forget()

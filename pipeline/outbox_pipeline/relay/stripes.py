@@ -1,4 +1,4 @@
-"""Decide which worker owns which stripe, and track the batches of a stripe that it owns. Pure.
+"""Assign stripes to workers, and track the batches of each stripe. No I/O.
 
 There is no coordinator, only PostgreSQL advisory locks. Every worker holds one shared lock, so that the
 workers can be counted. It also holds an exclusive lock for each stripe that it owns. Each worker looks at
@@ -120,7 +120,7 @@ class OwnedStripe:
         return now >= self.release_at or all(batch.retried_type for batch in self.batches)
 
     def held_types(self) -> frozenset[str]:
-        """Return the aggregate types that are in flight or wait for a retry."""
+        """Return the aggregate types that have rows in flight or are waiting for a retry."""
         in_flight = (self.type_of(row) for batch in self.batches for row in batch.rows)
         return frozenset((*in_flight, *self.retries))
 

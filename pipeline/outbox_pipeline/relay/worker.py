@@ -477,7 +477,7 @@ class RelayWorker:
         owned.batches.append(Batch(producer, rows, future, retried_type, in_background=bool(retried_type)))
 
     def _backlog_is_done(self, session: RelaySession) -> bool:
-        """Return whether `until_empty` is set and no backlog row is left to wait for in any stripe.
+        """Return whether the worker can exit because `until_empty` is set and the backlog is finished.
 
         A row leaves the outbox only when it is published or becomes a dead letter. Newer rows are not waited
         for, but they are still published, because no other relay can take this worker's stripes.

@@ -107,7 +107,7 @@ class RelaySession:
         return self._lock("relay_try_worker_lock")
 
     def set_cut_off(self, is_cut_off: bool) -> None:
-        """Signal to the other workers whether this one has lost the broker, and so should get no stripes."""
+        """Tell the other workers whether this worker is cut off from the broker and should own no stripes."""
         if is_cut_off != self._is_cut_off:
             self._lock("relay_mark_cut_off" if is_cut_off else "relay_unmark_cut_off")
             self._is_cut_off = is_cut_off
@@ -172,7 +172,7 @@ class RelaySession:
         )
 
     def take_over(self, stripe: int) -> tuple[int, list[str]]:
-        """Return the number and the ids of the last batch of a stripe that this session has just locked.
+        """Return the batch number and event ids of a stripe's last batch. Call this after locking the stripe.
 
         After a failover or a restore, the stored number is first raised to match the broker's.
         """
