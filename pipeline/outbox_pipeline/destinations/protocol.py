@@ -69,17 +69,20 @@ class BrokenRows(OutboxError):
 
 
 class UnconfirmedBatch(Unreachable):
-    """Some rows of a batch were not confirmed. `delivered` and `rejected` count this attempt's rows."""
+    """Raised if the broker did not confirm some rows of a batch.
+
+    `delivered` and `rejected` are the row counts of this attempt.
+    """
 
     def __init__(self, problem: str, *, delivered: int = 0, rejected: int = 0) -> None:
         super().__init__(problem)
         self.delivered, self.rejected = delivered, rejected
 
     def attempts_to_count(self, earlier: int) -> int:
-        """Return how many of the `earlier` failed attempts count towards the next pause.
+        """Return the number of failed attempts from which to calculate the next retry delay.
 
-        The pause adapts to how fast a full queue is drained. It grows until an attempt delivers several times
-        as many messages as are rejected, and then shrinks again.
+        `earlier` is the previous number. The delay adapts to how fast a full queue drains: it grows until an
+        attempt has several times more delivered than rejected messages, and then shrinks again.
         """
         if not self.delivered:
             return earlier
@@ -101,15 +104,18 @@ class Producer(ABC):
 
     @abstractmethod
     def send(self, rows: Sequence[Row], failures: int) -> Sequence[Row]:
-        """Publish rows, in order for each aggregate. Without rows, only prepare for the first batch.
+        """Publish rows, preserving their order within each aggregate.
 
-        If the broker is slow, this may return the rows that are still in flight. The worker then calls
-        `wait`, and publishes other aggregate types with another producer. `failures` counts the earlier
-        attempts that have raised RefusedBatch. Also raises BrokenRows and Unreachable.
+        If `rows` is empty, this only prepares for the first batch. If the broker is slow, this may return the
+        rows that are still in flight. The worker then calls `wait`, and uses another producer for other
+        aggregate types.
+
+        Raises RefusedBatch, BrokenRows or Unreachable. `failures` is the number of earlier attempts that
+        raised RefusedBatch.
         """
 
     def wait(self) -> Sequence[Row]:
-        """Continue to wait for the rows in flight. The result and the errors are the same as for `send`."""
+        """Keep waiting for the rows in flight. The return value and exceptions are the same as for `send`."""
         return ()
 
     def close(self) -> None:
@@ -127,7 +133,7 @@ class Producers:
 
 
 class ProgressRecord(NamedTuple):
-    """The number of a stripe's latest batch. `offset` grows whenever a relay writes a number."""
+    """The latest batch number of a stripe. `offset` increases each time a relay writes a batch number."""
 
     number: int
     offset: int
@@ -145,7 +151,7 @@ class DestinationNames:
 
     @property
     def only_relay(self) -> bool:
-        """Whether only the relay, and no connector, can publish to this destination."""
+        """True if no connector can publish to this destination, so that the relay is required."""
         return "connect" not in self.servers
 
 
@@ -179,7 +185,10 @@ class DestinationSample:
 
 
 class DestinationSource(Protocol):
-    """Samples a destination, and may keep connections between samples. `look` raises Unreachable."""
+    """Collects status samples from a destination, and may keep connections open between samples.
+
+    `look` raises Unreachable on failure.
+    """
 
     def look(self) -> DestinationSample: ...
 
@@ -187,7 +196,7 @@ class DestinationSource(Protocol):
 
 
 class Destination(ABC):
-    """The base class for destinations, used by the relay and the commands. Creating one contacts no server.
+    """Base class for the relay's destinations. Creating an instance does not open a connection.
 
     The default methods suit a destination that receives each event at least once and cannot be read back.
     """
@@ -207,19 +216,19 @@ class Destination(ABC):
 
     @abstractmethod
     def removals(self, shards: Sequence[Definition], *, data: bool) -> Iterable[tuple[str, str, RemovalStep]]:
-        """Return (kind, name, step) for each object to destroy. Deleting events requires `data`."""
+        """Return (kind, name, step) for each object to destroy. Events are deleted only if `data` is set."""
 
     def find_further_removals(self, shards: Sequence[Definition]) -> Iterable[tuple[str, str, RemovalStep]]:
-        """Query the broker for additional objects for `destroy --data` that `removals` does not return."""
+        """Query the broker for objects that `destroy --data` must handle in addition to `removals`."""
         return ()
 
     def check_definition(self) -> None:
-        """Raise Refused if the relay cannot write the definition's record format. Contacts no server."""
+        """Raise Refused if the relay does not support the definition's record format. Opens no connection."""
         return
 
     @abstractmethod
     def admit(self) -> None:
-        """Raise OutboxError if a relay could not publish to this destination now."""
+        """Raise OutboxError if the relay cannot currently publish to this destination."""
 
     def read_progress(self) -> dict[int, ProgressRecord]:
         """Return the last progress record of each stripe. On failure, raises OutboxError within seconds."""

@@ -1,4 +1,4 @@
-"""Kafka as the relay's destination: its records are byte-identical to Debezium's.
+"""The relay's Kafka destination, which writes the same records as Debezium, byte for byte.
 
 Most commands import this module, so rarely needed modules are imported lazily.
 """
@@ -76,7 +76,7 @@ class KafkaDestination(Destination):
             yield self._removal(name, keep="" if data else HOLDS_EVENTS)
 
     def find_further_removals(self, shards: Sequence[Definition]) -> Iterator[tuple[str, str, RemovalStep]]:
-        """Plan to remove the progress topic, and list the automatically created topics, which are kept."""
+        """Yield a removal step for the progress topic, and report undeclared event topics as kept."""
         declared, progress_topic = _declared_topics(shards), relay_names(self.definition).progress_topic
         for name in event_topics.list_existing(self.definition):
             if name == progress_topic:
@@ -125,7 +125,7 @@ class KafkaDestination(Destination):
 
     @snapshots.repeated_after_rewrite
     def count_published(self, conn: Connection) -> int:
-        """Count the outbox rows that have reached Kafka, or that a compacted topic has superseded."""
+        """Count the outbox rows that are in Kafka or were superseded in a compacted topic."""
         from outbox_pipeline.reconciliation import Outcome, compare, find_in_outbox
 
         with compare(self.definition, final=True, lock_holder=conn.info.backend_pid) as comparison:

@@ -153,7 +153,6 @@ def validate(definition: Definition, objects: Iterable[ObjectPlan]) -> None:
 
 
 def _requested_changes(plans: Iterable[ObjectPlan]) -> tuple[dict[str, int], dict[str, dict[str, str]]]:
-    """Return the new partition counts and the new properties, both keyed by topic name."""
     counts: dict[str, int] = {}
     properties: dict[str, dict[str, str]] = {}
     for planned in plans:
@@ -228,8 +227,8 @@ class ClusterTopics:
 def read_cluster(definition: Definition) -> ClusterTopics:
     """Return the broker count and the state of the topics that the pipeline depends on.
 
-    A group is empty if the Kafka user may not describe it. All groups are empty if there is only one broker,
-    because nothing can be replicated then. Raises Unreachable.
+    A group of topics is empty if the Kafka user lacks permission to describe it. On a cluster with a single
+    broker, no topics are returned, because replication is impossible. Raises Unreachable.
     """
     admin = open_administrator(definition.kafka)
     brokers = len(admin.read_metadata(time_limits.KAFKA_ADMIN).brokers)
@@ -273,7 +272,6 @@ def _list_event_topics(definition: Definition) -> list[str]:
 
 
 def _sample_aggregate_types(definition: Definition) -> set[str]:
-    """Read the aggregate types of a limited number of rows, from the outbox and from its history."""
     names = relay_names(definition)
     types: set[str] = set()
     with postgres.connect_as_admin(definition, "outboxctl", only_look=True) as conn:

@@ -51,7 +51,7 @@ def reach_brokers(kafka: Kafka, seconds: float) -> Mapping[str, TopicMetadata]:
 
 @dataclass(slots=True)
 class TimeLimit:
-    """How long a worker's requests may wait for their confirmation. Times come from the monotonic clock."""
+    """The timeout for a worker's produce requests. All times are time.monotonic() values."""
 
     responded_at: float = -inf  # when a new client last reached Kafka
     failed_at: float = -inf  # when a new client last failed to reach Kafka
@@ -69,7 +69,7 @@ class TimeLimit:
         return self.responded_at > since and now - since > limit
 
     def note_confirmation(self, sent_at: float, now: float) -> None:
-        """Raise the limit after a slow confirmation, so that a slow broker causes fewer duplicates."""
+        """Increase the timeout after a slow confirmation, so that a slow broker causes fewer duplicates."""
         seconds = now - max(sent_at, self.failed_at)
         if seconds > FIRST_LIMIT_SECONDS:
             self.raised_to = min(2 * seconds, LONGEST_LIMIT_SECONDS)
@@ -77,9 +77,9 @@ class TimeLimit:
 
 
 class OutageMonitor:
-    """Checks Kafka while a producer is waiting, and logs each outage and its end. Thread-safe.
+    """Probes Kafka while a producer is waiting, and logs the start and end of each outage.
 
-    It runs a thread for the duration of a `with` block.
+    The probes run in a background thread for the duration of a `with` block. Thread-safe.
     """
 
     def __init__(self, kafka: Kafka, on_progress: OnProgress) -> None:

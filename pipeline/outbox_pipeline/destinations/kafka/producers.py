@@ -95,8 +95,8 @@ def producer_config(definition: Definition) -> dict[str, Any]:
     """Return librdkafka's properties for a producer of events.
 
     The definition's `kafka.client` can override the defaults, except those that affect ordering or
-    partitioning. The producer sends nothing until it is flushed, and must be flushed after each group of
-    records that `count_fitting` allows.
+    partitioning. The producer sends nothing until it is flushed. Flush it after each request, and use
+    `count_fitting` to determine how many records a request can hold.
     """
     config: dict[str, Any] = {
         **CLIENT_DEFAULTS,
@@ -122,7 +122,7 @@ def producer_config(definition: Definition) -> dict[str, Any]:
 
 
 def count_fitting(records: Sequence[Record], config: Mapping[str, Any]) -> int:
-    """Return how many leading records fit into one request with this `config`. The result is at least 1.
+    """Return how many of the first records fit into one produce request. The result is at least 1.
 
     Sending one request at a time preserves the order. A broker that rejects a producer's first request for a
     partition would accept a second one regardless of its sequence number (KAFKA-15591).
@@ -229,8 +229,8 @@ def _store_report(reports: dict[int, KafkaError | None], at: int, error: KafkaEr
 class KafkaProducer(protocol.Producer):
     """Publishes a batch as a series of requests, sending each only after the previous one is confirmed.
 
-    If its worker or a broker was frozen, a request can arrive after newer events have been published. Its
-    records are then duplicates.
+    If the worker or a broker was frozen, a request can arrive after newer events have been published. The
+    records in that request are then duplicates.
     """
 
     def __init__(self, row_format: RowFormat, limits: TopicLimits, outages: OutageMonitor) -> None:
@@ -267,7 +267,6 @@ class KafkaProducer(protocol.Producer):
     def _start_request(
         self, client: Producer, rows: Sequence[Row], records: Sequence[Record], start: int
     ) -> int:
-        """Pass the records of one request to the client, and return the index of the next record."""
         self._sent_at = time.monotonic()
         end = start + count_fitting(records[start:], self._config)
         for at in range(start, end):

@@ -1,4 +1,4 @@
-"""RabbitMQ as the relay's destination: at least once, in order for each aggregate.
+"""The relay's RabbitMQ destination. Events are delivered at least once, and in order for each aggregate.
 
 pika is an optional dependency, so the modules that need it are imported only when the broker is contacted.
 """

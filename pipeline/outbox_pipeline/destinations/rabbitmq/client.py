@@ -1,4 +1,4 @@
-"""Connect to RabbitMQ; plan, declare, delete and sample the exchange."""
+"""Connect to RabbitMQ, and manage and monitor the relay's exchange."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ class ExchangeClient:
             self._declare(channel, passive=True)
 
     def require_queues(self) -> None:
-        """Raise QueueUnusable unless each queue of `relay.queues` exists. AMQP cannot read its bindings."""
+        """Raise QueueUnusable if a queue in `relay.queues` is missing. AMQP cannot check queue bindings."""
         for name in self._broker.queues:
             with self._use_channel() as channel:
                 try:
@@ -314,7 +314,6 @@ def _probe_difference(broker: RabbitMQ) -> str | None:
 
 
 def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
-    """Call a method of `ExchangeClient` on a new connection, and close it afterwards."""
     with closing(ExchangeClient(broker)) as client:
         action(client)
 
@@ -322,8 +321,8 @@ def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
 def plan_removal(broker: RabbitMQ) -> Removal:
     """Plan to delete the exchange if its settings match those that `apply` uses. Raises Unreachable.
 
-    RabbitMQ does not record who declared an exchange. One with other settings is kept, because it may be in
-    use even without bindings, for example through an alternate exchange.
+    RabbitMQ does not record who declared an exchange. An exchange with different settings is kept, because it
+    may be in use even without bindings, for example through an alternate exchange.
     """
     try:
         difference = _probe_difference(broker)
@@ -337,7 +336,7 @@ def plan_removal(broker: RabbitMQ) -> Removal:
 
 
 def require_writable(broker: RabbitMQ) -> None:
-    """Raise Unreachable unless the configured RabbitMQ user may publish, and the named queues exist.
+    """Check that the RabbitMQ user may publish and that the configured queues exist, or raise Unreachable.
 
     RabbitMQ blocks publishers during a memory or disk alarm. Because an alarm is temporary, it does not
     make this check fail.
