@@ -27,13 +27,13 @@ _DELIVERED_PER_REJECTED: Final = 4
 PROGRESS_DELAY_SECONDS: Final = 2.0  # a batch number that cannot be written in this time is dropped
 
 _NO_CONNECTOR: Final = (
-    "there is no connector or slot: outboxctl relay publishes, outboxctl status shows its state"
+    "there is no connector or slot. Use outboxctl relay to publish, and outboxctl status to monitor it"
 )
 # The commands and options that need Kafka or Kafka Connect, each with what to do instead.
 NEED_KAFKA: Final[Mapping[str, str]] = {
     **dict.fromkeys(("render", "connectors", "recover", "reshard", "failover-check"), _NO_CONNECTOR),
     **dict.fromkeys(("--postgres-exporter", "--heartbeat-only"), "leave it out"),
-    "--topic": "name the consumer's event types with --type",
+    "--topic": "specify the consumer's event types with --type",
     "switch": "if a connector still reads this outbox, run switch with the connector's definition file",
     "write-off": "to discard rejected rows, see outboxctl dead-letters outbox discard --help",
     "tail": "use the destination's own tools to inspect its messages",

@@ -260,7 +260,7 @@ def _step(hanging: Collection[OverdueTransaction], servers: str) -> NextStep:
     if saves:
         advice += (
             ". Aborting discards some records that cannot be republished from the outbox, so the commands "
-            "first save the records to a file. Their producer has to write them again"
+            "first save the records to a file. The original producer must resend those records"
         )
     aborts = [_abort_command(transaction, servers) for transaction in hanging]
     return NextStep(advice, (*saves, *aborts, RECOVER))

@@ -59,13 +59,13 @@ _SENTENCES: Final = {
         "topic"
     ),
     ReasonCode.BEFORE_FIRST_LOOK: (
-        "they are older than any record with an event id that was in Kafka when verification started"
+        "the events are older than all records with an event id that Kafka held when verification started"
     ),
     ReasonCode.EXPIRED_UNREAD: (
         "Kafka's retention removed the records from that period before they could be checked"
     ),
     ReasonCode.REMOVED_EARLY: (
-        "they predate the oldest record in their partition, although they are within the retention period"
+        "the events predate the oldest record in their partition, but are within the retention period"
     ),
     ReasonCode.REMOVED_AFTER_DELIVERY: (
         "Kafka deleted their records early, for example after retention.ms was lowered. According to the "

@@ -56,7 +56,7 @@ def parse(text: str, where: str = "the checkpoint") -> Checkpoint:
     for mark in checkpoint.marks:
         for name, ends in mark.ends.items():
             if name not in checkpoint.topics or len(ends) > len(checkpoint.topics[name].partitions):
-                raise MalformedCheckpoint("state.marks names a partition that state.topics lacks")
+                raise MalformedCheckpoint("state.marks refers to a partition that is not in state.topics")
     if any(len(pair) != 2 for pair in checkpoint.late):
         raise MalformedCheckpoint("state.late is not valid")
     return checkpoint

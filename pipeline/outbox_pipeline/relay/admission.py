@@ -39,8 +39,9 @@ OTHER_RELAY_SECONDS: Final = 4.0  # a running relay writes its batch numbers mor
 _SET_UP: Final = "run outboxctl relay --init"
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 _FROM_POLLER = (
-    "stop the previous publisher, then run outboxctl switch --to relay --published CONDITION, with a "
-    'condition such as "published_at IS NOT NULL", or false for no row (docs/how-to/replace-a-poller.md)'
+    "stop the previous publisher, then run outboxctl switch --to relay --published CONDITION. Use a "
+    'condition such as "published_at IS NOT NULL", or "false" if no row has been published (see '
+    "docs/how-to/replace-a-poller.md)"
 )
 
 
@@ -251,7 +252,7 @@ def _prove_unpublished(conn: Connection, definition: Definition, found: Publishe
     if found is Publisher.CDC:
         raise Refused(
             f"the connector published this outbox last, and slot {definition.postgres.slot} no longer "
-            "exists: it is not known which of the rows are in the topics",
+            "exists, so it is not known which rows have reached Kafka",
             where=table,
             remedy=publisher.with_kafka(definition, TO_RELAY),
         )

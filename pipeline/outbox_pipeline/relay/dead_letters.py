@@ -95,7 +95,7 @@ def retry(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
         return _change(conn, definition, name, ids)
     except psycopg.errors.IntegrityError as error:
         raise Failed(
-            error.diag.message_primary or "the outbox refuses the row",
+            error.diag.message_primary or "the row violates a constraint of the outbox",
             where=f"table {definition.outbox.table}",
             remedy="correct the row in the dead-letter table, or discard it",
         ) from error

@@ -142,7 +142,11 @@ class MonitoredRelay:
             ("healthy", float(health.healthy), "1 while every worker is connected and its loop is running"),
             ("worker_processes", health.workers, "Workers of this relay that have started"),
             ("owned_stripes", health.stripes, "Stripes that this relay's workers own"),
-            ("seconds_since_loop", health.seconds_since_loop, "Seconds since the slowest loop began a round"),
+            (
+                "seconds_since_loop",
+                health.seconds_since_loop,
+                "Seconds since the slowest worker began an iteration",
+            ),
         ):
             yield _gauge(self._pipeline, name, number, text)
 

@@ -120,7 +120,7 @@ class KafkaDestination(Destination):
                 f"compaction is enabled for {some_of(compacted)}. A frozen worker or broker can repeat an "
                 "older value after a newer one, and a compacted topic then keeps the older value"
             )
-            advice = "let readers compare a version number in the payload, or use cleanup.policy=delete"
+            advice = "compare a version number in the payload when reading, or use cleanup.policy=delete"
             yield Finding("relay_compacted_topic", Severity.WARNING, cause, NextStep(advice))
 
     @snapshots.repeated_after_rewrite

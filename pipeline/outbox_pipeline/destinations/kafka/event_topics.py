@@ -80,8 +80,8 @@ def plan(
                 spec.name,
                 f"has {live.partitions} partitions, but the definition specifies {spec.partitions}. Adding "
                 "partitions moves keys to other partitions",
-                f"stop the writers, wait until consumers have caught up and run {add}, or write "
-                f"{live.partitions} in the definition",
+                f"stop the writers, wait until consumers have caught up and run {add}. Alternatively, "
+                f"specify {live.partitions} in the definition",
                 changes=changes,
             )
     if narrowing:
@@ -96,7 +96,7 @@ def plan(
             KIND,
             spec.name,
             f"{first.field} is {first.have}, and changing it to {first.want} could delete or reject events",
-            f"{alter}, or write {first.have} in the definition",
+            f"{alter}, or specify {first.have} in the definition",
             changes=changes,
         )
     warnings = tuple(_warnings(live, spec))
@@ -334,7 +334,7 @@ def replica_findings(cluster: ClusterTopics) -> Iterator[Finding]:
         if single := [topic for topic in states if topic.replication_factor == 1]:
             cause = (
                 f"Kafka has {cluster.brokers} brokers, but only one replica of {_listed(single)}: "
-                f"one failed broker stops the pipeline, and one failed disk loses {content}"
+                f"a broker failure would stop the pipeline, and a disk failure would destroy {content}"
             )
             step = f"{_ADD_REPLICAS}, and set {setting} to {min(cluster.brokers, 3)}"
             yield Finding(code, Severity.WARNING, cause, NextStep(step), _SOURCE)
@@ -347,7 +347,7 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
     ]
     if not strict:
         return
-    cause = f"min.insync.replicas requires every replica of {_listed(strict)}: one failed broker stops writes"
+    cause = f"min.insync.replicas requires every replica of {_listed(strict)}: a broker failure stops writes"
     step = (
         "set min.insync.replicas to 2 in the definition and run outboxctl apply. For a topic that is "
         "not in the definition, use kafka-configs.sh"

@@ -190,7 +190,7 @@ def _make_record(row: Row, row_format: RowFormat) -> Record:
         raise BrokenRows([(row, str(error))]) from error
 
     if len(made.topic) > MAX_TOPIC:
-        cause = f"the name of its topic has {len(made.topic):,} characters; Kafka allows {MAX_TOPIC}"
+        cause = f"the name of its topic has {len(made.topic):,} characters, but Kafka's limit is {MAX_TOPIC}"
         raise BrokenRows([(row, cause)])
     return made
 
@@ -216,7 +216,7 @@ def _check_topics(rows: Sequence[Row], records: Sequence[Record], limits: TopicL
 def _find_too_large(pairs: Sequence[tuple[Row, Record]], limit: int | None) -> list[tuple[Row, str]]:
     # The exact size is computed only for records near the limit, because that takes time.
     return [
-        (row, f"the record has {size:,} bytes, topic {made.topic} allows {limit:,} (max.message.bytes)")
+        (row, f"the record has {size:,} bytes, but topic {made.topic} allows {limit:,} (max.message.bytes)")
         for row, made in pairs
         if limit is not None and len(made.value or b"") + 20_000 >= limit and (size := size_of(made)) > limit
     ]

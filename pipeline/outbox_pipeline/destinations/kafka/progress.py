@@ -36,7 +36,7 @@ class ProgressWriter:
             nonlocal is_logged
             if not is_logged and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 is_logged = True
-                problem = "Kafka denies WRITE, so a relay on a copy of this database would not be stopped"
+                problem = "Kafka denies WRITE, so the check for copies of this database will not work"
                 on_progress(f"warning: topic {topic}: {problem}; grant WRITE on this topic")
 
         config = {**CLIENT_DEFAULTS, **client_settings(definition.kafka)}

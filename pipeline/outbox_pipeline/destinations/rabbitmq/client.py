@@ -77,7 +77,7 @@ def failure(error: BaseException, broker: RabbitMQ) -> Unreachable:
     if isinstance(cause, exceptions.ChannelClosedByBroker):
         return _closed_channel(cause, broker)
     if isinstance(cause, exceptions.AuthenticationError):
-        remedy = "give a user and a password, or enable the plugin rabbitmq_auth_mechanism_ssl"
+        remedy = "specify a user and password, or enable the plugin rabbitmq_auth_mechanism_ssl"
         return LoginFailed("does not support this authentication method", where=where, remedy=remedy)
     if isinstance(cause, exceptions.ConnectionClosedByBroker) and cause.reply_code == spec.ACCESS_REFUSED:
         remedy = "check the user in relay.url, and relay.password or the certificate"
@@ -378,7 +378,7 @@ class RabbitMQSource:
             return sample_of(broker.exchange, "unwritable", [fault])
         faults = [_ALARM] if state == "blocked" else []
         if not broker.management_url:
-            note = "the queues of relay.queues exist; to check that they are bound, set relay.management_url"
+            note = "the queues in relay.queues exist; to check that they are bound, set relay.management_url"
             return sample_of(broker.exchange, state, faults, note=note if broker.queues else "")
         try:
             queues = self._read_queues()

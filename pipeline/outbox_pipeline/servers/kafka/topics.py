@@ -40,7 +40,7 @@ _REMEDIES = {
     KafkaError.INVALID_REPLICATION_FACTOR: "lower replication_factor to the number of running brokers",
     KafkaError.INVALID_PARTITIONS: "the number of partitions of a topic can only be increased",
     KafkaError.INVALID_CONFIG: "correct the topic's config in the definition",
-    KafkaError.POLICY_VIOLATION: "ask the cluster's operators what their policy for topics allows",
+    KafkaError.POLICY_VIOLATION: "ask the cluster's operators about their topic policy",
     KafkaError.TOPIC_EXCEPTION: "use letters, digits, '.', '_' and '-' only, at most 249 characters",
     KafkaError.UNKNOWN_TOPIC_OR_PART: "create the topic first",
 }

@@ -53,8 +53,8 @@ _NUMBER: Final = re.compile(rb"-?\d{1,19}")
 # How error messages describe each column.
 _MEANING: Final[Mapping[str, str]] = {
     "id": "the id of an event",
-    "aggregate_type": "the column that names the topic",
-    "aggregate_id": "the column that is the record's key",
+    "aggregate_type": "the column that determines the topic",
+    "aggregate_id": "the column that holds the record key",
     "event_type": "the type of an event",
     "payload": "the payload of an event",
     "occurred_at": "the time of an event",

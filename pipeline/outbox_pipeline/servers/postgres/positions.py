@@ -321,7 +321,7 @@ def _taken(state: SlotAndOffset, holder: Sender | None) -> Iterator[Finding]:
 
     step = NextStep("terminate that session", (end_session(holder),))
     if unknown or holder.debezium or holder.started_at is None:
-        step = NextStep("identify the client, and stop it where it runs", (show_session,))
+        step = NextStep("identify the client application and stop it", (show_session,))
     yield Finding(PositionCode.SLOT_TAKEN, Severity.CRITICAL, f"slot {name} is held by {holder}", step)
 
 

@@ -127,14 +127,14 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
         cause = f"a reshard to {live} is running or was interrupted, and new events wait until it is done"
         step = NextStep(
-            "finish it, unless it is still running", (shell.command("outboxctl reshard {}", live),)
+            "if it was interrupted, run it again to finish it", (shell.command("outboxctl reshard {}", live),)
         )
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
 
     if prepared := layout.counts(ShardPhase.PREPARED):
         cause = f"a reshard to {prepared[0]} is running or was interrupted; its new slots keep WAL"
         step = NextStep(
-            f"finish it, unless it is still running; a reshard to {live} would cancel it",
+            f"if it was interrupted, run it again to finish it; a reshard to {live} would cancel it",
             (shell.command("outboxctl reshard {}", prepared[0]),),
         )
         return Finding(SHARDS_DIFFER, Severity.WARNING, cause, step)
@@ -142,7 +142,7 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
     if live != count:
         cause = f"postgres.shards is {count}, but the live pipeline has {live}"
         step = NextStep(
-            f"set postgres.shards: {live}; or, to change the live pipeline, reshard without --dry-run",
+            f"set postgres.shards: {live}. To change the live pipeline instead, run this without --dry-run",
             (shell.command("outboxctl reshard {} --dry-run", count),),
         )
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)

@@ -46,9 +46,9 @@ _ON_ANY_SLOT: Final = (
 POSSIBLE: Final = {Capture.TABLES: (*_ON_ANY_SLOT, "connectors"), Capture.UNKNOWN: _ON_ANY_SLOT}
 ADOPT: Final = "outboxctl adopt"
 NEW_SNAPSHOT: Final = NextStep(
-    "the changes in the gap cannot be read again: the reader needs a new snapshot of its tables. Rows that "
-    "were deleted in the gap are not in a snapshot, so rebuild or reconcile whatever was derived from them; "
-    "see docs/how-to/watch-debezium.md"
+    "the changes in the gap cannot be read again. Take a new snapshot of the tables. A snapshot omits rows "
+    "that were deleted in the gap, so also rebuild or reconcile any data derived from those rows. "
+    "See docs/how-to/watch-debezium.md"
 )
 # The libpq parameters that lead to the same server as the same user. None of them is a secret.
 _OF_ONE_SERVER: Final = ("host", "hostaddr", "port", "target_session_attrs")
@@ -196,8 +196,8 @@ class CommandTarget:
             return _without_outbox(step, {command.split()[1] for command in step.commands})
         file, adopt = self.adoption()
         advice = (
-            f"the repair needs a definition file, which adopt writes without changing any server. Review "
-            f"{file}, then run status with -f instead of --connector"
+            f"the repair needs a definition file, which outboxctl adopt writes without changing any server. "
+            f"Review {file}, then run outboxctl status with -f instead of --connector"
         )
         if commands and step.advice:  # these commands do change something, and need their explanation
             advice = f"{step.advice}. The rest of {advice}"

@@ -329,7 +329,7 @@ def _plan_lost(live: Slot, finding: Finding, name: str) -> ObjectPlan:
     return blocked(
         KIND,
         name,
-        f"is lost ({reason}) and can never be read again: events in the WAL that it kept were not delivered",
+        f"is lost ({reason}) and can never be read again: its pending events were not delivered",
         str(finding.next_step),
         changes=[FieldChange("wal_status", f"lost ({reason})", "reserved")],
     )

@@ -45,8 +45,8 @@ class WidePublications:
         for name in self.publications if self.new_tables else ():
             if self.is_subscribed(name) or _HIDDEN in self.readers:
                 return (
-                    f"would become part of publication {name}, whose subscriber stops at the first row of a "
-                    "table that it does not have"
+                    f"would become part of publication {name}, whose subscriber would fail on the first row "
+                    "because the table does not exist there"
                 )
         return ""
 

@@ -39,5 +39,5 @@ def find_temporary_folder() -> str:
     except FileNotFoundError:
         raise Failed(
             "there is no writable folder for temporary files",
-            remedy="set TMPDIR to one; in a read-only container, mount a tmpfs or a volume at /tmp",
+            remedy="set TMPDIR to a writable folder. In a read-only container, mount a volume at /tmp",
         ) from None
