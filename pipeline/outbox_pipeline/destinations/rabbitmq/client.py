@@ -314,6 +314,7 @@ def _probe_difference(broker: RabbitMQ) -> str | None:
 
 
 def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
+    """Call a method of `ExchangeClient` on a new connection, and close the connection afterwards."""
     with closing(ExchangeClient(broker)) as client:
         action(client)
 
