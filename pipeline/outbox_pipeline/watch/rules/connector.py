@@ -305,9 +305,9 @@ def connector_frozen(facts: Facts) -> Diagnosis | None:
         else ""
     )
     return Diagnosis(
-        f"the consumer of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, from "
+        f"the reader of slot {slot.name} (process {sender.pid}, {sender.application or 'unknown'}, from "
         f"{sender.client or 'this host'}) has not responded for {duration(silent_seconds)}. Either the "
-        f"consumer is hung or the network is down{ending}",
+        f"reader is hung or the network is down{ending}",
         _release_frozen(facts, sender),
         evidence={
             "reply_seconds": silent_seconds,
@@ -436,13 +436,13 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     if facts.confirmed_still < restarts.seconds:
         progress = "but makes progress between reconnections"
     why, step = _why_it_restarts(facts) or (
-        "the consumer keeps failing or being stopped",
+        "the reader keeps failing or being stopped",
         look_at_connector(
             "check the worker's log and the PostgreSQL log to find out why the sessions are closed"
         ),
     )
     return Diagnosis(
-        f"the consumer of slot {slot.name} has reconnected {restarts.sessions} times within "
+        f"the reader of slot {slot.name} has reconnected {restarts.sessions} times within "
         f"{duration(restarts.seconds)}, {progress}; {why}",
         step,
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},

@@ -425,10 +425,10 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
         return Diagnosis(
             f"slot {slot.name} is ahead of the stored offset, which offset.mismatch.strategy={strategy} "
             "allows. Either the connector has confirmed WAL without changes, which is harmless, or the slot "
-            "was recreated or read by another consumer, and changes were skipped",
+            "was recreated or read by another client, and changes were skipped",
             NextStep(
                 "configure a heartbeat, which keeps the stored offset current. If the slot was recreated or "
-                f"read by another consumer, {finding.next_step.advice}"
+                f"read by another client, {finding.next_step.advice}"
             ),
             severity=Severity.WARNING,
         )
@@ -439,7 +439,7 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     return Diagnosis(
         f"connector {facts.names.connector} will not start, because {size(confirmed - connect.offset_lsn)} "
         f"of unread WAL is no longer available in slot {slot.name}. Either the slot was recreated, or "
-        "another consumer read from it. The connector has stored position "
+        "another client read from it. The connector has stored position "
         f"{lsn.text(connect.offset_lsn)}, but the slot starts at {lsn.text(confirmed)}",
         finding.next_step,
         evidence={
