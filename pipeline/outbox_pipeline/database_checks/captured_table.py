@@ -1,10 +1,5 @@
 """Describe the tables that a connector captures, and detect problems with ordinary (non-outbox) tables.
 
-`CapturedTables.publication` is None if the plug-in needs no publication and sends every table.
-`sends_old_rows` is True if updates or deletes are published. `holds_rows` is True for any table that is not
-partitioned, even an empty one. `may_have_rows` is False if the statistics show no writes to the table. A
-view's `references` are the properties with a `${provider:...}` value, which only the worker can resolve.
-
 Each remedy is tested in tests/integration/adopt/test_table_connectors.py.
 """
 
@@ -97,7 +92,9 @@ _ABOUT_CHECKS: Final = (
 
 
 def read(conn: Connection, config: Mapping[str, str]) -> CapturedTable | None:
-    """Describe the connector's outbox: its only captured table, or a table that its Event Router receives.
+    """Describe the connector's outbox table.
+
+    The outbox is the only captured table, or else a table that the connector's Event Router applies to.
 
     Returns None if there is no such table, or if only the worker can identify it. Reads only the catalogs.
     """
@@ -170,7 +167,7 @@ def _list_passing_filters(conn: Connection, config: Mapping[str, str]) -> list[T
 
 
 def _list_tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
-    """List (table, partition root, holds rows) for each table. A non-partition is its own root."""
+    """Return (table, root, holds_rows) tuples. The root of a table that is not a partition is the table."""
     rows = conn.execute(statements.get("list_tables"))
     return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in rows]
 
@@ -240,9 +237,9 @@ def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
 
 
 def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]) -> SkippedTables:
-    """Return a critical finding, together with those `tables` that may contain rows.
+    """Return a critical finding about `tables`, and the names of the tables that may contain rows.
 
-    If no table may contain rows, the watch reports only a warning.
+    If all the tables appear to be empty, the watch reports only a warning.
     """
     evidence = {"tables": [table.name for table in tables]}
     finding = Finding(code, Severity.CRITICAL, cause, step, _SOURCE, evidence, FindingKind.LOSES_EVENTS)
@@ -383,7 +380,6 @@ def _loss_of_old_rows(changes: Sequence[tuple[SourceTable, str | None]]) -> str:
 
 
 def _effect(rejecting: Sequence[IdentityDemand]) -> str:
-    """Describe what happens to a table whose replica identity these publications reject."""
     if not rejecting:  # the plug-in uses no publication
         return "the connector cannot tell which row was updated or deleted"
 
@@ -394,7 +390,7 @@ def _effect(rejecting: Sequence[IdentityDemand]) -> str:
 
 
 def _identity_step(advice: str, changes: Sequence[tuple[SourceTable, str]]) -> NextStep:
-    """Return the step that sets replica identities, each in a transaction that checks the table's writes."""
+    """Return the step that sets each table's replica identity and verifies that writes still work."""
     transactions = [
         _checked(_set_identity(table, identity), [table]) for table, identity in changes[:_MOST_CHECKED]
     ]
@@ -569,8 +565,9 @@ def publishing_step(
 ) -> NextStep:
     """Return the step that runs `statement`, which adds these tables to the connector's publication.
 
-    The same transaction first changes each replica identity that would make the application's writes fail. If
-    neither REPLICA IDENTITY DEFAULT nor FULL would work for a table, the step has no command.
+    If publishing a table would make the application's writes fail, the same transaction first changes the
+    table's replica identity. If neither REPLICA IDENTITY DEFAULT nor FULL would work for a table, the step
+    has no command.
     """
     members = {table.oid for table in with_descendants(live, tables)}
     published = tuple(

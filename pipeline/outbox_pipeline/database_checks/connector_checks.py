@@ -1,7 +1,7 @@
-"""Run all checks of a connector: those of its configuration, and those against its database.
+"""Check a connector's configuration and its database.
 
-`connectors validate`, `connectors register`, `doctor`, `status` and the watch all call `run`, so they agree
-about what is wrong. A new check belongs in `database_checks.CHECKS` or in `outbox_connectors.checks`.
+`connectors validate`, `connectors register`, `doctor`, `status` and the watch all call `run`, so they report
+the same problems. A new check belongs in `database_checks.CHECKS` or in `outbox_connectors.checks`.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _HEARTBEAT_CODES: Final = frozenset(
 class ConnectorFindings:
     """The results of all checks of one connector.
 
-    `of_config` covers the configuration and the columns of its outbox. `of_database` covers the database as
-    it will be once the task has started.
+    `of_config` covers the configuration and the columns of the outbox table. `of_database` covers the
+    database as it will be once the task has started.
 
     `present_problems` lists the critical findings about the database and the Event Router's columns, but
     omits problems that would appear only when the task next starts. It also lists replica identity warnings,
@@ -111,7 +111,7 @@ def run(
 def _present_problems(
     database: SourceDatabase, of_config: list[Finding], of_database: list[Finding]
 ) -> tuple[Finding, ...]:
-    """Return the current problems, starting with critical problems that affect the application's writes."""
+    """Return the current problems. Critical problems that affect the application's writes come first."""
     # `of_database` also has the tables that a starting task would publish, so this check is repeated.
     of_writes = list(captured_table.replica_identity(database.tables)) if database.view.streams else []
     if any(finding.code == wide_publication.CODE for finding in of_database):

@@ -152,7 +152,7 @@ def unusable_features(privileges: ConnectorPrivileges, view: View) -> Iterator[F
 
 
 def _lacking_grants(entry: FeatureWrite) -> Iterator[str]:
-    """Yield each privilege that a write needs and the role lacks, as it is written after GRANT."""
+    """Yield the privileges that the role is missing for a write, in GRANT syntax."""
     write, access = entry.write, entry.access
     if access is None:
         return

@@ -270,7 +270,7 @@ def _role(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
 
 
 def _autoset_identities(database: SourceDatabase, _: ConnectorState) -> Iterator[Finding]:
-    """Report tables for which the role lacks the privilege to apply `replica.identity.autoset.values`."""
+    """Report tables on which `replica.identity.autoset.values` has no effect for lack of ownership."""
     wanted = autocreate.with_autoset_identities(database.tables, None).tables
     possible = autocreate.with_autoset_identities(database.tables, database.rights).tables
     unchanged = [

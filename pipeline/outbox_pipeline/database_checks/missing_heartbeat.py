@@ -63,7 +63,6 @@ def _why_none(live: CapturedTables, view: View) -> str:
 
 
 def _why_none_on_standby(live: CapturedTables) -> str:
-    """Return the reason why a connector that reads a standby has no heartbeat, or "" if it has one."""
     if any("heartbeat" in table.name.lower() for table in live.captured):
         return ""
     return "it captures no heartbeat table and reads a standby, where a heartbeat query cannot write"
@@ -114,7 +113,7 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
 
 
 def _advice(live: CapturedTables, table: str, query: str, bypass: Mapping[str, str]) -> str:
-    """Return the instructions to follow after the heartbeat table has been created.
+    """Return what the user must do after creating the heartbeat table.
 
     `bypass` is the result of `heartbeat_bypass`.
     """

@@ -1,8 +1,8 @@
 """Check whether a slot would survive a failover of a Patroni cluster, by querying only the primary.
 
-Patroni copies a logical slot to the standbys only if its dynamic configuration lists it under `slots`, and
-may drop an idle slot that is not listed (Patroni's documentation, "Dynamic Configuration Settings"). Patroni
-does not manage the failover slots of PostgreSQL 17 (see the source code of Patroni 4.1).
+Patroni copies a logical slot to the standbys only if the slot is listed under `slots` in the dynamic
+configuration. It may drop an idle slot that is not listed (Patroni docs, "Dynamic Configuration Settings").
+Patroni does not manage the failover slots of PostgreSQL 17 (see the source code of Patroni 4.1).
 """
 
 from __future__ import annotations

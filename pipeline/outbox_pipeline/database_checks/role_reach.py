@@ -45,7 +45,7 @@ def admitting(
 
     Pass `database=None` to check physical replication. PostgreSQL uses the first line that matches a
     connection (PostgreSQL docs, "The pg_hba.conf File"). The client's address is not known here, so a line is
-    ignored only if an earlier line already matches all of that line's connections.
+    ignored only if an earlier line shadows it completely.
     """
     groups = {role, *memberships}
     matching = [

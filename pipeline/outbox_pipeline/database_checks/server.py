@@ -137,8 +137,8 @@ _LOGICAL = {
 def _set(live: LiveServer, setting: str, value: str, how: str = "", *, then: str = "reload") -> str:
     """Return instructions for the user on how to change a server setting.
 
-    If there is no exact `value` to recommend, `how` describes one, as in "to a size that the disk can hold".
-    `then` is "reload" or "restart".
+    If no exact `value` can be recommended, pass a description as `how`, such as "to a size that the disk can
+    hold". `then` is "reload" or "restart".
     """
     if place := _PLACES.get(live.managed_by):
         wanted = f"{setting} {how}" if how else f"{setting} = {value}"
@@ -271,6 +271,6 @@ def _full_limits(live: LiveServer, new_slots: int, new_senders: int) -> Iterator
 
 
 def _unused_slots(live: LiveServer) -> list[str]:
-    """Return the names of the inactive slots. Lost slots come first, then those that are furthest behind."""
+    """Return the names of the inactive slots. Lost slots come first, then the slots furthest behind."""
     unused = [slot for slot in live.slots if not slot.active and not slot.synced]
     return [slot.name for slot in sorted(unused, key=lambda slot: (not slot.lost, slot.restart_lsn or 0))]

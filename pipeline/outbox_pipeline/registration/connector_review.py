@@ -50,10 +50,10 @@ class _Database:
 def review(target: Target, config: Mapping[str, str]) -> Registration:
     """Validate `config` with Connect, check it against its database, and assess the changes it makes.
 
-    If Connect rejects the configuration, the result contains the errors and findings, but changes are not
-    assessed. For an update, the result's `login` connects to the database of the live configuration, because
-    the stored offset refers to that database. Raises Failed if Debezium's PostgreSQL connector is needed but
-    not installed.
+    If Connect rejects the configuration, the result has errors and findings, but no assessment of the
+    changes. For an update, the result's `login` is for the database that the connector currently reads,
+    because the stored offset refers to that database. Raises Failed if Debezium's PostgreSQL connector is
+    needed but not installed.
     """
     client = target.client
     debezium = registration.require_debezium(client) if View(config).reads_postgres else None
@@ -152,9 +152,10 @@ def _check(
     debezium: Version | None,
     target: Target | None,
 ) -> ConnectorFindings:
-    """Run the checks, add the server to their commands, and add notes about what was not checked.
+    """Run the checks, add connection options to the suggested commands, and list any skipped checks.
 
-    `target` is None without Kafka Connect. In that case, steps that need Connect have advice but no commands.
+    `target` is None if Kafka Connect is not used. In that case, steps that need Connect have advice but no
+    commands.
     """
     pipeline = target.pipeline if target else None
     checked = connector_checks.run(config, database.source, state, debezium=debezium, pipeline=pipeline)
@@ -207,7 +208,7 @@ def _read_database(login: ChosenLogin, config: Mapping[str, str], debezium: Vers
 
 
 def _requiring_added_tables(database: _Database, live: Mapping[str, str]) -> _Database:
-    """Mark the tables that an update adds as required, including those matched by a pattern or a schema."""
+    """Mark newly captured tables as required, even if they are matched only by a pattern or a schema."""
     source = database.source
     if source is None or not understands_filters(live):
         return database

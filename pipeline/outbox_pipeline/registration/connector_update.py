@@ -138,7 +138,7 @@ def refuse_restart(target: Target, plan: Registration) -> None:
 
 
 def restart_failed(target: Target, plan: Registration, *, force: bool) -> Finding | None:
-    """Restart a failed connector or task without changing it, or return why a restart may be unsafe."""
+    """Restart a failed connector or task. If that may be unsafe, return a finding instead."""
     has_position = plan.has_run and View(plan.config).reads_postgres
     try:
         control.restart(
@@ -186,8 +186,8 @@ def create(target: Target, plan: Registration, options: Sequence[str]) -> Findin
     """Create the connector, and return a finding if it inherits a deleted connector's stored offset.
 
     Connect shows offsets only for existing connectors, so the connector is created STOPPED. It stays stopped
-    if the finding is critical. If the offset is irrelevant, the connector starts immediately. It also starts
-    if the offset cannot be checked, and the finding then reports that.
+    if the finding is critical. The connector is started immediately if the offset is irrelevant or cannot be
+    checked. A note is returned if the offset could not be checked.
     """
     client, view = target.client, View(plan.config)
     if not view.reads_postgres or view.get("snapshot.mode") == "always":

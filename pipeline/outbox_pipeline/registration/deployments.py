@@ -81,12 +81,14 @@ def store_all(
 ) -> None:
     """Create, update or restart each connector, and record the outcome in its deployment.
 
-    The first error is recorded instead of raised, and the remaining connectors are left alone. An update
-    first saves the previous configuration in a file, and waits for the restart if the connector had failed.
-    `options` are the command-line options for the commands that messages suggest.
+    Processing stops at the first error, which is recorded instead of raised. `options` are the command-line
+    options to include in suggested commands.
 
-    Without `backup_dir`, an update goes ahead even if that file cannot be written. A new connector is left
-    stopped if it inherits an offset that may cause it to skip changes. Stopped connectors are not resumed.
+    Before an update, the previous configuration is saved to a file. A failure to save it prevents the update
+    only if `backup_dir` is given. After updating a failed connector, the function waits for its restart.
+
+    A new connector is left stopped if it inherits an offset that may cause it to skip changes. Stopped
+    connectors are not resumed.
     """
     for deployment in deployments:
         target, plan = deployment.target, deployment.plan
@@ -119,11 +121,11 @@ def store_all(
 
 
 def watch_tasks(deployments: Sequence[ConnectorDeployment], seconds: float, on_progress: OnProgress) -> None:
-    """Watch the starting tasks for at most `seconds`, and record each status in its deployment.
+    """Wait at most `seconds` for the connectors to start, and record each status in its deployment.
 
-    A connector is treated as starting if its configuration was stored, or if it needed no change but is not
-    working yet, for example because its worker has just started. Each connector is watched until it fails, is
-    stopped or paused, or has been running for 15 seconds.
+    This covers every connector that was just created, updated or restarted. It also covers unchanged
+    connectors that are not working yet, for example because their worker has just started. Each connector is
+    watched until it fails, is stopped or paused, or has been running for 15 seconds.
     """
     starting = {}
     for deployment in deployments:
