@@ -53,7 +53,7 @@ class Assessment:
 
     @property
     def nothing_seen(self) -> bool:
-        """Whether at least one server was queried, and all of them were unreachable or denied access."""
+        """Whether every queried server was unreachable or denied access. False if none was queried."""
         sample = self.facts.sample
         answers = (sample.postgres, sample.connect, sample.kafka, sample.destination)
         asked = [answer for answer in answers if answer is not None]
@@ -193,7 +193,6 @@ def _with_prerequisite(step: NextStep, facts: Facts) -> NextStep:
 
 
 def _without_repeated_details(findings: list[Finding]) -> Iterator[Finding]:
-    """Yield the findings, keeping each detail (such as the time left) only where it first appears."""
     shown: set[Detail] = set()
     for finding in findings:
         new = tuple(detail for detail in finding.details if detail not in shown)
@@ -284,11 +283,11 @@ def _notes(facts: Facts) -> Iterator[str]:
 
 
 def without_connect(of_slot: Assessment, outage: UnreachableSource, *, is_its_slot: bool) -> Assessment:
-    """Build the assessment for a connector with an unreadable configuration from that of its slot.
+    """Build an assessment from the slot alone, for use when Kafka Connect cannot be reached.
 
-    The verdict is `connect_unreachable`, with the slot's measurements. It is critical if the slot's verdict
-    is critical. `is_its_slot` is True if the slot is known to be the right one, for example because the user
-    specified it.
+    The verdict is `connect_unreachable`, and includes the slot's measurements. It is critical if the verdict
+    in `of_slot` is critical. `is_its_slot` is True if the slot is known to belong to the connector, for
+    example because the user specified it.
     """
     facts, verdict = of_slot.facts, of_slot.verdict
     state = "is still in use" if facts.slot and facts.slot.active else "has no reader"
@@ -390,7 +389,7 @@ class Remarks:
 
 
 def remarks(verdict: Verdict) -> Remarks:
-    """Return a verdict's remarks, collapsing the findings that share its cause into one line."""
+    """Return the findings to display with a verdict. Findings with the same cause share one line."""
     # A server that rejects our credentials is running, so it is neither a cause nor an effect of an outage.
     refused = {f"{server.source}_unreachable" for server in verdict.unreachable if server.refused}
     explained = frozenset() if verdict.key in refused else declared()[verdict.key].explains - refused

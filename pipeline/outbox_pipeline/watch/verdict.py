@@ -27,10 +27,10 @@ class End(StrEnum):
 class SecondsLeft:
     """A forecast of the time until the slot is invalidated or the disk is full.
 
-    `earliest` is the worst case and `expected` the likely case, based on `history_seconds` of history. Either
-    is None if no end is in sight, for example because no WAL is being written. If `used_seconds` is set,
-    `expected` is based on only that much recent history. The older history is then used only to find busier
-    periods for `earliest`.
+    `earliest` is the worst case and `expected` the likely case, based on `history_seconds` of history. Each
+    is None if the limit is not expected to be reached, for example because no WAL is being written. If
+    `used_seconds` is set, `expected` is based on only that much recent history. The older history is then
+    used only to find busier periods for `earliest`.
     """
 
     end: End
@@ -47,7 +47,7 @@ class SecondsLeft:
 
     @property
     def is_premature(self) -> bool:
-        """Whether to hide the forecast because it extrapolates under a minute of data to a day or more."""
+        """Whether to hide the forecast, because it looks a day or more ahead from under a minute of data."""
         if self.by_timeout or self.history_seconds >= BRIEF_SECONDS:
             return False
         return self.soonest is None or self.soonest >= 86_400

@@ -24,7 +24,7 @@ STEADY_SECONDS = 600.0  # a task that has run for this long has recovered
 
 @dataclass(frozen=True, slots=True)
 class RestartState:
-    """The number of consecutive restart attempts, and when the next is due. Times are monotonic."""
+    """The number of consecutive restart attempts, and the monotonic time of the next attempt."""
 
     attempts: int = 0
     due_at: float | None = None  # None: nothing has failed

@@ -68,8 +68,8 @@ def by_rows(
     """Estimate how many seconds the connector needs to catch up, based on row counts.
 
     The estimate is the number of outbox rows not yet in Kafka, divided by `produced_rate` (records per
-    second). When all rows are already in Kafka, the result is 0, or None if the slot is overdue (`fresh` is
-    False).
+    second). If all rows are already in Kafka, the result is 0 if `fresh` is True. It is None if `fresh` is
+    False, which means that the slot should have advanced by now.
 
     `unconfirmed` is the number of WAL bytes written since the slot's confirmed position. `rows` is the number
     of outbox inserts since that position. If the inserts cannot account for that much WAL, the backlog
@@ -92,8 +92,8 @@ def by_rows(
 def rows_in_delivery(points: Sequence[Point], stopped_at: float, thresholds: Thresholds) -> int:
     """Return how many rows were undelivered at `stopped_at`, when the slot last advanced.
 
-    If these rows belong to one transaction, the slot cannot advance again until the offset flush that follows
-    their last record. Once that flush is overdue, the rows no longer explain the stall, and the result is 0.
+    The slot cannot advance in the middle of a transaction, so these rows may explain why it has stalled. The
+    result is 0 if their records arrived so long ago that Connect should have stored the offset by now.
     """
     counts = [
         (p.at, p.expected, p.produced) for p in points if p.expected is not None and p.produced is not None

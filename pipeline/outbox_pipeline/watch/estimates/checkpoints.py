@@ -6,8 +6,8 @@ A checkpoint starts when one of two limits is reached (PostgreSQL docs, WAL conf
 - The WAL limit is max_wal_size / (1 + checkpoint_completion_target). With a max_wal_size of 200 MB, we
   measured 120-140 MB between checkpoints on PostgreSQL 13, and 100-120 MB on PostgreSQL 18.
 
-A checkpoint spreads out its writes. With a checkpoint_completion_target of 0.9, it aims to end when it is
-90% of the way to the next checkpoint, by either limit. It ends earlier if it has little to write.
+A checkpoint spreads out its writes. With a checkpoint_completion_target of 0.9, it aims to finish when 90% of
+either limit has been used. It finishes earlier if it has little to write.
 """
 
 from __future__ import annotations

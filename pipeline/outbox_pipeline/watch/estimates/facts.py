@@ -159,7 +159,7 @@ class Facts:
 
     @property
     def unacknowledged_seconds(self) -> float:
-        """The seconds for which events or heartbeats have been waiting without any confirmation."""
+        """How long events or heartbeats have been waiting for confirmation, in seconds."""
         without_heartbeat = min(self.confirmed_still, self.heartbeat_sender_seconds)
         waited = max(without_heartbeat - self.thresholds.heartbeat_pause, self.waiting.seconds)
         # Only the time of the present session counts, but the server's flush lag may show a longer wait.
@@ -351,7 +351,7 @@ def _has_heartbeat_sender(point: Point) -> bool | None:
 def _other_slot(
     sample: Sample, points: Sequence[Point], ours: Slot | None, thresholds: Thresholds
 ) -> Slot | None:
-    """Call `other_slot`, ignoring the slots of this pipeline's other shards."""
+    """Find another stalled slot that retains a lot of WAL, ignoring this pipeline's shards."""
     postgres, names = sample.postgres, sample.names
     if not isinstance(postgres, PostgresSample):
         return None
@@ -417,7 +417,7 @@ def _flush_lag(points: Sequence[Point], still_from: Point | None, sender: Sender
 
 
 def lasted(points: Sequence[Point], holds: Callable[[Point], bool | None]) -> float:
-    """Return for how many seconds a condition has been continuously true, as of the newest point.
+    """Return how long a condition has been continuously true at the newest point, in seconds.
 
     Points for which `holds` returns None are skipped. The result is 0 if the condition is false for the
     newest point.

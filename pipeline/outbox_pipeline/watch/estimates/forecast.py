@@ -1,6 +1,6 @@
 """Forecast the time until a slot is invalidated and until the disk is full.
 
-Both happen after a known amount of WAL has been written, so the question is how fast WAL will be written.
+Both happen after a known amount of WAL has been written, so the forecast depends on the future write rate.
 Each forecast has two values: `expected` is the likely case, and `earliest` is the worst case.
 
 `expected` relies on a pattern in past WAL writes, if the samples show one:
@@ -14,8 +14,8 @@ is also ignored if the current rate is far above all earlier rates.
 `earliest` is `expected` minus a safety margin, as long as the writes follow the pattern. When they do not,
 `earliest` assumes that WAL will be written as fast as in the busiest period observed.
 
-A slot is not invalidated as soon as `safe_wal_size` reaches zero, but when the next checkpoint ends (measured
-on PostgreSQL 13 to 18). Checkpoints are therefore forecast too.
+When `safe_wal_size` reaches zero, the slot survives until the next checkpoint ends (measured on PostgreSQL 13
+to 18). The forecast therefore takes checkpoints into account.
 """
 
 from __future__ import annotations
@@ -103,9 +103,11 @@ def rates_of(buckets: Sequence[Bucket], points: Sequence[Point]) -> Rates:
 
 
 def _over_longer_time(buckets: Sequence[Bucket], sampled_seconds: float) -> tuple[float, float] | None:
-    """Return a longer-term (WAL rate, seconds), or None if the buckets cover little more than the samples.
+    """Return the WAL rate over a longer period than the samples cover, and that period in seconds.
 
-    A run from cron takes its samples only seconds apart. A burst during those seconds would distort the rate.
+    Returns None if the buckets do not cover a significantly longer period.
+
+    This rate is needed for runs from cron, whose samples are so close together that a burst would distort it.
     """
     written = seconds = 0.0
     for bucket in reversed(buckets):
@@ -276,9 +278,9 @@ def forecasts(
 ) -> tuple[SecondsLeft, ...]:
     """Estimate the time left until the slot is invalidated, and until the disk is full.
 
-    The estimates assume that the slot does not advance from now on. There is one for each limit that applies:
-    max_slot_wal_keep_size, idle_replication_slot_timeout, and the free disk space if it is known. There are
-    none for a slot that is lost, has reserved no WAL, or is a standby's copy.
+    The estimates assume that the slot does not advance from now on. There is one estimate for each limit that
+    applies: max_slot_wal_keep_size, idle_replication_slot_timeout, and the free disk space if it is known.
+    The result is empty for a slot that is lost, has reserved no WAL, or is a standby's copy.
     """
     if not isinstance(sample.postgres, PostgresSample) or slot.lost or slot.wal_status is None:
         return ()
@@ -343,7 +345,7 @@ def _invalidation(
 
 
 def _used_seconds(rates: Rates) -> float | None:
-    """Return how many seconds of history `_pattern` uses, or None if there is no limit."""
+    """Return how many seconds of history `_pattern` uses, or None if it uses the entire history."""
     if rates.whole_day:
         return None
     return len(rates.lately) * COARSE_SECONDS if _bursts(rates) else rates.rate_seconds

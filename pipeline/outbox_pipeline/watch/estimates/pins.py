@@ -2,10 +2,10 @@
 
 About every 15 seconds, PostgreSQL writes a list of the running transactions to the WAL (bgwriter.c,
 LOG_SNAPSHOT_INTERVAL_MS). `restart_lsn` can advance only after the connector has confirmed reading such a
-list. It is therefore normal for `restart_lsn` to stand still for a short time.
+list. It is therefore normal for `restart_lsn` to stay unchanged for a short time.
 
-A longer standstill is reported. It is reported sooner if the slot is close to being invalidated or
-the disk is nearly full.
+A longer stall is reported. It is reported sooner if the slot is close to being invalidated or the disk is
+nearly full.
 """
 
 from __future__ import annotations
@@ -85,12 +85,12 @@ def pin_of(
     """Find the open transaction that prevents a slot's restart_lsn from advancing.
 
     Returns None if there is no such transaction, or if it started too recently to be reported. `retained` is
-    in bytes. `wal_rate` is in bytes per second. `ends` are the slot's forecasts: if little time is left, a
-    younger transaction is reported.
+    in bytes. `wal_rate` is in bytes per second. `ends` are the slot's forecasts. The minimum age is lower if
+    they show that little time is left.
 
     The candidate is the oldest writing transaction in any database, even if it has not held back much WAL
-    yet. If the role cannot see the transaction's age, it is returned regardless of its age, unless little
-    time is left.
+    yet. If the role cannot see the transaction's age, the minimum age applies only when little time is left,
+    and is compared with the age of the retained WAL.
     """
     writer = oldest_writer(postgres)
     if writer is None or slot.lost:
@@ -113,7 +113,7 @@ def usual_step(points: Sequence[Point]) -> float | None:
 
 
 def stalled_limit(points: Sequence[Point], stalled: float, left: SecondsLeft | None) -> float:
-    """Return how many seconds an active slot's restart_lsn may stand still before it is reported.
+    """Return how many seconds an active slot's restart_lsn may be stalled before it is reported.
 
     restart_lsn advances in steps. Normally the limit is somewhat longer than the usual time between
     two steps.

@@ -4,8 +4,8 @@ The only evidence of an update is `reply_time` in pg_stat_replication, which com
 That clock is unreliable. In pgjdbc up to 42.7.7 (Debezium up to 3.5), it reports a date in 1999 and runs at a
 thousandth of the real speed (pgjdbc pull request 3906).
 
-The silence is therefore measured as the time for which the samples show the same `reply_time`. The value is
-interpreted as a timestamp only for the period that no sample covers.
+This module therefore measures how long `reply_time` has stayed the same across samples. The value itself is
+used as a timestamp only to extend that period back before the first of those samples.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Silence:
 
     @property
     def seconds(self) -> float:
-        """The best estimate of the silence. The reader's clock is used only after an update was missed."""
+        """The best estimate. It relies on the reader's clock only once a status update is overdue."""
         return max(self.observed, self.dated) if self.observed >= UPDATE_SECONDS else self.observed
 
 

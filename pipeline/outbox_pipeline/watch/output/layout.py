@@ -36,9 +36,8 @@ def finding_lines(finding: Finding, width: int | None) -> list[str]:
 def body_lines(finding: Finding, width: int | None) -> list[str]:
     """Format the body of a finding: its measurements, its explanation and its next step.
 
-    If the details are unusually long, such as a server's error message, the last ones are moved below the
-    next step. For a failed task, the WAL measurements always come last, because they do not help with the
-    repair.
+    If the details are unusually long, as a server's error message can be, some are moved below the next step.
+    For a failed task, the WAL measurements always come last, because they do not help with the repair.
     """
     rows, last_rows = finding.labelled(), []
     if finding.code == "task_failed":

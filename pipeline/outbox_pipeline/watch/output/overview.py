@@ -62,7 +62,7 @@ def summary(answers: Sequence[Assessment], unknown: int) -> str:
 
 
 def statuses(answers: Iterable[Assessment], errors: Mapping[str, OutboxError]) -> dict[str, Any]:
-    """Build a JSON document with each pipeline's status and the error of each failed definition file."""
+    """Build a JSON document with the status of each pipeline and any errors from the definition files."""
     pipelines = [
         {**document.status(answer.facts, answer.verdict), "nothing_seen": answer.nothing_seen}
         for answer in worst_first(answers)

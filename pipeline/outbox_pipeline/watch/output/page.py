@@ -61,7 +61,7 @@ def page(answer: Assessment | None, changes: Sequence[VerdictChange], *, recent:
 
 
 def html_document(title: str, body: str, *, source: str = "fragment") -> str:
-    """Wrap `body` in an HTML document that periodically reloads it from the relative URL `source`."""
+    """Wrap `body` in an HTML document. The page periodically reloads its body from the URL `source`."""
     return (
         '<!doctype html><html lang="en"><head><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width,initial-scale=1">'

@@ -95,8 +95,8 @@ def lines(facts: Facts, width: int | None = None) -> list[str]:
 def blocks(stages: list[Stage], width: int | None) -> list[list[str]]:
     """Render the stages and return a list of text lines for each stage.
 
-    Each stage gets one line, in aligned columns. If any of these lines is wider than `width`, every stage
-    has its state and numbers below its label instead.
+    Each stage gets one line, in aligned columns. If any of these lines is wider than `width`, the state and
+    numbers of every stage are printed below its label instead.
     """
     labels = [
         f"{_branch(stages, place)}{stage.kind} {escaped(stage.name)}" for place, stage in enumerate(stages)
@@ -196,7 +196,7 @@ def _table(facts: Facts) -> Stage:
 def _publishers(facts: Facts) -> list[Stage]:
     """Return the publisher's stages: either the relay and its destination, or the slot and the connector.
 
-    If the connector publishes, the relay is still shown above the slot while it has workers or dead letters.
+    A relay that is no longer the publisher is shown above the slot if it still has workers or dead letters.
     """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):

@@ -1,14 +1,13 @@
-"""Notice lost changes by comparing each table's row counters with the end offsets of its Kafka topics.
+"""Detect lost changes by comparing each table's row counters with the end offsets of its Kafka topics.
 
-The watch reads PostgreSQL's statistics and the topics' end offsets in every sample. If the counters of a
-table rise, the connector reads past that point in the WAL, and the table's topics do not grow, then changes
-were lost, whatever the cause. This module collects those observations and performs no I/O; `rules.arrivals`
-reports them. The comparison is used where rows cannot be looked up in Kafka by id. This applies to connectors
-that capture ordinary tables, and to outboxes whose rows are not kept or not ordered.
+Changes were lost if a table's counters have risen and the connector has read the corresponding WAL, but the
+table's topics have not grown. This module collects the evidence from each sample and performs no I/O;
+`rules.arrivals` reports the loss. The comparison is used only where rows cannot be looked up in Kafka by id:
+for ordinary tables, and for outboxes whose rows are not kept or not ordered.
 
-There are two checks. The first waits for any record at all after rows were committed; rows in that state are
-called *awaited*. The second keeps running totals of rows and records, the *tally* (see `past.tally`), and so
-notices a partial loss while the topic keeps growing.
+There are two checks. The first check marks committed rows as *awaited* until any new record appears in the
+table's topics. The second check keeps running totals of rows and records, called the *tally* (see
+`past.tally`). It detects a partial loss while the topic keeps growing.
 
 PostgreSQL's statistics are inexact in two ways (pgstat_relation.c, pgstat.c). First, most counters include
 rows that were rolled back; see `committed_rows`. Second, a session updates the counters late: up to ten
@@ -77,7 +76,7 @@ class TableArrivals:
 
 @dataclass(frozen=True, slots=True)
 class Arrivals:
-    """The state of the comparison for all tables of a connector, with the last readings of the servers."""
+    """The state of the comparison for all of a connector's tables, including the latest counters."""
 
     source: str = ""  # identifies the PostgreSQL server and timeline, and whether Kafka was read
     lists: str = ""  # the connector's include and exclude lists
@@ -311,7 +310,7 @@ def _counted(
 def _followed(
     entry: TableArrivals, before: Arrivals, sample: Sample, postgres: PostgresSample, listing: TableListing
 ) -> TableArrivals:
-    """Update `sent_at` and `passed`, which track how far the connector has read towards the awaited rows."""
+    """Record in `sent_at` and `passed` whether the awaited rows have been sent and confirmed."""
     slot = postgres.slot(sample.names.slot)
     # The table may have been given another name or a row filter since it was listed.
     if not entry.awaited_at or entry.passed or slot is None or listing.read_at_wal < entry.awaited_wal:
@@ -334,10 +333,10 @@ def _followed(
 
 
 def _balanced(entry: TableArrivals, passed_wal: int, at: float, wal_position: int) -> TableArrivals:
-    """Record a loss in `entry` if the tally shows fewer records than rows that the connector has confirmed.
+    """Record a loss in `entry` if the connector has confirmed more rows than Kafka has received.
 
     `passed_wal` is a WAL position that the slot had confirmed before the topics were read. `at` is the time
-    of this sample, and `wal_position` the end of the WAL at that time. A new shortfall is evaluated only
+    of this sample, and `wal_position` is the end of the WAL at that time. A new shortfall is evaluated only
     after the slot has reached `wal_position`, because the records may still be in flight. A shortfall is a
     loss if it is at least LOST_ROWS rows and at least a tenth of the rows in the tally (see `past.tally`).
     """
@@ -369,7 +368,7 @@ def scope_of(entry: TableArrivals, milliseconds: int) -> ScopePart:
 
 
 def written_off(arrivals: Arrivals, parts: Iterable[ScopePart]) -> Arrivals:
-    """Return `arrivals` without the lost rows that an operator has accepted with `outboxctl write-off`.
+    """Return `arrivals` without the losses that an operator has accepted with `outboxctl write-off`.
 
     `parts` are the scopes of the write-offs, each of which identifies a table and a time. A table's loss is
     still reported if more rows were counted after that time.

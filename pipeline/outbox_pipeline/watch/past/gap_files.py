@@ -1,7 +1,7 @@
 """Store gaps in local files when they cannot be stored in the database.
 
-A gap is kept until it is written off, or until `run.gap_memory` finds that it is now in the gap table or no
-longer applies.
+A gap's file is removed when the gap is written off. `run.gap_memory` also removes the file once the gap is in
+the gap table or no longer applies.
 
 Each gap has a separate file, so `watch`, `status` and `write-off` can run concurrently without a lock. A
 gap's id is the time at which its cause last appeared, in epoch milliseconds.

@@ -61,8 +61,8 @@ class History:
 def remember(history: History, sample: Sample) -> History:
     """Return the history with the sample added and expired entries removed.
 
-    Points that are not older than the sample are dropped. If the server's system identifier has changed,
-    everything except the points is reset.
+    Any point with the same or a later timestamp than the sample is dropped. If the server's system identifier
+    has changed, everything except the points is reset.
     """
     point = point_of(sample)
     if isinstance(sample.postgres, PostgresSample):

@@ -33,7 +33,9 @@ class Tally(NamedTuple):
 
 
 def with_due_rows(tally: Tally, at: float, wal_position: int) -> Tally:
-    """Mark the tally's rows as due at `wal_position` if there are significantly fewer records than rows.
+    """If the tally has significantly fewer records than rows, mark the rows as due.
+
+    Due rows must have a record in Kafka once the slot has passed `wal_position`.
 
     The tally is returned unchanged if rows are already due, or if delayed statistics or noise can explain the
     shortfall.
@@ -45,9 +47,9 @@ def with_due_rows(tally: Tally, at: float, wal_position: int) -> Tally:
 
 
 def lost_rows(tally: Tally) -> int:
-    """Return the number of due rows that were lost, or 0 if the shortfall is insignificant.
+    """Return the number of rows that were lost, or 0 if the shortfall is insignificant.
 
-    Call this only after the slot has advanced past the due rows.
+    Call this only after the slot has advanced past `tally.due_wal`.
     """
     return tally.due - tally.records if _exceeds(tally.due, tally.records, LOST_ROWS) else 0
 

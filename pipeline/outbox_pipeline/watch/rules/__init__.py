@@ -78,10 +78,11 @@ Rule: TypeAlias = Callable[[Facts], Finding | None]
 
 @dataclass(frozen=True, slots=True)
 class VerdictKind:
-    """Declares a verdict. As a decorator, it registers the rule that detects the verdict in `setups`.
+    """Declares a verdict. Used as a decorator, it registers the function as the verdict's rule.
 
-    Alerts and scripts depend on the key, so any change to it belongs in the changelog. If two findings are
-    equally severe, the lower `precedence` wins. Give a cause a lower value than its effects.
+    The rule runs in the given `setups`. Alerts and scripts depend on `key`, so note any change in the
+    changelog. If two findings are equally severe, the lower `precedence` wins. Give a cause a lower value
+    than its effects.
     """
 
     key: str
@@ -114,8 +115,9 @@ _RULES: list[tuple[str, Setup, Rule]] = []
 def rule_of(key: str, setups: Setup) -> Callable[[Check], Rule]:
     """Return a decorator that registers a function as a rule for the verdict `key` in the given `setups`.
 
-    Use it to add another rule to a verdict that is declared elsewhere. The decorated function returns a
-    `Finding` with the code `key` in place of the check's `Diagnosis`, or None if the check finds no fault.
+    Use it to add another rule to a verdict that is declared elsewhere. The decorator converts the function's
+    `Diagnosis` to a `Finding` with the code `key`. None, which means that there is no fault, is passed
+    through.
     """
 
     def register(check: Check) -> Rule:
@@ -175,7 +177,7 @@ def urgency(facts: Facts, base: Severity, stalled: float = 0.0) -> Severity:
 
 
 def severity_by_time(left: SecondsLeft | None, base: Severity, limits: Thresholds) -> Severity:
-    """Return `base`, or a higher severity if the forecast leaves little time in the worst case."""
+    """Return `base`, or a higher severity if the worst-case forecast shows that little time is left."""
     if left is None or left.earliest is None:
         return base
 

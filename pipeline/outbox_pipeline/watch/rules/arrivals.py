@@ -44,10 +44,10 @@ def overdue(facts: Facts) -> list[TableArrivals]:
 
 
 def gap_of_skipped_rows(facts: Facts, stored: Gap | None) -> Gap | None:
-    """Return a gap if the slot has advanced past rows that produced no record and so will never arrive.
+    """Return a gap for rows that were skipped: the slot has passed them, but they produced no record.
 
-    Returns None if there are no such rows, or if all were counted before the `stored` gap. In that case there
-    is no new loss, so the write-off command printed for that gap stays valid.
+    Returns None if there are no such rows, or if the `stored` gap already covers them. The stored gap is then
+    left unchanged, so the write-off command printed for that gap stays valid.
     """
     passed = [entry for entry in overdue(facts) if entry.passed]
     stored_at = (stored.id or 0) if stored else 0  # the id is a time, in epoch milliseconds
@@ -60,8 +60,8 @@ def gap_of_skipped_rows(facts: Facts, stored: Gap | None) -> Gap | None:
 def awaited(facts: Facts) -> set[str]:
     """Return the names of the tables whose latest rows have no record yet.
 
-    Rows are ignored if delayed statistics can explain them. Rows that the slot has already passed are
-    included.
+    This includes rows that the slot has already passed, but not differences that delayed statistics can
+    explain.
     """
     return {entry.table.name for entry in facts.arrivals.tables if entry.awaited_at}
 

@@ -1,4 +1,4 @@
-"""Rules that detect a failed, stopped or hung connector, or another process on its slot.
+"""Rules that detect a failed, stopped or hung connector, or another process that uses its slot.
 
 If a `Diagnosis` sets `stalled`, a warning becomes critical after `thresholds.stalled_critical` seconds, or
 when the slot will soon be lost or the disk will soon be full. `facts.connect` is None if Kafka Connect was
@@ -142,9 +142,10 @@ def tolerated_errors(facts: Facts) -> str | None:
 
 
 def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if the connector's role lacks a privilege or no WAL sender is available.
+    """Explain why the connector cannot start, and return the reason with a next step, or None.
 
-    Privileges are checked only for a connector without an outbox, and only while its slot is inactive.
+    The possible reasons are a missing privilege and a lack of WAL senders. Privileges are checked only for a
+    connector without an outbox, and only while its slot is inactive.
     """
     if facts.postgres is None or facts.postgres.server.free_wal_senders != 0:
         return missing_privilege(facts) if task_runs(facts.connect) else None
@@ -157,7 +158,7 @@ def why_it_cannot_start(facts: Facts) -> tuple[str, NextStep] | None:
 
 
 def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
-    """Return a reason and a step if a heartbeat or publication problem keeps restarting a running task."""
+    """Explain a task that keeps restarting because of its heartbeat table or its publication."""
     postgres, publication = facts.postgres, facts.names.publication
     if postgres is None or facts.connect is None or facts.connect.state != "RUNNING":
         return None

@@ -24,7 +24,7 @@ from outbox_pipeline.watch.verdict import rank
     alerts=("OutboxDatabaseProblem",),
 )
 def database_problem(facts: Facts) -> Diagnosis | None:
-    """Report the problems in the connector's database, using the severity and next step of the first."""
+    """Report the problems in the connector's database. The first problem sets the severity and next step."""
     if facts.postgres is None or facts.read_elsewhere:
         return None
 

@@ -111,8 +111,8 @@ def _describe_missing(status: ReconciliationStatus) -> str:
 def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
     """Return the next step for missing events and open gaps.
 
-    If new events are still being lost, the step fixes that cause first. Otherwise it is a recovery, which
-    republishes the rows. A write-off is suggested only if there is nothing left to publish.
+    If new events are still being lost, the step fixes the cause first. Otherwise, the step runs a recovery,
+    which republishes the rows. A write-off is suggested only if there is nothing left to publish.
     """
     for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
         if facts.slot is not None and (fault := rule(facts)) is not None:
@@ -147,9 +147,10 @@ def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
 def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
     """Choose between a recovery and a write-off when gaps are open but no event is known to be missing.
 
-    A write-off is advised only for gaps that no audit can close. This is the case if rows could be deleted
-    when each gap occurred. In addition, a publisher must be active, and the reconciliation must be up to date
-    and past every gap.
+    A write-off is advised only if all of these conditions are met:
+    - No audit can close the gaps, because rows may have been deleted when each gap occurred.
+    - A publisher is active.
+    - The reconciliation is up to date and has passed every gap.
     """
     gaps = remembered(facts)
     relayed = facts.postgres is not None and facts.postgres.by_relay(facts.names.slot)
@@ -254,8 +255,8 @@ def oldest_in_flight(facts: Facts) -> float | None:
 def reconciliation_stale(facts: Facts) -> Diagnosis | None:
     """Report that the reconciliation is failing or has fallen too far behind.
 
-    If the reconciliation does not cover every event, also report rows that were written while no topic grew.
-    The assessment drops this finding if another finding already reports that events are not being delivered
+    If the reconciliation does not cover every event, this rule also reports rows that were written while no
+    topic grew. The finding is dropped if another finding already reports that events are not being delivered
     or compared.
     """
     status, age = facts.sample.reconciliation, comparison_age(facts)
@@ -397,9 +398,9 @@ def configuration_drift(facts: Facts) -> Diagnosis | None:
 def restore(facts: Facts, *, lost: bool) -> NextStep:
     """Return the commands that the user should run to restore the connector's configuration.
 
-    The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems
-    to belong to someone else, such as one that reads another database. In that case, the command is
-    `outboxctl connectors register --accept-change`, for the configuration that was seen.
+    The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems to
+    belong to someone else, such as one that reads another database. In that case, the command is `outboxctl
+    connectors register --accept-change`, which replaces only the configuration in this sample.
 
     If `lost` is True, a command that republishes the missing events is added.
     """

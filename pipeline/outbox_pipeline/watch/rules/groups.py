@@ -82,9 +82,9 @@ def _replay_command(expired: ExpiredRecords) -> str:
     alerts=("OutboxGroupBehind",),
 )
 def group_stopped(facts: Facts) -> Diagnosis | None:
-    """Report a consumer group that has no running consumer or commits nothing.
+    """Report a consumer group that has no running consumer or has stopped committing offsets.
 
-    If there are several, the most severe case is reported. Ties go to the group with the largest lag.
+    If several groups have stopped, one is chosen by severity and then by the largest lag.
     """
     stopped = [group for group in facts.groups if _why_stopped(facts, group)]
     if not stopped:
@@ -178,7 +178,7 @@ def _place(stuck: StuckPartition) -> str:
 
 
 def _stuck_on_record(facts: Facts, behind: list[GroupFacts]) -> Diagnosis | None:
-    """Report a group that is stuck on a single record, which adding consumers cannot fix.
+    """Report a consumer group that is stuck on a single record.
 
     A group is reported once it has been stuck for `thresholds.group_stuck` seconds. The groups in `behind`
     already have a large lag, and are reported after a quarter of that time.

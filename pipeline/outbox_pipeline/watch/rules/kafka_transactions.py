@@ -20,7 +20,7 @@ from outbox_pipeline.watch.rules import Effect, Setup, VerdictKind
     effect=Effect.UNVERIFIED,
 )
 def transaction_hanging(facts: Facts) -> Finding | None:
-    """Report overdue Kafka transactions if one is still open after the broker should have aborted it."""
+    """Report hanging Kafka transactions, which are still open after the broker should have aborted them."""
     overdue = facts.kafka.overdue_transactions if facts.kafka else ()
     if not any(_is_confirmed(facts, transaction) for transaction in overdue):
         return None

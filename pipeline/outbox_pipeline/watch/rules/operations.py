@@ -40,12 +40,12 @@ _REPAIRED: Final = {"slot_lost", "slot_missing", "slot_taken", "history_diverged
 def recovery_running(facts: Facts) -> Diagnosis | None:
     """Report that a recovery is running.
 
-    The finding is a warning if no event is missing, and either events are flowing or the connector could
-    resume. Otherwise the recovery is repairing a broken pipeline and might hang, so the finding stays
-    critical until events flow again.
+    The finding is a warning if the pipeline is intact: no event is missing, and the publisher is active or
+    able to resume. For a broken pipeline, the finding stays critical until delivery resumes, because the
+    recovery might hang.
 
-    While no events flow, a warning also becomes critical if the slot has been inactive for too long, or if
-    little time is left.
+    While delivery is stopped, a warning also becomes critical if the slot has been inactive for too long, or
+    if little time is left.
     """
     holder = facts.postgres.lock_holder if facts.postgres else None
     if holder is None or holder.application != RECOVER:

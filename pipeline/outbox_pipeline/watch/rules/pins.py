@@ -89,8 +89,8 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
 def _slot_creation_waits(facts: Facts) -> Diagnosis | None:
     """Report a slot that is still being created, because it must wait for open transactions to finish.
 
-    Only transactions that have written data delay it. Meanwhile, the slot is active and has no confirmed
-    position (measured on PostgreSQL 18).
+    Only transactions that have written data delay the creation. Meanwhile, the slot is active and has no
+    confirmed position (measured on PostgreSQL 18).
     """
     slot, postgres = facts.slot, facts.postgres
     if slot is None or postgres is None or slot.kind != "logical" or facts.is_copy:
@@ -181,7 +181,7 @@ def _grows_unchecked(facts: Facts, postgres: PostgresSample, other: Slot) -> boo
     alerts=("OutboxEndIsNear",),
 )
 def time_running_out(facts: Facts) -> Diagnosis | None:
-    """Report that the slot will soon be invalidated or the disk full, with the likely causes.
+    """Report that the slot will soon be invalidated or the disk will soon be full, and list likely causes.
 
     The rule applies only while WAL is piling up, because `facts.left` is None otherwise. Nothing is reported
     if the connector is expected to clear its backlog in time (`facts.will_be_gone`).
@@ -219,9 +219,9 @@ def time_running_out_severity(facts: Facts) -> Severity:
 def _awaits_next_flush(facts: Facts, slot: Slot, left: SecondsLeft) -> bool:
     """Return whether restart_lsn may simply be waiting for the next offset flush.
 
-    restart_lsn lags behind a record by up to two offset flushes, which are a minute apart by default. Just
-    after an idle period, it has therefore not moved yet. Just after a busy period, it still retains the last
-    minute or two of WAL.
+    restart_lsn lags by up to two offset flushes, which are a minute apart by default. It therefore does not
+    move immediately after an idle period. After a busy period, the slot still retains the last minute or two
+    of WAL.
 
     The result is False if the slot is inactive, a transaction holds it back, or only minutes are left.
     """

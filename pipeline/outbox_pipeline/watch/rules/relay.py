@@ -1,4 +1,4 @@
-"""Rules about the relay, and about who publishes the outbox: connector, relay, both or neither."""
+"""Rules about the relay, and about conflicts between the relay and the connector."""
 
 from __future__ import annotations
 
@@ -74,7 +74,8 @@ def seen(facts: Facts) -> RelaySample | None:
 def switch_unfinished(facts: Facts) -> Diagnosis | None:
     """Report an interrupted switch between connector and relay.
 
-    A switch to the connector that is running at this moment is reported with the severity OK.
+    A switch to the connector that is still in progress has the severity OK, or WARNING if events have been
+    waiting too long.
     """
     relay = seen(facts)
     if relay is None:
@@ -206,10 +207,10 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     alerts=("OutboxRelayStopped",),
 )
 def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
-    """Report stripes without a worker while other workers run.
+    """Report stripes that have no worker although the relay is running.
 
-    Workers need a moment to take over a stripe. Nothing is therefore reported until stripes have been
-    unowned, or a publishable row has waited, for `thresholds.relay_unowned` seconds.
+    Workers need a moment to take over a stripe. The rule therefore applies only after a stripe has had no
+    worker for `thresholds.relay_unowned` seconds, or a publishable row has waited that long.
     """
     relay, limit = seen(facts), facts.thresholds.relay_unowned
     if relay is None or not relayed(facts) or not relay.workers or not relay.unowned:
@@ -250,7 +251,7 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     effect=Effect.UNVERIFIED,
 )
 def relay_behind(facts: Facts) -> Diagnosis | None:
-    """Report that workers are running, but a publishable row has waited for `thresholds.relay_behind`.
+    """Report a running relay whose oldest publishable row is `thresholds.relay_behind` or more seconds old.
 
     A row's age is based on occurred_at, which the application can set. The finding stays a warning while
     records are arriving in Kafka.
@@ -274,7 +275,7 @@ def relay_behind(facts: Facts) -> Diagnosis | None:
 def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     """Return the likely reason why the relay is behind, and a next step.
 
-    If the destination supplies its own reason and step, those are returned. The other reasons concern Kafka.
+    A reason supplied by the destination takes precedence. All other checks are specific to Kafka.
     """
     if reason_and_step := facts.names.destination.why_behind:
         return reason_and_step
@@ -343,7 +344,7 @@ def relay_dead_letters(facts: Facts) -> Diagnosis | None:
 
 @rule_of("kafka_unreachable", Setup.RELAY)
 def kafka_unreachable(facts: Facts) -> Diagnosis | None:
-    """Report that Kafka cannot be reached from here, and whether the relay seems to publish anyway."""
+    """Report that this process cannot reach Kafka, and whether the relay appears to be publishing."""
     unreachable, relay = facts.unreachable("kafka"), seen(facts)
     if unreachable is None:
         return None

@@ -111,8 +111,8 @@ def kafka_unreachable(facts: Facts) -> Diagnosis | None:
 def still_delivers(facts: Facts) -> bool:
     """Return whether the connector is still delivering, although this process cannot reach Kafka.
 
-    This is assumed if the slot advanced recently, and more than ACKNOWLEDGED_SECONDS after the outage
-    started.
+    This is assumed if the slot has advanced recently. The advance must have happened more than
+    ACKNOWLEDGED_SECONDS after the outage started.
     """
     if facts.slot is None or facts.confirmed_still >= facts.thresholds.stuck:
         return False
@@ -254,9 +254,9 @@ def unexplained_wal(facts: Facts) -> Diagnosis | None:
 def _archiver_stalled_seconds(server: ServerSample) -> float:
     """Return how long the archiver has been stalled, or 0 if no files are known to be waiting.
 
-    Waiting files are more reliable than pg_stat_archiver, which records no failure if the command hangs or is
-    not found. If the role cannot list those files and archiving is failing, the time since the last success
-    is used.
+    The result is based on the WAL files that are waiting to be archived, because pg_stat_archiver records no
+    failure if archive_command hangs or is not found. If the role cannot list those files and archiving is
+    failing, the result is the time since the last success.
     """
     is_failing_unlisted = server.wal_dir_bytes is None and server.archive_failing
     if server.unarchived_since is None and not is_failing_unlisted:

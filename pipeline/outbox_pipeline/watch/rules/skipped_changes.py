@@ -1,4 +1,7 @@
-"""Report misconfigurations that cause rows to be skipped, and open gaps of slots without an outbox."""
+"""Report misconfigurations that cause rows to be skipped.
+
+For a slot without an outbox, this module also reports earlier losses (open gaps).
+"""
 
 from __future__ import annotations
 
@@ -119,7 +122,10 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
 
 @rule_of("configuration_drift", Setup.OUTBOX)
 def _router_is_bypassed(facts: Facts) -> Finding | None:
-    """Report a predicate that makes rows bypass the event router, unless the reconciliation can detect it."""
+    """Report a predicate that makes rows bypass the event router.
+
+    The check is skipped if the reconciliation covers every event, because it would then detect the loss.
+    """
     status = facts.sample.reconciliation
     config = facts.connect.config if facts.connect else None
     if facts.sample.drift or status is None or status.covers_every_event or not config:

@@ -252,7 +252,7 @@ def _due(seconds: float) -> str:
     gap="publication {0.publication} was missing",
 )
 def publication_missing(facts: Facts) -> Diagnosis | None:
-    """Report that the publication does not exist, or was created after changes that are still in the slot."""
+    """Report a publication that does not exist, or that is newer than some of the changes in the slot."""
     postgres, names = facts.postgres, facts.names
     if postgres is None or facts.read_elsewhere or _awaits_relay(facts):
         return None

@@ -97,7 +97,7 @@ def fails_before_first_offset(facts: Facts) -> bool:
 
 
 def confirmed_before(facts: Facts) -> int | None:
-    """Return the slot's confirmed position in the latest earlier sample that has one, or else None.
+    """Return the slot's last known confirmed position before the current sample, or None.
 
     Use this value when comparing the slot with Kafka Connect's stored offset. Within one sample, the slot may
     be read later than the offset, and would then wrongly appear to be ahead. Samples from before a failover,
@@ -164,8 +164,8 @@ def snapshot_session(facts: Facts) -> OpenTransaction | None:
 def _slot_as_before(facts: Facts, slot: Slot) -> Slot:
     """Return the slot with its confirmed position from an earlier sample (see `confirmed_before`).
 
-    Its restart_lsn is lowered to that position if it is higher. If no earlier sample has a position, the
-    confirmed position of the result is None.
+    The slot's restart_lsn is capped at that position. If no earlier sample has a position, the confirmed
+    position of the result is None.
     """
     confirmed = confirmed_before(facts)
     restart = slot.restart_lsn
@@ -175,7 +175,7 @@ def _slot_as_before(facts: Facts, slot: Slot) -> Slot:
 
 
 def _stored_offset(connect: ConnectSample | None) -> StoredOffset | None:
-    """Return the stored offset, or None if none is known. An unreadable offset has no position."""
+    """Return the stored offset, or None if it is unknown. If it is unreadable, its position is None."""
     if connect is None or (connect.offset_lsn is None and not connect.offset_unreadable):
         return None
     return StoredOffset(connect.offset_lsn)
@@ -205,8 +205,8 @@ def _log_end(facts: Facts, postgres: PostgresSample) -> int:
 def diverged(facts: Facts) -> bool:
     """Return whether the connector's offset points into WAL that a restore or failover discarded.
 
-    Once the new WAL has grown past such an offset, it looks valid again, so the evidence comes from earlier
-    samples and from the open gaps. A recreated server reuses the WAL positions of the old one, so two offsets
+    Such an offset looks valid again once the new WAL has grown past it. The check therefore relies on earlier
+    samples and on the open gaps. A recreated server reuses the WAL positions of the old one, so two offsets
     are considered equal only if their timestamps match too.
     """
     offset = facts.present.offset
@@ -235,7 +235,7 @@ def reader_passed_offset(facts: Facts) -> bool:
     """Return whether the connector itself advanced the slot past its stored offset, which loses no rows.
 
     The JDBC driver can confirm WAL that contains no captured changes. It does so if Debezium's
-    `lsn.flush.mode` is `connector_and_driver`, and some releases always do.
+    `lsn.flush.mode` is `connector_and_driver`. In some releases, it does so regardless of the configuration.
     """
     config = (facts.connect.config if facts.connect else None) or {}
     if config.get("lsn.flush.mode") == "connector_and_driver":

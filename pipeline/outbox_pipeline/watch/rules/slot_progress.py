@@ -184,7 +184,7 @@ def _topic_not_created(facts: Facts) -> Diagnosis | None:
 
 
 def uncreated_topics(facts: Facts, of_tables: Sequence[str]) -> Diagnosis | None:
-    """Report missing table topics (`of_tables`) and heartbeat topics that Connect will not create."""
+    """Report missing topics that Connect will not create: those in `of_tables`, and the heartbeat topic."""
     view = View((facts.connect.config if facts.connect else None) or {})
     if facts.kafka is None or view.creates_topics:
         return None
@@ -279,7 +279,6 @@ def _why_not_taken(facts: Facts) -> str:
 
 
 def _without_outbox(facts: Facts) -> tuple[str, NextStep]:
-    """For a connector without an outbox, describe which causes are ruled out and where to look next."""
     in_the_log = (
         "search the worker's log for the WARN and ERROR lines of this connector, which show the topic and "
         'the Kafka error. If the log contains "Failed to close source task", a stopped task still holds '
@@ -316,9 +315,9 @@ def sending_heartbeats(facts: Facts) -> bool:
 def heartbeat_missing(facts: Facts) -> Diagnosis | None:
     """Report that WAL is piling up because the outbox is idle and no heartbeat advances the slot.
 
-    A lost heartbeat table is reported at once, because no heartbeat can arrive until it is restored.
-    Without an outbox, the rule applies to idle captured tables. With `stalled=0.0`, the finding becomes
-    critical only if little time is left.
+    For a connector without an outbox, the rule applies when the captured tables are idle. A missing or
+    unpublished heartbeat table is reported immediately, because no heartbeat can arrive until it is restored.
+    The finding becomes critical only if little time is left.
     """
     slot = facts.slot
     if table := facts.sample.lost_heartbeat_table:
@@ -402,8 +401,8 @@ def _offset_shows_standstill(facts: Facts) -> bool:
 def _cannot_wait(facts: Facts) -> bool:
     """Return whether to report a stalled slot early, because its WAL is already approaching the limit.
 
-    This applies only if the slot has never been seen to advance. Waiting for more samples would not avoid an
-    alert. `time_running_out` would fire instead, and blame the connector.
+    This applies only if the slot has never been seen to advance. Without an early report, `time_running_out`
+    would fire instead and blame the connector.
     """
     has_advanced = len({point.confirmed for point in facts.points}) > 1
     return not has_advanced and _has_read_all(facts) and time_running_out_severity(facts) is not Severity.OK

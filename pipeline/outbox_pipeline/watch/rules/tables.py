@@ -87,7 +87,7 @@ def _slot_missing(facts: Facts) -> Diagnosis | None:
 def publication_missing(facts: Facts) -> Finding | None:
     """Report a missing publication if the slot uses pgoutput.
 
-    Nothing is reported if the task has failed before it ever delivered; `task_failed` covers that.
+    A task that has failed before delivering any record is reported by `task_failed` instead.
     """
     if fails_before_first_offset(facts):
         return None
@@ -122,10 +122,9 @@ def snapshot_running(facts: Facts) -> Diagnosis | None:
 def _reader_stalled(key: str, facts: Facts) -> Finding | None:
     """Report a slot that does not advance, without assuming what kind of program reads it.
 
-    This function is registered for three verdicts, and `key` identifies the verdict. It runs the connector
-    rules of all three and takes the first finding. If the finding's code is `key`, the finding is reworded
-    and returned, so at most one of the three verdicts is reported. The reader may run on a schedule, so the
-    finding becomes critical only if little time is left.
+    This function is registered for three verdicts, and at most one of them is reported. It runs the connector
+    rules for all three, and returns the first finding, reworded, if that finding's code is `key`. The reader
+    may run on a schedule, so the finding becomes critical only if little time is left.
     """
     finding = (
         connector.connector_down(facts)

@@ -2,10 +2,10 @@
 
 Each cause is recognized by the class and message of one exception in the chain. Kafka's and Debezium's
 messages are always in English. PostgreSQL's messages depend on lc_messages and have no SQLSTATE in the trace,
-so they are recognized only in English. The exception is a failed login, which newer versions of Debezium mark
-as not retriable. The severity FATAL does not identify a cause, because a shutdown uses it too. The patterns
-are tested with the traces of real failures (Debezium 3.7 and 3.8, Kafka Connect 4.3 and 4.4, PostgreSQL 18
-and 19).
+so they are recognized only in English. A failed login can be recognized in any language, because newer
+versions of Debezium mark it as not retriable. The severity FATAL does not identify a cause, because a
+shutdown uses it too. The patterns are tested with the traces of real failures (Debezium 3.7 and 3.8, Kafka
+Connect 4.3 and 4.4, PostgreSQL 18 and 19).
 """
 
 from __future__ import annotations
@@ -232,9 +232,9 @@ def is_too_large(trace_line: str) -> bool:
 def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFailure:
     """Return the cause, explanation and suggested fix for a chain of exceptions.
 
-    The texts come from _MEANINGS, and are adapted to `context` and the trace. For a connector without an
-    outbox, most texts come from _WITHOUT_OUTBOX instead. The explanation may be empty. For a connector that
-    `apply` did not create, a step that would run `apply` runs `plan` instead.
+    The texts come from _MEANINGS, or mostly from _WITHOUT_OUTBOX if the connector has no outbox. The
+    explanation may be empty. If `outboxctl apply` did not create the connector, the fix suggests `plan`
+    instead of `apply`.
     """
     cause, trace = cause_of(exceptions), "\n".join(exceptions)
     if cause is FailureCause.DATABASE_OUT_OF_REACH and "Tolerance exceeded in error handler" in trace:
@@ -527,7 +527,6 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
 
 
 def _without_outbox(cause: FailureCause, trace: str, context: FailureContext) -> tuple[str, NextStep]:
-    """Return the explanation and the next step for the failure of a connector of ordinary tables."""
     meaning, advice = _WITHOUT_OUTBOX.get(cause, ("", _NOT_RECOGNIZED))
     if cause is FailureCause.PRIVILEGE and _OF_THE_PUBLICATION.search(trace):
         meaning = "the connector's role is not allowed to create or change the publication"

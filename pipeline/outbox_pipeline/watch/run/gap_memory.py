@@ -1,4 +1,4 @@
-"""Record that events were lost, in the cases where the lost events cannot be identified afterwards.
+"""Record losses for which the affected events cannot be identified afterwards.
 
 Once a broken slot or publication has been repaired, nothing in PostgreSQL shows that it skipped changes. If
 the outbox keeps its rows, the reconciliation finds the lost events by looking for each row in Kafka. That is
@@ -229,10 +229,9 @@ class GapMemory:
     def _note_faults(self, facts: Facts, known: dict[str, Gap], accepted: list[ScopePart]) -> None:
         """Add a gap to `_unstored` for each fault that has appeared since the last sample.
 
-        A fault that was already present in the last sample is not added again while its gap is open. A fault
-        that recurs is a new loss, so it is added again. Every fault in the first sample of this process is
-        also added. The gap then gets a new id, so that an earlier `write-off` command cannot accept a loss
-        that nobody has seen.
+        A fault that persists from one sample to the next is not added again while its gap is open. A fault is
+        treated as a new loss if it recurs, or if it is present in the first sample of this process. Its gap
+        then gets a new id, so that an earlier `write-off` command cannot accept a loss that nobody has seen.
 
         `known` holds the stored gaps by code. `accepted` holds the scopes of the write-offs on this machine.
         """
@@ -306,9 +305,10 @@ class GapMemory:
 
 
 def _seen(gap: Gap, earlier: Gap | None, now: Point) -> Gap:
-    """Return `gap` with the time, id and server under which it is stored.
+    """Return `gap` with its time, id and server filled in.
 
-    If the `earlier` gap with the same code is still open, the two are merged and keep the earlier time.
+    If the `earlier` gap with the same code is still open, the two gaps are merged. The result keeps the
+    earlier time.
     """
     if earlier is None:
         return replace(gap, seen_at=now.at, id=int(now.at * 1000), server=now.system_identifier)

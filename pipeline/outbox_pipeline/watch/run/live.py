@@ -353,9 +353,10 @@ class RunningWatch:
         stack.callback(self.stop)
 
     def _check_session(self) -> None:
-        """Raise Refused if postgres.admin is a connection pooler, or --heartbeat-only finds an unsafe table.
+        """Check that the admin connection is usable.
 
-        This check runs before the threads start, so that the error is reported only once.
+        Raises Refused if postgres.admin points to a connection pooler, or if --heartbeat-only finds an unsafe
+        table. The check runs before the threads start, so that the error is reported only once.
         """
         with suppress(Unreachable):  # the samples report that
             postgres.connect_as_admin(

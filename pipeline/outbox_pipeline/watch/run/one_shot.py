@@ -39,19 +39,21 @@ def look(
 ) -> Assessment:
     """Assess a pipeline's health once, from two samples taken `interval_seconds` apart.
 
-    `history_file` stores samples between runs. A recent sample from that file can serve as the first of the
-    two, unless a server has stopped responding in the meantime. New samples are saved to the file if
-    possible. The second sample is skipped if PostgreSQL did not respond to the first, or if the first took
-    too long.
+    `history_file` stores samples between runs. A recent sample from that file can serve as the first sample,
+    unless a server has stopped responding in the meantime. New samples are saved to the file if possible. The
+    second sample is skipped if the first sample took too long or PostgreSQL did not respond.
 
-    If some rows are still unverified and no finding explains why, the reconciliation runs for up to
-    `wait_seconds` more, and a final sample is taken. A similar wait applies if a reader may be frozen, or if
-    a table's latest rows have no record yet. Before suggesting a command, the function waits up to
-    `wait_seconds` to confirm that it is connected to the pipeline's database. Unless `wait_seconds` is 0, an
-    overdue Kafka transaction is observed until it completes or can be reported as hanging.
+    The function waits longer in the following cases, unless `wait_seconds` is 0:
 
-    This function also writes, where permitted. The reconciliation stores its checkpoint and commits
-    heartbeats during its extra wait. `note_gaps` is called to store the gaps of each sample.
+    - Some rows are unverified and no finding explains why. The reconciliation runs for up to `wait_seconds`,
+      and a final sample is taken.
+    - The slot's reader may be frozen, or a table's latest rows have no record yet. The wait is similar.
+    - A command is about to be suggested. Confirming that this is the pipeline's database can take up to
+      `wait_seconds`.
+    - A Kafka transaction is overdue. It is observed until it completes or can be reported as hanging.
+
+    This function is not read-only. If permitted, the reconciliation stores its checkpoint, and commits
+    heartbeats during the extra wait. `note_gaps` is called to store the gaps of each sample.
     """
     assessor = Assessor(thresholds, history.load(history_file) if history_file else History(), note_gaps)
     began = clock()

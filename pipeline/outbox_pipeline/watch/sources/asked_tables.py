@@ -1,4 +1,4 @@
-"""Determine which tables a connector is configured to capture, and the partitions and topics of each.
+"""Determine which tables a connector is configured to capture, with their partitions and topics.
 
 Unlike `CapturedTables.captured`, the result includes tables whose changes cannot reach the connector. It
 describes what the user expects, and `past.arrivals` compares it with what is actually delivered. This module
@@ -52,7 +52,7 @@ def _has_include_list(view: View) -> bool:
 
 
 def _omitted_tables(live: CapturedTables, view: View) -> str:
-    """Describe the tables that the connector includes but that a manually created publication omits.
+    """Describe the included tables that are missing from a manually created publication.
 
     This covers only tables that are matched by a pattern or a schema. A table that is listed by name is
     reported as a finding instead.
@@ -91,7 +91,7 @@ def _sent_as(live: CapturedTables, lineage: list[SourceTable]) -> SourceTable:
 def _asked_as(
     live: CapturedTables, view: View, lineage: list[SourceTable], sent_as: SourceTable
 ) -> str | None:
-    """Return the table name under which the user expects changes to `lineage[0]`, or None if excluded."""
+    """Return the name by which the configuration selects `lineage[0]`, or None if the table is excluded."""
     # It is not a problem if a manual publication omits a table that the connector does not list by name.
     if all(live.is_left_out(table) for table in lineage):
         return None

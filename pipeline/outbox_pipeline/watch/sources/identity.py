@@ -1,4 +1,4 @@
-"""Check in the background whether a connector uses another database when it is not reading our slot."""
+"""Check in the background whether a connector that is not reading our slot uses another database."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class IdentityCheck:
 
 
 class IdentitySource:
-    """Checks which database a shard's connector uses while it is not reading its slot. Not thread-safe."""
+    """Checks which database a shard's connector uses, if the slot is not being read. Not thread-safe."""
 
     def __init__(self, shard: Definition) -> None:
         self._shard = shard

@@ -156,7 +156,8 @@ class KafkaSource:
     def _refresh_partitions(self, clients: _Clients) -> None:
         """List the cluster's topics, and store which partitions to sample.
 
-        Also stores whether the heartbeat topic exists, or None if this user is not allowed to see the topic.
+        Also records whether the heartbeat topic exists. That value is None if this user may not see the
+        topic.
         """
         pattern, topics = topic_pattern(self._kafka.topic), self._fetch_topics(clients)
         if self._heartbeat_topic:
@@ -196,7 +197,7 @@ class KafkaSource:
     def _count_recent_records(self, clients: _Clients, ends: Offsets) -> dict[str, int] | None:
         """Count the records that each topic received in the last RECENT_SECONDS, based on their timestamps.
 
-        Returns None after a KafkaException. Unreachable is raised as usual, and fails the sample.
+        Returns None if the request fails with a KafkaException. Unreachable is not caught.
         """
         since_ms = int((time.time() - RECENT_SECONDS) * 1000)
         try:

@@ -19,10 +19,9 @@ from outbox_pipeline.watch.verdict import UnreachableSource
 def mark_foreign_topics(sample: Sample, definition: Definition | None) -> Sample:
     """Return the sample with unrelated topics listed in `KafkaSample.foreign_topics`.
 
-    In two cases, unrelated topics are removed from the sample instead: when only the definition's aggregates
-    are published, and when every topic in the cluster matches the template. If the publisher's topics cannot
-    be identified, nothing is removed, and `foreign_topics` is None. `definition` is None if there is no
-    outbox.
+    Unrelated topics are removed from the sample instead if only the definition's aggregates are published, or
+    if every topic in the cluster matches the template. If the publisher's topics cannot be identified,
+    nothing is removed, and `foreign_topics` is None. `definition` is None if there is no outbox.
     """
     kafka = sample.kafka
     if not isinstance(kafka, KafkaSample):
@@ -63,7 +62,7 @@ def _own_topics(sample: Sample, topics: set[str], *, any_topic_fits: bool) -> se
 
 
 def _is_unrouted(topic: str, config: Mapping[str, str], definition: Definition) -> bool:
-    """Return whether a topic of the connector has records other than events, such as its heartbeats."""
+    """Return whether the connector uses a topic for something other than events, such as heartbeats."""
     view = View(config)
     if topic.startswith(view.get("topic.heartbeat.prefix") or DEFAULT_HEARTBEAT_PREFIX):
         return True

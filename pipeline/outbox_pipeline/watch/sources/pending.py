@@ -35,9 +35,10 @@ class PendingLook:
 def await_looks(looks: Collection[PendingLook], silence_seconds: float) -> float:
     """Wait until each request has finished, or its server has been silent for `silence_seconds`.
 
-    A server that keeps responding is allowed SLOWEST_SECONDS, or `silence_seconds` if that is longer. The
-    wait is split into short slices, and only their nominal length is counted. This excludes time that the
-    process spends waiting for a CPU. Returns the number of seconds counted.
+    Returns the number of seconds waited. Even if a server keeps responding, the wait ends after
+    SLOWEST_SECONDS or `silence_seconds`, whichever is longer. Time is counted in short fixed slices, so time
+    spent waiting for a CPU is excluded. This excludes time that the process spends waiting for a CPU. Returns
+    the number of seconds counted.
     """
     counted = 0.0
     slice_seconds = min(SLICE_SECONDS, silence_seconds)

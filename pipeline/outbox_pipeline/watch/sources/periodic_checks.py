@@ -51,8 +51,8 @@ class PeriodicChecks:
     def run_if_due(self, conn: Connection, sample: PostgresSample) -> None:
         """Run the checks if they are due.
 
-        If a catalog cannot be read, the previous results are kept with the error. Raises psycopg.Error
-        if the connection fails or a table is locked; the checks then remain due.
+        If a catalog cannot be read, the error is recorded and the previous results are kept. Raises
+        psycopg.Error if the connection fails or a table is locked; the checks then remain due.
         """
         stored = self.config  # the sampler's thread may replace it
         if stored is None:

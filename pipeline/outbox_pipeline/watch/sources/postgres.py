@@ -207,10 +207,7 @@ class PostgresSource(_ConnectedSource):
         return sample
 
     def _open(self) -> psycopg.Connection[Any]:
-        """Open a read-only session with time-outs, and check whether the outbox table is safe to read.
-
-        The session is made read-only.
-        """
+        """Open a read-only session with time-outs, and check whether the outbox table is safe to read."""
         conn = self._conn = self._connect()
         try:
             conn.cursor().execute(sql.get("watch_session"), TIMEOUTS)
@@ -451,7 +448,7 @@ class TablesSource(_ConnectedSource):
     def follow(
         self, sample: PostgresSample, config: Mapping[str, str] | None
     ) -> PostgresSample | UnreachableSource:
-        """Switch to the connector's live `config`, and remove the parts of `sample` that it invalidates.
+        """Switch to the connector's live `config`, and return `sample` without any data that is now outdated.
 
         If the filters or the routing have changed, the table listing is removed and is read again for the
         next sample. For RESTART_SECONDS after a filter change, no table is reported as skipped. If the
@@ -531,7 +528,7 @@ class TablesSource(_ConnectedSource):
         return _row_counts(first(conn.execute(_counts_statement(), {"tables": list(oids)}, prepare=True)))
 
     def _list_tables(self, conn: psycopg.Connection[Any]) -> None:
-        """Query the catalog for the tables that the connector requests, captures or skips, and store them.
+        """Refresh the cached lists of requested, captured and skipped tables from the catalog.
 
         Also schedules the next listing. The interval increases with the duration of the query.
         """

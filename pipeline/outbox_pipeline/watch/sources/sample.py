@@ -188,7 +188,10 @@ class OutboxSample:
 
 
 class TableStatistics(NamedTuple):
-    """The row counters of one table or partition. The first three include rolled-back rows."""
+    """The row counters of one table or partition.
+
+    `inserted`, `updated` and `deleted` include rolled-back rows.
+    """
 
     inserted: int = 0
     updated: int = 0
@@ -388,7 +391,7 @@ class KafkaSample:
         return {topic: end for topic, end in self.totals().items() if topic not in self.foreign_topics}
 
     def ranges(self, group: GroupSample) -> dict[tuple[str, int], range]:
-        """Return the retained offsets that the group has not committed, for each partition that it reads.
+        """Return the range of unread offsets that Kafka still retains, for each partition of the group.
 
         A group that has neither an assignment nor an offset in these topics is assumed to read all of them.
         """

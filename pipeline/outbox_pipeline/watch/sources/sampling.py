@@ -103,7 +103,7 @@ class ConnectSource:
         return tuple(status.name for status in statuses if status.state != "STOPPED")
 
     def _check_version(self) -> str | None:
-        """Return a warning if the worker is too old for watching, or else None.
+        """Return a warning if the Kafka Connect version is too old to be monitored, or else None.
 
         The version is queried on every call, until the worker reports a supported version or rejects the
         request.
@@ -537,7 +537,9 @@ def _kafka_of_tables(definition: Definition) -> KafkaSource:
 
 
 def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
-    """Open the sampling session. Raises UnknownServer if the server is not known to be the connector's.
+    """Open the sampling session.
+
+    Raises UnknownServer if it cannot be verified that the connector reads this server.
 
     The check may query Kafka Connect, and may record the server in a local file.
     """
@@ -558,7 +560,6 @@ def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connec
 
 
 def _disk_of(definition: Definition, connect: Callable[[], Connection]) -> SizedDisk | str | None:
-    """Return the configured path on the WAL's disk, or a `SizedDisk` for the configured size, or None."""
     disk = definition.watch.disk
     if disk.free_from != "unknown":
         return disk.free_from
