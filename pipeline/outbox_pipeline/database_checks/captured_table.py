@@ -167,7 +167,7 @@ def _list_passing_filters(conn: Connection, config: Mapping[str, str]) -> list[T
 
 
 def _list_tables(conn: Connection) -> list[tuple[TableName, TableName, bool]]:
-    """Return (table, root, holds_rows) tuples. The root of a table that is not a partition is the table."""
+    """Return (table, partition root, holds_rows) tuples. An ordinary table is its own root."""
     rows = conn.execute(statements.get("list_tables"))
     return [(TableName(*row[:2]), TableName(*row[2:4]), row[4]) for row in rows]
 
@@ -286,7 +286,7 @@ def replica_identity(live: CapturedTables, broken_by_task: Collection[str] = ())
         if table.name in broken_by_task:
             effect += " once the task has started"
         elif any(table.root in changed_roots[operation] for operation in operations or changed_roots):
-            effect += ". PostgreSQL's statistics show that rows have been updated or deleted there"
+            effect += ". PostgreSQL's statistics show that these tables have had updates or deletes"
         else:
             effect, severity = f"{effect}. {_MAY_BE_HARMLESS}", Severity.WARNING
         by_cause.setdefault((problem or IdentityProblem.MISSING, effect, severity), []).append(table)
@@ -487,7 +487,7 @@ def _publication(live: CapturedTables, view: View) -> Iterator[Finding | Skipped
     if absent := _unpublished(live):
         yield _losing(
             "not_published",
-            f"publication {live.publication} does not include {_names(absent)}, so changes made there are "
+            f"publication {live.publication} does not include {_names(absent)}, so their changes are "
             "not delivered",
             _publishing(
                 live,

@@ -65,7 +65,7 @@ def _why_none(live: CapturedTables, view: View) -> str:
 def _why_none_on_standby(live: CapturedTables) -> str:
     if any("heartbeat" in table.name.lower() for table in live.captured):
         return ""
-    return "it captures no heartbeat table and reads a standby, where a heartbeat query cannot write"
+    return "no heartbeat table is captured, and a heartbeat query cannot write to a standby"
 
 
 def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:

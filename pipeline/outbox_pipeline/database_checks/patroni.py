@@ -59,7 +59,7 @@ def judge(live: LiveServer, slot: Slot, configuration: Mapping[str, Any] | None)
     elif not _standby_holds_catalogs(live):
         unlisted = configuration is None and not slot.failover
         advice = _list_it(slot) if unlisted else _ASK_A_STANDBY
-        yield _would_lose(slot, "no standby reports having a logical slot", advice)
+        yield _would_lose(slot, "no standby appears to have a logical slot", advice)
     elif slot.failover:
         yield _not_checked(slot, "a former primary may still have an old slot with the same name")
     elif configuration is None:

@@ -176,8 +176,8 @@ def _other_databases(reach: RoleReach, role: str, database: str) -> Iterator[Fin
         names = reach.databases
         note = ", unless pg_hba.conf prevents it. The current user is not allowed to read that file"
         step = (
-            "run doctor as a superuser. Alternatively, grant CONNECT to the roles that use these "
-            f"databases, then revoke it from PUBLIC and {role}"
+            "run outboxctl doctor as a superuser. Alternatively, grant CONNECT to the roles that use "
+            f"these databases, then revoke it from PUBLIC and {role}"
         )
     if names:
         cause = (

@@ -49,7 +49,7 @@ def findings(live: CapturedTables, pid: int | None, other_slots: Sequence[str]) 
 
     cause = (
         f"publication {live.publication} includes every new table, even if the connector does not capture "
-        f"it. Each such table needs a replica identity, which is missing on {some_of(unwanted)}"
+        f"it. Every published table needs a replica identity, but there is none on {some_of(unwanted)}"
     )
     step = _replacement(live, pid, other_slots)
     yield Finding(CODE, Severity.WARNING, cause, step, kind=FindingKind.STOPS, is_precaution=True)
@@ -71,8 +71,8 @@ def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[st
     """Return the step that replaces the publication. A command is included only if the tables are known."""
     if other_slots:
         return NextStep(
-            "replace it with a publication of only the captured tables. It must also include the tables of "
-            f"any other reader that uses it, so check slot {some_of(other_slots)} first. See {_GUIDE}"
+            f"publish only the captured tables. First check whether slot {some_of(other_slots)} uses "
+            f"this publication, and if so, keep the tables that its reader needs. See {_GUIDE}"
         )
 
     entries = View(live.config).names("table.include.list")
@@ -80,7 +80,7 @@ def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[st
     are_known = tables and entries and all(map(is_plain_name, entries))
     if live.on_standby or not live.all_tables or not are_known:
         return NextStep(
-            "replace it with a publication of only the captured tables. New tables must then be added to it "
+            "publish only the captured tables. New tables must then be added to the publication "
             f"manually, even if the connector's filters accept them. See {_GUIDE}"
         )
 

@@ -291,8 +291,8 @@ def _start_afresh(target: Target, plan: Registration, options: Sequence[str]) ->
     )
     if plan.login is None:
         advice = (
-            "run connectors offsets show on a machine that can reach the database. If the slot has "
-            f"retained the changes, you only need to run connectors resume. Otherwise, continue as "
+            "run outboxctl connectors offsets show on a machine that can reach the database. If the slot "
+            f"has retained the changes, just run outboxctl connectors resume. Otherwise, continue as "
             f"follows: {advice}"
         )
     return NextStep(advice, commands)

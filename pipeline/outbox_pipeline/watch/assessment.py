@@ -270,7 +270,7 @@ def _notes(facts: Facts) -> Iterator[str]:
 
     if not relay.relayed(facts):
         if sample.why_foreign and not sample.drift:
-            effect = "this connector gets no heartbeats, and outboxctl watch only observes it"
+            effect = "outboxctl watch only monitors this connector and sends no heartbeats for it"
             yield f"{sample.why_foreign}: {effect}"
         elif sample.why_no_heartbeat:
             yield f"no heartbeat is sent: {sample.why_no_heartbeat}"

@@ -45,7 +45,7 @@ FORGOTTEN_SECONDS: Final = 86_400.0  # rows without a record are forgotten this 
 _ALL_TOPICS: Final = "*"  # stands for all topics of an outbox together
 
 # The reasons why a table cannot be compared with its topics, as shown to the user.
-_NOT_COUNTED: Final = "the server is a standby, whose statistics do not count changed rows"
+_NOT_COUNTED: Final = "the server is a standby, so its statistics do not count changed rows"
 _WITHOUT_KAFKA: Final = "no Kafka broker was queried, and Connect lists the topic but not its size"
 _WITHOUT_TOPICS: Final = "no Kafka broker was queried, and Connect does not list the connector's topics"
 _NOT_VISIBLE: Final = "the topic is not visible on this Kafka cluster, or to this user"

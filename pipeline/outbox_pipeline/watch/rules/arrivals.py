@@ -22,9 +22,9 @@ NO_RECORDS = "no_records"  # the code of the gap
 _AFTERWARDS = "A snapshot is needed to recover any skipped changes"
 _FEWER_RECORDS = "the topic has received fewer records than the number of changes in the table statistics"
 LOOK_FOR_THE_CAUSE = NextStep(
-    "run doctor to check the publication and the connector's include and exclude lists. If doctor finds "
+    "use the doctor command to check the publication and the include and exclude lists. If it finds "
     f"nothing, search the worker's log for the table name. Also search the PostgreSQL log for 'skipped "
-    f"loading publication', which means that the publication did not exist for a while. {_AFTERWARDS}",
+    f"loading publication', which means that the publication was temporarily missing. {_AFTERWARDS}",
     ("outboxctl doctor",),
 )
 

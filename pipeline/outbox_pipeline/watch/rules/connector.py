@@ -47,7 +47,7 @@ _END_SILENT_SENDER = (
     "WHERE pid = {} AND reply_time <= to_timestamp({})"
 )
 _DOWN_ELSEWHERE = (
-    "only the service that runs the connector can show the reason",
+    "the reason is visible only in the service that runs the connector",
     NextStep(
         "start the connector in that service, or check the connector's log. If the log reports that the "
         "offset is 'no longer available', or that a row causes a failure, see "
@@ -171,9 +171,10 @@ def _why_it_restarts(facts: Facts) -> tuple[str, NextStep] | None:
         f"either the slot holds changes from before publication {publication} was created, or the connector "
         "is not connected for another reason",
         look_at_connector(
-            "check the worker's log. If it reports that the publication does not exist, run status as a "
-            "role with REPLICATION to confirm the cause and get repair instructions. If your role already "
-            "has REPLICATION, the slot was too large to check; see the publication_missing runbook"
+            "check the worker's log. If it reports that the publication does not exist, rerun the status "
+            "command as a role with REPLICATION to confirm the cause and get repair instructions. If your "
+            "role already has REPLICATION, the slot was too large to check; see the publication_missing "
+            "runbook"
         ),
     )
 
@@ -328,7 +329,7 @@ def _release_frozen(facts: Facts, sender: Sender) -> NextStep:
     """
     if facts.connect is None or facts.names.capture is Capture.OUTBOX or sender.reply_at is None:
         return look_at_connector(
-            "if Connect does not respond either, restart the worker; otherwise check the network"
+            "restart the worker if Kafka Connect is also unresponsive. Otherwise, check the network"
         )
     # The WHERE clause spares a reader that has responded in the meantime.
     end = _END_SILENT_SENDER.format(sender.pid, ceil(sender.reply_at))

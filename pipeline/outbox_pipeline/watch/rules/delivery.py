@@ -38,7 +38,7 @@ AUDIT = NextStep(
 )
 PUBLISH_UNKNOWN = NextStep(
     "publish the events again. Consumers that use an inbox will skip any duplicates. If you know that the "
-    "consumers have received the events, run write-off with --only-unknown instead",
+    "consumers have received the events, run the write-off command with --only-unknown instead",
     ("outboxctl recover --include-unknown",),
 )
 
@@ -188,8 +188,8 @@ def _decide_unknown(status: ReconciliationStatus) -> NextStep:
         return PUBLISH_UNKNOWN
     return NextStep(
         "if the consumers have received these events, write them off. Otherwise, publish them by running "
-        "recover with --include-unknown. The write-off command first compares the outbox with Kafka, and "
-        "fails if an event is missing",
+        "the recover command with --include-unknown. The write-off command first compares the outbox with "
+        "Kafka, and fails if an event is missing",
         (write_off_command([status.unknown_scope], "accepted as unknown"),),
     )
 
@@ -399,8 +399,8 @@ def restore(facts: Facts, *, lost: bool) -> NextStep:
     """Return the commands that the user should run to restore the connector's configuration.
 
     The usual command is `outboxctl apply`. However, `apply` refuses to change a connector that seems to
-    belong to someone else, such as one that reads another database. In that case, the command is `outboxctl
-    connectors register --accept-change`, which replaces only the configuration in this sample.
+    belong to someone else, such as one that reads another database. In that case, the command is
+    `outboxctl connectors register --accept-change`, which fails if the configuration has changed again.
 
     If `lost` is True, a command that republishes the missing events is added.
     """

@@ -198,7 +198,7 @@ def time_running_out(facts: Facts) -> Diagnosis | None:
 
     progress = "is falling behind" if facts.falls_behind else "is not advancing"
     return Diagnosis(
-        f"slot {slot.name} {progress}, and its WAL is approaching the limit. {explanation}",
+        f"slot {slot.name} {progress}, and its retained WAL is approaching the limit. {explanation}",
         step,
         evidence={"retained": facts.retained, "wal_rate": facts.wal_rate, "end": left.end.value},
         severity=severity,
@@ -263,7 +263,7 @@ def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tupl
         return
 
     if snapshot_session(facts) is not None:
-        advice = "make room for the WAL until the snapshot finishes. A restart would start the snapshot over"
+        advice = "allow enough WAL space for the snapshot to finish. A restart would repeat the snapshot"
         yield "the connector is taking a snapshot", NextStep(advice, ("outboxctl slots",))
         return
 

@@ -518,7 +518,7 @@ def _standby_not_ready(facts: Facts, slot: Slot | None) -> Diagnosis | None:
             "drop the slot on the standby, so that it can be synchronized again", (drop_on_standby(slot),)
         )
     return Diagnosis(
-        f"{problem}. If the standby is promoted now, the connector cannot continue there",
+        f"{problem}. If the standby is promoted now, the connector cannot resume from it",
         step,
         evidence={"slot": identifier(facts.names.slot), "synced": slot.synced if slot else None},
     )

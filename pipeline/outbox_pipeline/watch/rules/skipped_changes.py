@@ -111,7 +111,7 @@ def _partitions_of_the_outbox(facts: Facts) -> Diagnosis | None:
     via_root = f"ALTER PUBLICATION {identifier(publication)} SET (publish_via_partition_root = true)"
     return Diagnosis(
         f"publication {publication} sends rows under their partition names, but the connector does not "
-        f"capture {some_of(missed)}. Rows written there are skipped without any error",
+        f"capture {some_of(missed)}. Rows in these partitions are skipped without any error",
         NextStep(
             "unless the connector captures partitions by name, change the publication to use the parent "
             "table's name. Then publish the rows that were skipped",

@@ -423,9 +423,9 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     strategy = (connect.config or {}).get("offset.mismatch.strategy")
     if strategy in FOLLOW_THE_SLOT and reader_passed_offset(facts):
         return Diagnosis(
-            f"slot {slot.name} is ahead of the stored offset, which offset.mismatch.strategy={strategy} "
-            "allows. Either the connector has confirmed WAL without changes, which is harmless, or the slot "
-            "was recreated or read by another client, and changes were skipped",
+            f"slot {slot.name} is ahead of the stored offset, as offset.mismatch.strategy={strategy} "
+            "allows. This is harmless if the connector only confirmed WAL that had no changes. If the slot "
+            "was recreated or read by another client, changes were skipped",
             NextStep(
                 "configure a heartbeat, which keeps the stored offset current. If the slot was recreated or "
                 f"read by another client, {finding.next_step.advice}"

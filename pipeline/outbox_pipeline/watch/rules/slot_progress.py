@@ -426,7 +426,7 @@ def _heartbeat_step(facts: Facts) -> NextStep:
     if facts.sample.why_no_heartbeat and not facts.sample.why_foreign:
         return SET_UP
     if facts.names.heartbeat_sender:
-        advice = "the connector is not set up for heartbeats yet. Review the plan, then run apply"
+        advice = "the connector is not set up for heartbeats yet. Review the plan, then apply it"
         return NextStep(advice, ("outboxctl plan",))
     return _without_heartbeat_sender(facts)
 
@@ -448,13 +448,14 @@ def _without_heartbeat_sender(facts: Facts) -> NextStep:
 
     if target.has_file or target.capture is not Capture.OUTBOX:
         return NextStep(
-            "configure the connector with the heartbeat query that doctor prints", ("outboxctl doctor",)
+            "configure the connector with the heartbeat query printed by the doctor command",
+            ("outboxctl doctor",),
         )
 
     file, _ = target.adoption()
     apply, watch = (shell.command("outboxctl -f {} {}", file, name) for name in ("apply", "watch"))
     advice = (
-        "run adopt, which writes a definition file with a heartbeat table and does not change any server. "
+        "use the adopt command to write a definition file with a heartbeat table. No server is changed. "
         f"Review the file and run {apply}. Then keep {watch} running as a service, because it sends the "
         "heartbeats"
     )

@@ -244,7 +244,7 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
         meaning, step = _without_outbox(cause, trace, context)
     elif cause is FailureCause.LOGIN and "pg_hba.conf" in trace and "authentication failed" not in trace:
         meaning = "pg_hba.conf does not allow the connector's connection"
-        advice = "first allow it in pg_hba.conf and reload PostgreSQL, or correct the connector's sslmode"
+        advice = "first add a pg_hba.conf entry and reload PostgreSQL, or correct the connector's sslmode"
         step = NextStep(advice, (RESTART,))
     else:
         meaning, step = _adjusted_meaning(cause, exceptions, context)
@@ -268,7 +268,7 @@ def _adjusted_meaning(
         meaning, step = "", RECOVERY
     elif cause is FailureCause.RECORD_TOO_LARGE and context.unlisted_topics:
         step = NextStep(
-            "apply raises the size limit only for the aggregate types in kafka.aggregates, so "
+            "the apply command raises the size limit only for the aggregate types in kafka.aggregates, so "
             "first add the aggregate types of these topics: "
             f"{', '.join(context.unlisted_topics[:_TOPICS_SHOWN])}",
             (APPLY,),
@@ -279,7 +279,7 @@ def _adjusted_meaning(
         meaning, step = "a row is routed to an invalid topic name", RECOVERY
     elif cause in (FailureCause.RECORD_REFUSED, FailureCause.UNKNOWN):
         step = NextStep(
-            f"{step.advice}. If a row makes the task fail again, run recover to set that row aside",
+            f"{step.advice}. If a row makes the task fail again, use the recover command to set it aside",
             step.commands,
         )
     elif cause is FailureCause.KAFKA_LOGIN and not _overrides_login(context):
@@ -289,7 +289,7 @@ def _adjusted_meaning(
 
     if context.foreign and APPLY in step.commands:
         step = NextStep(
-            "review the changes first. This connector was not created by apply, and running apply would "
+            "review the changes first. The apply command did not create this connector, and would "
             "replace its configuration",
             ("outboxctl plan",),
         )
@@ -393,7 +393,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
         NextStep("first make sure that the worker can reach database.hostname and database.port", (RESTART,)),
     ),
     FailureCause.NO_WAL_SENDER: (
-        "the server accepts no more replication connections",
+        "the server has reached its limit of replication connections",
         NextStep(f"first {FREE_A_WAL_SENDER}", (RESTART,)),
     ),
     FailureCause.NO_FREE_SLOT: (
@@ -417,7 +417,7 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
         ),
     ),
     FailureCause.TOO_MANY_CONNECTIONS: (
-        "PostgreSQL accepts no more connections",
+        "PostgreSQL has reached its connection limit",
         NextStep(
             "first close idle sessions, or raise max_connections or the CONNECTION LIMIT of the role or "
             "database",

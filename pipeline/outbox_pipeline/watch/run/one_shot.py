@@ -47,7 +47,8 @@ def look(
 
     - Some rows are unverified and no finding explains why. The reconciliation runs for up to `wait_seconds`,
       and a final sample is taken.
-    - The slot's reader may be frozen, or a table's latest rows have no record yet. The wait is similar.
+    - The slot's reader may be frozen, or a table's latest rows have no record yet. Sampling continues for
+      about `wait_seconds`.
     - A command is about to be suggested. Confirming that this is the pipeline's database can take up to
       `wait_seconds`.
     - A Kafka transaction is overdue. It is observed until it completes or can be reported as hanging.
