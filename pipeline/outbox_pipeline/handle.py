@@ -23,7 +23,7 @@ POLL_SECONDS = 0.5
 
 
 def silent(line: str) -> None:
-    """Discard a line of progress."""
+    """Ignore a progress message."""
 
 
 def lock_key(pipeline_name: str) -> str:

@@ -23,8 +23,9 @@ class MemoryOutbox:
     Use it as a context manager, or call `start` and `stop`. If several instances are active, the most
     recently started one collects the events.
 
-    Events and transactions are checked as usual, and a session is flushed. On SQLite, through Django or
-    SQLAlchemy, no row is written. On PostgreSQL the row is written as well, so no event is ever withheld.
+    Events and transactions are validated as usual, and SQLAlchemy sessions are flushed. On SQLite (with
+    Django or SQLAlchemy), no row is written. On PostgreSQL, each event is both collected and written to the
+    outbox.
 
     `events` is a list of OutboxEvent objects in the order in which they were written, with payloads in the
     same form as in `testing.written`. A rollback does not remove an event. On SQLite, a `dedup_key` is

@@ -16,10 +16,10 @@ the driver or ORM are raised unchanged. An event that could never be delivered r
 ValueError) before the database is touched. Ids are UUIDv7 and increase within a process, even across threads.
 A forked child generates its own ids.
 
-Outside a transaction an event would be committed separately from the application's data, or never. The
-functions therefore raise UsageError there. On a connection in autocommit mode, pass `allow_autocommit=True`
-if the event has no accompanying data. Django's TestCase wraps each test in a transaction, which would hide a
-missing `atomic()` block. In that case the functions issue a MissingAtomicWarning.
+The functions raise UsageError outside a transaction, because the event would not be committed together with
+the application's data. On a connection in autocommit mode, pass `allow_autocommit=True` if the event has no
+accompanying data. Django's TestCase wraps each test in a transaction, which would hide a missing `atomic()`
+block. In that case the functions issue a MissingAtomicWarning.
 """
 
 from __future__ import annotations
@@ -217,9 +217,9 @@ def add(
     record. The events of one aggregate are delivered in commit order. With the relay, this holds only if one
     transaction at a time writes the aggregate, so lock the aggregate's row first.
 
-    `traceparent` defaults to OpenTelemetry's current span. Inside the handler of one event, `causation_id`
-    defaults to that event's id, and `correlation_id` defaults to that event's correlation id, or to its id if
-    it has none. Pass "" to leave a field unset.
+    `traceparent` defaults to OpenTelemetry's current span. Inside an event handler, `causation_id` defaults
+    to the id of the event being handled. `correlation_id` defaults to that event's correlation id, falling
+    back to its id. Pass "" to leave a field unset.
 
     `header_columns` provides values for the columns listed in `outbox.header_columns` in the definition. Each
     value is a str, int or UUID of at most 255 bytes, and becomes a separate Kafka header. By contrast,
@@ -372,7 +372,8 @@ def statement(
     `numeric_dollar` gives `$1` placeholders and a tuple, for asyncpg.
 
     The values are str, int, bytes, None or an aware datetime, which every driver can send. Execute the
-    statement in the same transaction as the application's data. Raises EventError.
+    statement in the transaction that changes the application's data. Raises EventError if the event is
+    invalid.
 
         cursor.execute(*outbox.statement(event, "format"))      # pg8000
     """
@@ -438,8 +439,8 @@ def _with_known_schema(table: Table) -> Table:
 def _build_insert(event: OutboxEvent, table: Table, once: bool = False) -> _Statement:
     """Validate an event, and return its INSERT with the parameters.
 
-    With `once`, the statement takes the additional parameter `key_hash`, which it stores in the table of
-    dedup keys. If the key is there already, it inserts no event and returns no row.
+    With `once`, the statement also stores the parameter `key_hash` in the table of dedup keys. If that key
+    already exists, no event is inserted and no row is returned.
     """
     if isinstance(table, OutboxTable):
         values = parameters(event, table)

@@ -72,9 +72,9 @@ class AuditedInbox:
             self.subscription = replace(stored, ignored=stored.ignored - stored.types)
 
     def find_refusal(self) -> str | None:
-        """Return the reason why the application would refuse to start, or None.
+        """Return the error that would prevent the application from starting, or None.
 
-        This can happen after a handler was moved from another consumer, for example.
+        One possible cause is a handler that was moved from another consumer.
         """
         name, reference = self._consumer.consumer_name, self._consumer.reference
         if name is None:
@@ -167,7 +167,10 @@ class AuditedInbox:
         topic: TopicOffsets,
         began: Sequence[object],
     ) -> Iterator[tuple[Partition, range]]:
-        """Yield the offset range that a group has read in each partition. See `first_offset` for `began`."""
+        """Yield the offset range that a group has read in each partition.
+
+        `began` holds the topic's id and the offsets at which the group started reading.
+        """
         if group_id not in self._readers:
             self._readers[group_id] = OffsetReader(self._definition.kafka, group_id)
         partitions = [(name, number) for number in range(len(topic.starts))]

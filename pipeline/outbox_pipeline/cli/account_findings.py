@@ -58,7 +58,7 @@ class Repairs:
     refusal: str | None = None  # why the consumer's code would not start
 
     def of_account(self, account: Account) -> Iterator[Finding]:
-        """Yield a finding for each halted group, and for each reason why audited events were not applied."""
+        """Yield findings about halted groups and about unapplied events, grouped by cause."""
         yield from self._halted(lambda _: self.reference)
         is_shared = len({group.consumer for group in self.groups}) > 1
         for reason in StateReason:
@@ -205,7 +205,7 @@ def rewind_reminder(
 
 
 def _rewind(since: datetime, groups: Iterable[StoredGroup], now: datetime, reference: str | None) -> str:
-    """Return a command that rewinds to `since`, or further to cover skipped events and lost commits."""
+    """Return a command that rewinds to `since`, or to an earlier skipped event or lost commit."""
     times = [since]
     for group in groups:
         times += [rewind_time(milliseconds, now) for milliseconds in group.unknown_types.values()]

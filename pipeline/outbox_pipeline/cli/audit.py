@@ -84,21 +84,21 @@ def audit_(
 ) -> CommandResult:
     """Compare the event ids in the outbox, the topics and an inbox.
 
-    Exits 5 if an event is missing from the topics, or if a hanging Kafka transaction blocks consumers.
-    Exits 4 if the delivery of an event could not be verified, or if an event has not been published: it is
-    waiting for the relay, or is a dead letter. With RabbitMQ, a dead letter is treated as missing.
+    Exits 5 if an event is missing from the topics, or if a hanging Kafka transaction blocks consumers. Exits
+    4 if the delivery of an event could not be verified, or if an event is still waiting for the relay or is a
+    dead letter.
 
     With --inbox, also reports what the consumer did with each delivered event. Exits 5 if an event is missing
     from the inbox. Exits 4 if an event is a dead letter, has an unknown type or has not been processed yet.
 
-    The exit code is also 4 if the missing events may still arrive because the publisher or the consumer is
-    lagging.
+    If the publisher or the consumer is lagging, missing events may still arrive, and the exit code is 4.
 
     The audit records which events are missing from the topics, so that outboxctl status reports them until
     they are found or written off.
 
-    With RabbitMQ, the audit cannot read the queues. Instead, an event is treated as missing if the broker
-    returned it or did not confirm it. The inbox is compared with the rows that the relay has archived.
+    With RabbitMQ, the audit cannot read the queues. Instead, an event is treated as missing if it is a dead
+    letter, or if the broker returned it or did not confirm it. The inbox is compared with the rows that the
+    relay has archived.
     """
     if reference is None and any(of_inbox.values()):
         raise UsageError("the options that describe a consumer require --inbox", remedy="add --inbox DSN")

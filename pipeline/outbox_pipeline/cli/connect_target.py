@@ -64,9 +64,9 @@ class ConnectTarget:
     def open_target(self, name: str | None) -> Iterator[Target]:
         """Yield the connector `name`, with a client for its cluster.
 
-        The name defaults to --connector, and then to the definition's connector. Raises UsageError if there
-        is none, or if the pipeline is sharded and `name` is None. The connector of a shard gets that shard's
-        definition.
+        `name` defaults to --connector, and then to the connector in the definition. Raises UsageError if no
+        connector is specified. A sharded pipeline requires `name`, and the result then has the definition of
+        that shard.
         """
         definition = self.load_definition()
         if name is None and (names := self.shard_connectors()):

@@ -70,8 +70,8 @@ def set_(
 ) -> CommandResult:
     """Set the stored offset of a STOPPED connector.
 
-    X/Y is the new offset, as a WAL position. The command first counts the rows that the new offset would
-    skip, and the rows that it would send again. Counting reads the slot but does not advance it.
+    X/Y is the new offset, as a WAL position. The command first counts the rows that would be skipped or sent
+    again. Counting reads the slot but does not advance it.
 
     The change is refused (exit code 7) if rows would be skipped or cannot be counted. Use --accept-loss to
     change the offset anyway.

@@ -102,8 +102,8 @@ def _validate(
     """Validate one connector, print its findings, and return the result with a summary line.
 
     If `config` is None, the pipeline's own connector is read from the definition, and any other connector is
-    read from Kafka Connect. Connect's own validation is skipped if its address is unknown, or if its REST API
-    is unavailable or read-only. The connector's database is checked in either case, if it is reachable.
+    read from Kafka Connect. Validation by Connect is skipped if the REST API has no known address, is
+    unavailable or is read-only. The connector's database is checked whenever it is reachable.
     """
     if name and config and connect.url is None and not connect.invocation.file.exists():
         plan = connector_review.review_without_connect(name, config)
@@ -189,11 +189,11 @@ def register(
     An update restarts the task. If a restart could lose rows, the update is rejected unless you pass --force.
     A failed task is restarted even if the configuration is unchanged.
 
-    Exits with code 1 if Connect rejects a configuration or a task has failed. Otherwise, exits with code 5 if
-    there is a critical problem, even if the configuration was applied or the problem is not new.
+    Exits with code 1 if Connect rejects a configuration or a task has failed. Otherwise, any critical problem
+    results in exit code 5, even if the problem already existed or the configuration was applied.
 
     Exits with code 4 if a connector is not delivering records, lacks a required table or privilege, drops
-    rows that fail, or inherits the offset of a deleted connector. Other warnings, such as a plain-text
+    rows on errors, or inherits the offset of a deleted connector. Other warnings, such as a plain-text
     password, are printed as advice and do not affect the exit code.
     """
     entries = connector_files.read_all(files, name, output.print_progress)

@@ -128,9 +128,9 @@ def dead_letters() -> None:
     Specify the consumer as MODULE:APP, such as billing:app. If you omit MODULE:APP, the commands act on all
     consumers in the database that --dsn or the PG* variables specify.
 
-    With --parked, the commands act on parked events instead. An event is parked if its handler failed with
-    on_failure="park", if it was a dead letter and is being retried, or if it is blocked by an earlier parked
-    event with the same key.
+    With --parked, the commands act on parked events instead. An event is parked when its handler fails and
+    on_failure="park" is set. Dead letters that are being retried are also parked, as are later events with
+    the same key as a parked event.
     """
 
 

@@ -68,8 +68,8 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
     not call handlers, join a consumer group or write anything.
 
     Exits with 5 if events would fail, or if the consumer could not start with its current name. Exits with 4
-    if a type has no handler, if a handled type occurs only in a topic that the consumer does not read, if
-    dead letters would still fail, or if there was nothing to check.
+    for a warning: an event type has no handler, a handled type occurs only in topics that the consumer does
+    not read, dead letters would still fail, or there was nothing to check.
     """
     with redirect_stdout(sys.stderr):  # what the application prints is no part of the result
         app = consumer_database.load_application(reference)

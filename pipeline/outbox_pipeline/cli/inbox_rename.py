@@ -39,15 +39,16 @@ _UNCHANGED: Final = "nothing was changed"
 def rename_(
     invocation: Invocation, reference: str, former_name: str, is_split: bool, yes: bool, dry_run: bool
 ) -> CommandResult:
-    """Let a consumer resume where another name stopped.
+    """Transfer a consumer's progress to a new consumer name.
 
     Use this command after renaming the consumer MODULE:APP, or after merging another consumer into it. The
     consumer inherits the event ids, dead letters, parked events, jobs and offsets of the former name. After
     that, a consumer with the former name can no longer start. Asks for confirmation if the names may belong
     to two different consumers.
 
-    With --split, MODULE:APP takes over only the event types and topics that it handles for the first time.
-    The other consumer continues with the rest, and keeps their dead letters, parked events and jobs.
+    With --split, MODULE:APP takes over only the event types and topics that are new to it. The other consumer
+    continues to handle the remaining events, and keeps the corresponding dead letters, parked events and
+    jobs.
 
     Stop both consumers first, unless you use --dry-run. If the command is interrupted, run it again.
     """

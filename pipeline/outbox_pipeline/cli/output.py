@@ -60,7 +60,7 @@ Lines = Iterable[str | Line]
 class CommandResult:
     """The return value of a command. `document` is printed with --json, and `lines` otherwise.
 
-    Every finding that the command prints belongs in `findings` or `advice`, which decide the exit code.
+    Add every printed finding to `findings` or `advice`, because the exit code is computed from these fields.
     """
 
     document: object  # None prints nothing; an iterator is streamed as a JSON array
@@ -76,8 +76,8 @@ class CommandResult:
     def exit_code(self) -> int:
         """The exit code of the command.
 
-        This is the error's code if the command failed. Otherwise it is the most important code among the
-        outcome and the findings.
+        If the command failed, the error determines the code. Otherwise the outcome and the findings are
+        mapped to exit codes, and the code with the highest precedence is used.
         """
         if self.outcome in _ERRORS:
             return self.outcome
@@ -147,9 +147,9 @@ def _as_invoked(line: str | Line) -> str | Line:
 
 
 def _print(lines: Lines, *, verbatim: bool = False) -> None:
-    """Print lines, escaped, or log them as JSON with the level that their label implies.
+    """Escape and print lines. In JSON log mode, each line's label determines its log level.
 
-    Unless they are `verbatim`, any outboxctl commands in them are rewritten to match how the program was
+    Unless `verbatim` is set, any outboxctl commands in the text are rewritten to match how the program was
     started, for example through manage.py.
     """
     for line in lines if verbatim else map(_as_invoked, lines):
@@ -173,7 +173,7 @@ def failure(error: OutboxError) -> CommandResult:
 
 
 def most_important(codes: Iterable[int]) -> int:
-    """Return the most important of the exit codes, according to PRECEDENCE."""
+    """Return the exit code that ranks highest in PRECEDENCE."""
     return min(codes, key=PRECEDENCE.index, default=ExitCode.OK)
 
 

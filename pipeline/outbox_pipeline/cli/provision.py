@@ -396,7 +396,10 @@ def destroy(
 
 
 def _removes_outside_postgres(definition: Definition, skip: tuple[str, ...]) -> bool:
-    """Return whether `destroy` may remove connectors or broker objects, which database copies share."""
+    """Return whether `destroy` may remove connectors or broker objects.
+
+    A copy of the database shares these objects with the original.
+    """
     skips_connect = destruction.CONNECT in skip or not definition.has_kafka
     return not (skips_connect and definition.destination.name in skip)
 

@@ -174,9 +174,10 @@ def write_off_(
 
     The command that outboxctl status prints includes a --scope option. This option limits the write-off to
     the losses that status reported. If those losses have changed since then, the command fails (exit code 7).
-    Without --scope or --id, the command lists all missing events, events with an unknown delivery status, and
-    gaps, and asks for confirmation. Exits 4 if a gap stays open because its cause recurred while the command
-    was running.
+
+    Without --scope or --id, the command lists all losses and asks for confirmation. The list includes missing
+    events, gaps, and events with an unknown delivery status. Exits 4 if a gap stays open because its cause
+    recurred while the command was running.
 
     With --connector or --slot, nothing is written to the database. Only the gaps that status and watch have
     stored on this machine are written off.
@@ -204,9 +205,9 @@ def _write_off(
 ) -> CommandResult:
     """Write off the losses recorded in the database, and then those recorded on this machine.
 
-    `parts` is the parsed --scope option, or empty if it was not given. Unless a scope, ids, `yes` or
-    `dry_run` is given, the losses are shown and the user must confirm. Raises Refused if the losses have
-    changed since they were shown.
+    `parts` is the parsed --scope option, or empty if it was not given. The user is asked to confirm the
+    losses, unless `parts`, `ids`, `yes` or `dry_run` is set. Raises Refused if the losses have changed since
+    they were shown.
     """
     gaps_by_folder = {} if ids or only_unknown else _read_local_gaps(invocation.load_definition(), parts)
     local_gaps = tuple(chain.from_iterable(gaps_by_folder.values()))
@@ -307,8 +308,8 @@ def _write_off_here(
 ) -> list[Gap]:
     """Log the write-off in each local folder and remove the gaps. Raises Failed on a file error.
 
-    `tables` identifies the reported table changes that are missing from Kafka. Returns the gaps that stay
-    open because they were recorded again after being read.
+    `tables` identifies the reported table changes that are missing from Kafka. A gap that has recurred since
+    it was read stays open. Returns those open gaps.
     """
     newer_gaps: list[Gap] = []
     for files, gaps in gaps_by_folder.items():

@@ -103,13 +103,14 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     unless outboxctl watch or the relay already does the maintenance. Only rows older than outbox.retention
     are removed.
 
-    Each row must also be written off, have a record in Kafka, or be superseded by a newer record in a
-    compacted topic. A record that has expired from Kafka counts only if it was verified earlier. In that
-    case, the row must be in the relay's history, or outbox.prune_expired must be set. In a table partitioned
-    by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
+    A row is removed only if its record is found in Kafka, it is superseded in a compacted topic, or it was
+    written off. If its record was verified earlier but has since expired, the row is removed only from the
+    relay's history table, unless outbox.prune_expired is set.
 
-    The command is refused (exit code 7) if it cannot verify that any of the old rows were delivered. It is
-    also refused if a long-running transaction would prevent VACUUM from removing the deleted rows.
+    In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
+
+    The command is refused (exit code 7) if none of the old rows is known to be delivered. It is also refused
+    if a long-running transaction would prevent VACUUM from removing the deleted rows.
     """
     with invocation.open_pipeline() as pipeline:
         done = maintenance.run(pipeline, dry_run=dry_run)

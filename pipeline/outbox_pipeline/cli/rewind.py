@@ -42,9 +42,9 @@ def rewind_(
     inbox skips the events that were already applied. The consumer handles only the events that it skipped
     earlier, for example because their type had no handler.
 
-    The command asks for confirmation before --forget removes events from the inbox. Confirmation is also
-    required if the inbox no longer has the ids from the rewind time, or if the consumer has detected that its
-    database lost commits made before the rewind time.
+    The command asks for confirmation before --forget removes events from the inbox. It also asks in two other
+    cases: the inbox no longer has ids as old as the rewind time, or the consumer has detected that database
+    commits from before that time were lost.
     """
     since = moment(to, "--to")
     if since is None or since > datetime.now(UTC):

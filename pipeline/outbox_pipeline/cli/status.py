@@ -185,7 +185,7 @@ def _connect_outage(error: OutboxError) -> UnreachableSource:
 def _assess_slots(
     invocation: Invocation, error: ConnectIsDown, options: _Options, *, nagios: bool
 ) -> CommandResult:
-    """Report that Connect is down, and list the database servers' slots. Raise `error` if none is found."""
+    """Report that Connect is down, and list the replication slots. Raise `error` if there are no slots."""
     definitions = invocation.observer().find_slots_most_at_risk(invocation.slot)
     if not definitions:
         raise error
@@ -268,7 +268,6 @@ def _lines(assessment: Assessment, evidence: bool) -> Lines:
 
 
 def _verdict_lines(verdict: Verdict) -> Lines:
-    """Yield the verdict and its next step. For a precaution, show the pipeline's current state first."""
     finding = verdict.finding
     if verdict.present_state is not None:
         yield from finding_lines(replace(verdict.present_state, details=(), next_step=NextStep()))
@@ -332,9 +331,10 @@ HEADER = ("slot", "kind", "database", "held by", "status", "keeps", "xmin age", 
 )
 @pass_invocation
 def slots(invocation: Invocation, interval: float) -> CommandResult:
-    """List every slot on the server with its retained WAL, its user and the time left until it is lost.
+    """List the server's replication slots.
 
-    The estimate in the `left` column assumes that the slot does not advance from now on. Changes nothing.
+    Shows how much WAL each slot retains and what uses the slot. The `left` column estimates the time until
+    the slot is lost, assuming that it no longer advances. Changes nothing.
     """
     definition = invocation.load_definition()
     with Sampler.of(definition, only_postgres=True) as sampler:

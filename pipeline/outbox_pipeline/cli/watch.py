@@ -140,9 +140,9 @@ def watch(
 
     --restart-failed restarts a failed task after 10 s, doubling the delay each time up to 5 minutes. Each
     attempt is logged and reported. The command gives up after six attempts. The count is reset once the task
-    has run for 10 minutes. A restart is postponed while `connectors restart --failed` would reject it as
-    unsafe. A task is never restarted if it failed on an oversized message, or if outboxctl apply did not
-    create its connector.
+    has run for 10 minutes. An unsafe restart is postponed; the safety check is the same as for `connectors
+    restart --failed`. A task is never restarted if it failed on an oversized message, or if outboxctl apply
+    did not create its connector.
     """
     observe = _observes(invocation, observe, writes=bool(maintenance or restart_failed or heartbeat_only))
     _check_options(observe, restart_failed, dry_run, heartbeat_only, once)

@@ -1,10 +1,10 @@
-"""Alembic operations that create and upgrade our tables, and a filter that hides them from autogenerate.
+"""Alembic operations for the outbox and inbox tables, and a filter that hides the tables from autogenerate.
 
-The operations work with every PostgreSQL driver and offline (`alembic upgrade --sql`). There are no
-`downgrade` operations, because the tables contain events that may be undelivered and the ids of handled
-events.
+The operations create and upgrade the tables. They work with every PostgreSQL driver and in offline mode
+(`alembic upgrade --sql`). There is no `downgrade`, because dropping the tables would lose undelivered events
+and the ids of handled events.
 
-On SQLite they do nothing, so that tests can run the application's migrations there.
+On SQLite the operations do nothing, so that tests can still run the application's migrations.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ NameFilter = Callable[[str | None, str, Mapping[Any, str | None]], bool]
 def create_outbox(definition: str | os.PathLike[str] = "outbox.yaml") -> None:
     """Create the outbox and its related tables from the definition file, if they are missing.
 
-    Raises DefinitionError if the file cannot be read, and UsageError on a database such as MySQL.
+    Raises DefinitionError if the file cannot be read, and UsageError if the database is neither PostgreSQL
+    nor SQLite.
     """
     _execute(ddl.outbox_script(loading.load(Path(definition), os.environ)))
 
@@ -37,16 +38,16 @@ def create_outbox(definition: str | os.PathLike[str] = "outbox.yaml") -> None:
 def create_inbox(table: str = DEFAULT_TABLE, *, webhooks: bool = False) -> None:
     """Create any missing tables for Consumer and DurableInbox, and optionally for Webhooks.
 
-    Raises UsageError on a database such as MySQL.
+    Raises UsageError if the database is neither PostgreSQL nor SQLite.
     """
     _execute(inbox_script(table, webhooks=webhooks))
 
 
 def name_filter(outbox: str | None = "outbox", inbox: str | None = DEFAULT_TABLE) -> NameFilter:
-    """Return an `include_name` for `context.configure` that hides our tables and their partitions.
+    """Return a filter that hides the outbox and inbox tables and their partitions from autogenerate.
 
-    `outbox` and `inbox` are table names, written as `table` or `schema.table`. Pass None if the database does
-    not have that table.
+    Pass the filter to `context.configure` as `include_name`. `outbox` and `inbox` are table names, written as
+    `table` or `schema.table`. Pass None if the database does not have that table.
     """
     ours = [(outbox, ddl.outbox_names), (inbox, ddl.inbox_names)]
     patterns = [(name.rpartition(".")[0], names(name.rpartition(".")[2])) for name, names in ours if name]

@@ -84,7 +84,7 @@ class AuditReport:
 
     @property
     def outcome(self) -> ExitCode:
-        """CRITICAL if an event is lost, and WARNING if any is unverified or has not been published."""
+        """The exit code: CRITICAL for lost events, or WARNING for unverified or unpublished events."""
         if self.missing > self.in_flight:
             return ExitCode.CRITICAL
         is_open = self.missing or self.unknown or self.waiting or self.dead_letters or self.gaps
@@ -137,7 +137,7 @@ class Deliveries(Protocol):
         """Discard the events collected so far."""
 
     def add_records(self, records: Iterable[tuple[Message, bytes]], *, earlier: bool = False) -> None:
-        """Add records with their ids. Set `earlier` if they belong to earlier events with the same ids."""
+        """Add (record, id) pairs. Set `earlier` for records of older events whose ids were later reused."""
 
     def add_expired(self, events: Iterable[ExpiredEvent]) -> None:
         """Add events whose records have been deleted from Kafka."""
@@ -158,14 +158,14 @@ def audit(
 ) -> AuditReport:
     """Compare the outbox with Kafka. `since` (a time) and `after` (a position) limit the range.
 
-    Waits up to `settle_seconds` for rows in flight. If there are gaps, it waits up to the same time for open
-    transactions. It also waits up to 15 s for an overdue Kafka transaction. If the role can write, the audit
-    also sends heartbeats and records the missing events. `deliveries` receives every event that is counted as
-    delivered, pruned or unexpected.
+    Waits up to `settle_seconds` for rows in flight. If there are gaps, the same timeout applies to open
+    transactions. The audit also waits up to 15 s for an overdue Kafka transaction. If the role can write, the
+    audit sends heartbeats and records the missing events. `deliveries` receives every event that is counted
+    as delivered, pruned or unexpected.
 
-    A full audit that finds nothing missing also closes gaps, recording `by` as the reason. This applies only
-    to gaps that need no repair. In addition, either rows must have been kept at the time of the gap, or all
-    the events that it lists must have been found. Raises Unreachable if a server does not respond.
+    A full audit that finds nothing missing also closes the gaps that need no repair, and records `by` as the
+    reason. If rows could be deleted when a gap occurred, the gap is closed only if all the events it lists
+    were found. Raises Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -291,7 +291,7 @@ def _read_report(pipeline: Pipeline, comparison: Comparison) -> AuditReport:
 
 
 def _remember(pipeline: Pipeline, comparison: Comparison, report: AuditReport, *, complete: bool) -> None:
-    """Store the comparison's result in the checkpoint, or record any missing events as a gap instead.
+    """Store the result in the checkpoint. If that is not possible, record any missing events as a gap.
 
     If the audit is `complete`, lost events that no longer have rows are also added to `report`. Only the
     checkpoint has a record of those events.
@@ -470,16 +470,16 @@ def audit_confirms(
     types: Sequence[str],
     settle_seconds: float,
 ) -> AuditReport:
-    """Audit a pipeline without Kafka, and return the report. Changes nothing.
+    """Audit a pipeline whose destination is not Kafka. Changes nothing.
 
     Only PostgreSQL is read, because reading a queue would consume its messages. A row that is still in the
     outbox, or is a dead letter, is treated as missing. While any event is missing, the check is repeated for
     up to `settle_seconds`.
 
-    `types` lists the event types that the consumer behind `deliveries` handles; empty means all.
+    `types` lists the event types that the audited consumer handles. If it is empty, all types are included.
 
-    Raises Failed if the relay is not set up. Raises UsageError if `deliveries` is given but the relay has
-    no history table, which is where the confirmed events are read from.
+    Raises Failed if the relay is not set up. `deliveries` is filled from the relay's history table, so
+    passing it raises UsageError if that table does not exist.
     """
     conn, definition = pipeline.conn, pipeline.definition
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)
@@ -518,10 +518,7 @@ def audit_confirms(
 
 
 def _count_waiting(report: AuditReport, written: Spool, waiting: Spool) -> list[bytes]:
-    """Store the counts of written, missing and delivered events in `report`, and return missing ids.
-
-    A written event is missing if it is still `waiting`. At most MAX_LISTED ids are returned.
-    """
+    """Store the event counts in `report`, and return up to MAX_LISTED ids of events still `waiting`."""
     listed: list[bytes] = []
     for written_ids, waiting_ids in zip(
         map(set, written.buckets()), map(set, waiting.buckets()), strict=True

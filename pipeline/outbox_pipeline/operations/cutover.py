@@ -72,7 +72,8 @@ def establish(
     slots are advanced, and can prevent that by raising an exception. If `shards` are given, only their slots
     are advanced.
 
-    Raises TransactionStaysOpen before a slot is advanced, Refused if a slot is in use, and Unreachable.
+    Raises TransactionStaysOpen, without advancing any slot, if a writer's transaction does not finish. Raises
+    Refused if a slot is in use, and Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -116,8 +117,8 @@ def advance_slots(conn: Connection, definition: Definition, end: str) -> None:
 def start_connectors(pipeline: Pipeline, *, outdated: Callable[[SourceOffset | None], bool]) -> None:
     """Start the pipeline's connectors, and wait until a canary reaches Kafka.
 
-    A connector whose stored offset is `outdated` resumes from the position of its slot instead. Unless every
-    connector was stopped or paused, this also runs `provision.apply` to register the missing connectors. That
+    A connector whose stored offset is `outdated` resumes from the position of its slot instead. If any
+    connector was not stopped or paused, `provision.apply` is run to register missing connectors. That call
     takes the pipeline's lock, and may create or update any of the pipeline's objects.
     """
     create_missing_topics(pipeline)  # a connector would wait forever for its heartbeat topic
@@ -195,9 +196,8 @@ def detach(shard: Pipeline, change_offset: Callable[[str], None], *, again: str)
     connector's task has closed its producer. Success therefore guarantees that the connector will send
     no more records. A STOPPED status and an inactive slot are not enough to guarantee this.
 
-    It is safe to call twice. If the connector does not exist, this function only waits for the slot. Raises
-    Failed if one of the two waits exceeds time_limits.SLOT_DETACH. `again` is the name of the command that
-    the error tells the user to run again.
+    This function is idempotent. If the connector does not exist, it only waits for the slot. Raises Failed if
+    either wait exceeds time_limits.SLOT_DETACH. The error advises rerunning the command named by `again`.
     """
     client, name = shard.client, shard.connector
     registered = client.config(name) is not None
@@ -264,8 +264,8 @@ def why_table_is_not_enough(pipeline: Pipeline) -> str | None:
 
     A recovery skips the slot's unread changes and publishes them from the table instead. That can lose events
     if the connector is adopted and, for example, also captures other tables. The same applies to a switch to
-    the relay. For an adopted connector, this queries PostgreSQL, Kafka Connect and Kafka. May raise Refused
-    or Unreachable.
+    the relay. For an adopted connector, this function queries PostgreSQL, Kafka Connect and Kafka, and may
+    raise Refused or Unreachable.
     """
     definition = pipeline.definition
     if definition.ownership.our_connector:

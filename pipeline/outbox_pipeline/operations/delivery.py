@@ -81,7 +81,7 @@ def catch_up(
 
 
 def read_rows_kept(definition: Definition) -> bool:
-    """Return whether the outbox is known to have kept the rows of all potentially undelivered events."""
+    """Return True if it is certain that every undelivered event still has its outbox row."""
     with Reconciler(definition, store=False) as reconciler:
         return reconciler.status().kept_since is not None
 

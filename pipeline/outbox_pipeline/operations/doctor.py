@@ -104,10 +104,10 @@ class Report:
 
 
 def with_status(report: Report, status: Sequence[Finding], not_checked: Sequence[str] = ()) -> Report:
-    """Add the problems that `status` found to a report, and drop the findings they replace. No I/O.
+    """Merge the findings of `status` into a report, removing the findings that they supersede. No I/O.
 
     `not_checked` lists what `status` could not check. If the database is a copy, only the findings of
-    `status` are kept, because following the other advice could do harm.
+    `status` are kept, because the advice in the other findings could be harmful on a copy.
     """
     faults = [
         replace(finding, next_step=_after_doctor(finding.next_step), source=finding.source or _STATUS_SOURCE)
@@ -314,7 +314,7 @@ def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
 
 
 def _plan_findings(planned: ObjectPlan, repair: str = APPLY) -> Iterator[Finding]:
-    """Report an object's warnings and differences, except for missing objects that `status` reports.
+    """Yield an object's warnings and differences. A missing object is skipped if `status` reports it.
 
     `repair` is the command that carries out the plan. The current role's rights affect only the advice.
     """
@@ -381,8 +381,8 @@ def _check_heartbeat_sender(
 ) -> Iterator[Finding]:
     """Warn if heartbeats are configured but not being sent. `client` is None if Connect is unreachable.
 
-    A sender is recognized by its session in PostgreSQL, not by its rows. If there is no sender, Connect and
-    Kafka are queried to determine whether the watch would send heartbeats.
+    The check looks for the sender's PostgreSQL session, not for heartbeat rows. If there is no sender,
+    Connect and Kafka are queried to determine whether the watch would send heartbeats.
     """
     if definition.watch.heartbeat_interval is None or slots.has_heartbeat_sender(conn):
         return

@@ -98,7 +98,7 @@ def _check(
 
 
 def _retries_on_standby(client: ConnectClient, connector: str) -> bool:
-    """Return whether the connector retries if it connects to a standby before the promotion."""
+    """Return whether the connector would retry after connecting to a standby that is not yet promoted."""
     debezium = client.debezium_version()
     if debezium is None or debezium < FAILS_BEFORE_PROMOTION:
         return True

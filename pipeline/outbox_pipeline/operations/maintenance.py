@@ -35,13 +35,13 @@ class MaintenanceResult:
 
 
 def run(pipeline: Pipeline, *, dry_run: bool = False) -> MaintenanceResult:
-    """Create the daily partitions of the coming days, then prune old rows. This is `outboxctl prune`.
+    """Create the upcoming daily partitions, then prune old rows. Implements `outboxctl prune`.
 
     Partitions are created first, because a day's partition can no longer be created once a row for that day
     is in the default partition. If creating them fails, rows are still pruned before the error is raised.
     Each step commits separately, so the next run resumes interrupted work.
 
-    Raises OutboxError and psycopg.Error.
+    Any OutboxError or psycopg.Error from either step is propagated.
     """
     now = prune.read_clock(pipeline.conn)
     try:

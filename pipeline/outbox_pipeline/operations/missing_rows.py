@@ -56,10 +56,10 @@ def find(
 ) -> list[OutboxRow]:
     """Return the missing rows of a pipeline or shard in order, optionally limited to a position range.
 
-    The range excludes `after` and includes `until`. Pass `wait` if the publisher is running, to give it that
-    many seconds to confirm its rows. Without `wait`, the caller must have stopped the publisher, and every
-    row that is not in Kafka is treated as missing. `include_unknown` adds the rows that may have been
-    delivered, except those that could overwrite a newer value in a compacted topic. May raise Unreachable.
+    The range excludes `after` and includes `until`. If the publisher is running, `wait` is the number of
+    seconds it is given to confirm its rows. Without `wait`, the publisher must be stopped, and every row that
+    is not in Kafka is treated as missing. `include_unknown` adds rows with an unknown delivery status, unless
+    they could overwrite a newer value in a compacted topic. Raises Unreachable if a server does not respond.
 
     Heartbeats are sent during the wait, because an idle slot would not advance otherwise. With `resume_at`,
     rows that are delivered according to the checkpoint are skipped, so the caller must run a full comparison
@@ -83,7 +83,7 @@ def find(
 
 
 def find_publishable(pipeline: Pipeline, comparison: Comparison, *, include_unknown: bool) -> list[OutboxRow]:
-    """Select the rows that a recovery should publish from a comparison, and return them in order.
+    """Given a comparison, return the rows that a recovery should publish, in order.
 
     These are the missing rows, plus any unknown rows that the stored checkpoint lists as missing.
     `include_unknown` adds the other unknown rows. In either case, an unknown row is left out if it could
@@ -164,8 +164,8 @@ def publish(
 ) -> int:
     """Publish rows in order, record `cause` in the replay log, and return how many were published.
 
-    A row that can never be published is moved to the dead letters, and its id and the reason are added to
-    `dead`. If `dead` is None, such a row raises Failed instead.
+    A row that can never be published becomes a dead letter, and `dead` maps its id to the reason. If `dead`
+    is None, Failed is raised instead.
 
     Missing topics are created if `apply` created the connector. Rows that could overwrite a newer record in a
     compacted topic are skipped with a warning.
@@ -263,9 +263,11 @@ def write_off(
 
     `ids` or `scope` selects the losses. By default, all missing and unknown events and all gaps are selected.
     A recovery never publishes written-off events, and their rows may be pruned. `shown` is the dry-run result
-    that the user confirmed. Raises Refused, before anything is written off, if the losses no longer match
-    `scope` or `shown`, or if one of `ids` is neither missing nor unknown. Writing off only unknown events is
-    also refused while there are missing events that a recovery could still publish.
+    that the user confirmed.
+
+    Raises Refused and writes nothing off if the losses no longer match `scope` or `shown`, or if an event in
+    `ids` is neither missing nor unknown. `only_unknown` is also rejected while a recovery could still publish
+    missing events.
 
     This function waits up to two minutes for the pipeline's lock. It may compare all rows with Kafka,
     waiting up to SETTLE_SECONDS for rows in flight. Rows, checkpoint and gaps are committed separately. A
@@ -326,7 +328,7 @@ def write_off(
 
 
 def _read_newer_gaps(pipeline: Pipeline, closed: Sequence[Gap], before: Sequence[Gap]) -> tuple[Gap, ...]:
-    """Return the gaps that have recurred: those not in `before` that share a code with a `closed` gap."""
+    """Return the new gaps (not in `before`) that have the same code as a `closed` gap."""
     codes, ids = {gap.code for gap in closed}, {gap.id for gap in before}
     now = gap_table.read_open_gaps(pipeline.conn, pipeline.definition, of_groups=True)
     return tuple(gap for gap in now if gap.code in codes and gap.id not in ids)
@@ -346,8 +348,7 @@ def _read_losses_in_scope(
 ) -> WriteOff:
     """Return the losses in a scope. Raises Refused if any of them has changed since it was shown.
 
-    A scope part of kind MISSING may cover only events without rows. It is rejected if any of its events has a
-    row.
+    A scope part of kind MISSING is rejected if any of its events still has a row.
     """
     named_gaps = tuple(gap for gap in gaps if gap.scope in scope)
     alarms: list[OutcomeGroup] = []
@@ -407,7 +408,7 @@ def _add_rows(
 
 
 def _refuse_while_recoverable(comparison: Comparison, reconciler: Reconciler) -> None:
-    """Raise Refused if any rows are missing, since the same rows may also be reported as unknown."""
+    """Raise Refused if any rows are missing, because they could be written off along with unknown rows."""
     missing = comparison.status.missing or _count_with_row(
         reconciler, reconciler.read_losses(Outcome.MISSING)
     )

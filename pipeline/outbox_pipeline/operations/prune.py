@@ -1,9 +1,11 @@
 """Remove old rows from the outbox after verifying that they were delivered.
 
-A row can be removed if its record has just been found in Kafka, if it is superseded in a compacted topic, or
-if it was written off. A record may also have expired after the checkpoint recorded its delivery. Its row can
-then be removed from the relay's history, because the broker confirmed the record too. Removing such a row
-from the outbox itself requires `outbox.prune_expired`.
+A row can be removed if its record is found in Kafka, it is superseded in a compacted topic, or it was written
+off.
+
+Records can expire from Kafka after the checkpoint has recorded their delivery. The corresponding rows are
+still removed from the relay's history, because the broker acknowledged those records. They are removed from
+the outbox itself only if `outbox.prune_expired` is set.
 
 A partitioned outbox is pruned by dropping daily partitions. Otherwise rows are deleted in small batches, to
 avoid a long transaction. VACUUM cannot reclaim deleted rows while an older snapshot exists.
@@ -283,7 +285,7 @@ def _read_undelivered(run: _Run) -> PositionSet:
 
     These rows are kept without searching Kafka, because the search would read their topics to the end in
     every run. The reconciliation continues to look for their records. Trusting the checkpoint is safe here,
-    because an error can only prevent a delete.
+    because a wrong entry only causes a row to be kept.
     """
     conn, definition = run.pipeline.conn, run.pipeline.definition
     if definition.has_kafka:
@@ -483,8 +485,8 @@ def _delete(run: _Run, table: _OldTable) -> None:
 def _check_snapshots(run: _Run) -> None:
     """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows.
 
-    Raises Refused if this run has not removed anything yet. Otherwise it stores the reason for stopping in
-    the run's result, `run.done.stopped`.
+    Raises Refused if this run has not removed anything yet. Otherwise the reason is stored in
+    `run.done.stopped`.
     """
     conn = run.pipeline.conn
     [(database,)] = conn.execute("SELECT current_database()")  # a pooler may know it by another name

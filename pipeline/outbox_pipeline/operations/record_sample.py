@@ -140,10 +140,10 @@ def _same_headers(
     arrived: Sequence[tuple[str, bytes | None]],
     definition: Definition,
 ) -> bool:
-    """Return whether a record's headers are those that we would write, in the same order.
+    """Return whether a record has the expected headers, in the expected order.
 
-    A record written before `apply` may lack headers that were added later. It may also have null where we
-    write the default for an unset column. The value of the header RUN_ID is not compared.
+    A record written before `apply` may lack headers that were added later. For an unset column, the record
+    may also have null instead of the default value. The value of the RUN_ID header is not compared.
     """
     later = {CONTENT_TYPE_HEADER, *(header.name for header in later_headers(definition))}
     lacking = later - {name for name, _ in arrived}

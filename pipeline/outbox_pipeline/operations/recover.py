@@ -11,10 +11,9 @@ Typical causes are a lost or dropped slot, a failover and a database restore. Th
    determines the result.
 6. Check the slot and the connector again, because they may have broken during the audit.
 
-In a sharded pipeline, only the broken shards go through these steps. The others keep delivering. A publisher
-that has merely skipped rows also keeps running while those rows are published. A working publisher is
-interrupted only to convert its slot to a failover slot, or while skipped rows are published to a compacted
-topic.
+In a sharded pipeline, only the broken shards go through these steps. The others keep delivering. If a
+publisher works but has skipped rows, it keeps running while those rows are published. It is interrupted only
+if the rows belong to a compacted topic, or if its slot must be converted to a failover slot.
 """
 
 from __future__ import annotations
@@ -95,9 +94,9 @@ class RecoveryPlan:
     """The diagnosis of a pipeline and the steps needed to recover it.
 
     `broken` is True if the connector cannot safely resume (for example, its slot is lost), or if its task has
-    failed. A task that failed on a row would fail again after every restart. An unfinished recovery also sets
-    `broken`, as does a connector that drops its slot when it stops, or an external connector that is not
-    reading.
+    failed. A task that failed on a row would fail again after every restart. `broken` is also True if an
+    earlier recovery is unfinished, the connector drops its slot on stop, or an external connector is not
+    reading its slot.
     """
 
     code: str
@@ -418,8 +417,8 @@ class _MissingRowPublisher:
     ) -> list[OutboxRow]:
         """Return the missing rows up to position `until`, in order.
 
-        With `wait`, it writes heartbeats and gives the running publisher that many seconds to confirm its
-        rows. Without `wait`, the publisher must be stopped, or rows in flight would be treated as missing.
+        With `wait`, heartbeats are sent, and the running publisher has that many seconds to confirm its rows.
+        Without `wait`, the publisher must be stopped, or rows in flight would be treated as missing.
         """
         return missing_rows.find(
             pipeline,
@@ -452,16 +451,16 @@ def recover(
     """Repair the pipeline and publish the outbox events that are missing from Kafka.
 
     It is safe to call this function again after an interruption. Events of the same aggregate are published
-    in order, unless an incorrect checkpoint causes some to be found only by the final audit. Each missing
-    event takes about 400 bytes of memory.
+    in order. The exception is an event that the checkpoint wrongly lists as delivered, which is published
+    only after the final audit finds it. Each missing event takes about 400 bytes of memory.
 
     Events before `since` and rows up to position `delivered_until` are skipped. With `moved`, this database
     is recorded as the pipeline's database. May raise Failed, Refused or Unreachable. If TransactionStaysOpen
     is raised, the connectors and their offsets are left unchanged.
 
     Takes the pipeline's lock, waiting up to two minutes for it. Publishes up to `rate` events per second. A
-    running publisher is given `settle_seconds` to confirm its rows, with a default that depends on the
-    publisher. `include_unknown` also publishes rows that may have been delivered.
+    running publisher has `settle_seconds` to confirm its rows; the default depends on the publisher.
+    `include_unknown` also publishes rows that may have been delivered.
     """
     conn, definition = pipeline.conn, pipeline.definition
     pipeline = replace(pipeline, recovering=True)
@@ -549,7 +548,7 @@ def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePo
 def _verify(
     pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
 ) -> AuditReport:
-    """Audit all rows. If the audit finds rows that the first comparison missed, publish them and repeat it.
+    """Audit all rows. If more rows turn out to be missing, publish them and audit again.
 
     The audit also records the events that are still missing, and may close the gaps.
     """
@@ -610,9 +609,8 @@ def preview(
 ) -> list[EventId]:
     """Return the ids of the events that a recovery is currently expected to publish. Changes nothing.
 
-    Waits up to PREVIEW_SECONDS for the rows in flight of each working connector. If a shard is broken, a long
-    preview would prolong the outage. The preview then covers only the rows that a recovery would compare
-    first.
+    Waits up to PREVIEW_SECONDS for the rows in flight of each working connector. If a shard is broken, only
+    the rows that a recovery would compare first are checked, because a long preview would prolong the outage.
     """
     definition = pipeline.definition
     if live_table.read(pipeline.conn, definition.outbox.table) is None:
@@ -736,11 +734,11 @@ def _record_unread_slots(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
 
 
 def _record_unseen_fault(pipeline: Pipeline) -> None:
-    """Record a gap if events were skipped while rows could still be deleted, unless a gap is open.
+    """Record a gap if events were skipped before the outbox was protected against deletes.
 
-    The trigger for `outbox.rows: kept` protects only events written after it was created, so events without a
-    row may have been skipped too. Without a gap, the verdict would become `healthy` once the remaining rows
-    are published.
+    Does nothing if a gap is already open. The trigger for `outbox.rows: kept` does not protect earlier
+    events, so some skipped events may have no row. Without a gap, the verdict would become `healthy` once the
+    remaining rows are published.
     """
     definition = pipeline.definition
     if definition.outbox.rows is RowPolicy.DELETED or delivery.read_rows_kept(definition):
@@ -763,7 +761,7 @@ def _stop(shard: Pipeline) -> _ConnectorState | None:
     Normally this function sets the connector's offset to UNFINISHED_OFFSET, which is never a real WAL
     position. If the connector does not exist, it records a gap instead, and returns None.
 
-    It waits up to three minutes each for the slot to be released and for the task to exit.
+    Waits for the slot to be released and for the task to exit. Each wait is limited to three minutes.
     """
     client, name = shard.client, shard.connector
     if client.config(name) is None:

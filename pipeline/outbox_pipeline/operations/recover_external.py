@@ -1,9 +1,9 @@
 """Recovery steps for `connect.managed_by: external`, where outboxctl cannot control the connector.
 
-The recovery repairs the slot and publishes the missing rows. It cannot stop the connector, so it holds the
-slot in the meantime. Otherwise a connector that started early would deliver newer events before the missing
-ones. The connector's owner must then start it without its stored offset, and run `recover` again to verify
-the result.
+The recovery repairs the slot and publishes the missing rows. Because outboxctl cannot stop the connector, it
+holds the slot while publishing. This prevents the connector from delivering newer events before the missing
+ones. Afterwards, the owner must start the connector without its stored offset, and run `recover` again to
+verify the result.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def diagnose(shard: Pipeline) -> Finding:
 
 
 def judge_slot(shard: Pipeline) -> Finding:
-    """Assess a shard from its slot alone. An unread slot is critical, because the task may have failed.
+    """Assess a shard from its slot alone. An inactive slot is critical: the task may have failed.
 
     Waits up to READER_SECONDS for the connector to read the slot, and changes nothing.
     """
@@ -87,8 +87,8 @@ def repair(
 ) -> int:
     """Move the shard's slot to the end of the WAL, publish earlier missing rows, and return their count.
 
-    `find_missing(until=POSITION)` lists these rows. Raises Refused if the connector takes the slot first,
-    and TransactionStaysOpen before the slot is advanced.
+    `find_missing(until=POSITION)` must return the missing rows. Raises Refused if the connector acquires the
+    slot first. If TransactionStaysOpen is raised, the slot has not been advanced.
     """
     conn, definition = shard.conn, shard.definition
     until = _skip_slot(shard)

@@ -1,8 +1,8 @@
 """Measure how long rows have been waiting for the relay, and count its dead letters.
 
 The waiting time is measured by polling, because a timestamp column would be unreliable. An adopted table may
-have no such column, an application may backdate its events, and a dead letter keeps its time when it is
-retried.
+have no such column, an application may backdate its events, and a retried dead letter keeps its original
+timestamp.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class WaitTimer:
         self._seen_at: dict[int, float] = {}  # highest position of a reading -> time of that reading
 
     def measure(self, lowest: int | None, highest: int | None, now: float) -> float:
-        """Add a reading, and return the age of the earliest reading that still has unpublished rows."""
+        """Record the current range of positions, and return how long the oldest row has been waiting."""
         if lowest is None or highest is None:
             self._seen_at.clear()
             return 0.0

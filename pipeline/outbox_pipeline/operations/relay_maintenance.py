@@ -1,8 +1,9 @@
 """Run reconciliation and pruning inside the relay, so that `outboxctl watch` is not needed.
 
 A running relay does this in a child process with a lower priority, because a thread would compete with the
-worker for the interpreter. An advisory lock chooses one such process among all relays of an outbox. A watch
-does not take that lock: concurrent comparisons and pruning runs are safe.
+worker for the interpreter. If an outbox has several relays, an advisory lock ensures that only one of them
+does this work. `outboxctl watch` does not take the lock, because concurrent comparisons and pruning runs are
+safe.
 
 A process releases the lock when its comparison fails, because another relay may still be able to reach Kafka.
 """

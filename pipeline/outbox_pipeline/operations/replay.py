@@ -87,9 +87,8 @@ def replay(
     creates if necessary. A `dry_run` only counts the events. If one of their topics is compacted,
     `selection.until` is ignored, so that no key is left with an older value.
 
-    Raises Failed if Kafka rejects an event, in which case earlier events remain published. With
-    `undeliverable`, a row that can never be published is passed to that function instead, and publishing
-    continues with the next row.
+    Raises Failed if Kafka rejects an event. Earlier events remain published. If the callback `undeliverable`
+    is given, it is called for each row that can never be published, and the replay continues.
 
     Sends at most `rate` events per second. Raises UsageError if the selection or reason is empty, Refused if
     the connector's record format differs from the definition's, and Unreachable if a server does not respond.
@@ -275,12 +274,13 @@ class _RowProducer:
         self._single_producer = self._open_producer(gapless=False)
 
     def publish(self, rows: Sequence[Row]) -> int:
-        """Publish `rows`, wait for the broker, and return how many it accepted. Raises Failed.
+        """Publish `rows`, and return the number of records that the broker acknowledged.
 
-        One bad record fails the whole request, and the response does not identify the record. After a
-        rejection, the remaining records are therefore sent in groups of 1, 2, 4 and so on, until a single
-        record is rejected. A record is published twice if its acknowledgement is lost in such a rejection. A
-        row that can never be published is passed to `undeliverable`.
+        A row that can never be published is passed to `undeliverable`. Any other error raises Failed.
+
+        Kafka rejects a whole request if one record is invalid, and does not identify that record. To find it,
+        the unacknowledged records are resent in groups of 1, 2, 4 and so on. This can duplicate a record that
+        was stored but not acknowledged.
         """
         waiting = [(row.id, record) for row in rows if (record := self._make_record(row))]
         published, size = 0, len(waiting)

@@ -264,9 +264,8 @@ def cut_over(live: Pipeline, wanted: Definition) -> float:
     """Move the outbox table from the old shards' publications to the new ones.
 
     A transaction that is open at that moment appears in full in the new slots, and its first rows may also be
-    in the old slots. To avoid these duplicates, writers are blocked once for about a second. Returns the
-    number of seconds they were blocked. If TransactionStaysOpen or TableBusy is raised, the old shards remain
-    live.
+    in the old slots. To avoid these duplicates, writes are blocked for about a second. Returns the actual
+    duration in seconds. If TransactionStaysOpen or TableBusy is raised, the old shards remain live.
     """
     conn, table = live.conn, tables.identifier(live.definition.outbox.table)
 

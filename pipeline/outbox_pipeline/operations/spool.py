@@ -39,8 +39,9 @@ class Spool:
     def add(self, ids: Iterable[bytes]) -> None:
         """Add 16-byte ids to the collection.
 
-        An id's last byte chooses the bucket. It is random in a UUID, so the buckets fill evenly. `ids` may
-        also be longer entries that begin with an id: see the `width` of `buckets`.
+        The last byte of an id determines its bucket. That byte is random in a UUID, so the buckets fill
+        evenly. An entry may have extra bytes after the id. In that case, pass the entry size to `buckets` as
+        `width`.
         """
         buffers = self._buffers
         count = 0

@@ -294,9 +294,9 @@ def _archive_while_connector_runs(pipeline: Pipeline) -> tuple[int, _Offsets | N
 
 
 def _read_topic_ends(pipeline: Pipeline) -> _Offsets | None:
-    """Return the end offsets of the topics, after waiting until the rows of all their records are visible.
+    """Return the end offsets of the topics, or None if a writer's transaction stays open.
 
-    Returns None if a writer's transaction stays open. A pass that starts afterwards finds all these records.
+    Waits until every record before these offsets has a visible row, so that a later pass can match them all.
     The checkpoint's offsets are not used, because an incorrect checkpoint would make the relay publish events
     twice.
     """
@@ -320,8 +320,8 @@ def _read_topic_ends(pipeline: Pipeline) -> _Offsets | None:
 def _archive_published(pipeline: Pipeline, read_until: _Offsets | None, *, refuses: bool) -> int:
     """Move the rows that the relay must not publish to the history table, and return their number.
 
-    Records before `read_until` are skipped, because an earlier pass has read them. If `refuses` is set, a row
-    with an unknown delivery status raises Refused. Callers set it only before the connector is stopped.
+    Records before `read_until` are skipped, because an earlier pass has read them. With `refuses`, Refused is
+    raised if a row's delivery status is unknown. Callers pass this flag only before the connector is stopped.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -377,8 +377,8 @@ def _archive(pipeline: Pipeline, shape: OutboxShape, ids: list[EventId]) -> int:
 def move_to_cdc(pipeline: Pipeline) -> int:
     """Switch publishing from the relay to the Debezium connector, and verify that delivery works.
 
-    Terminates the database sessions of the relay's workers. The relay then refuses to run for as long
-    as the connector's slot exists. No writer is blocked. Returns the number of remaining rows that the relay
+    Terminates the database sessions of the relay's workers. The relay then refuses to run for as long as the
+    connector's slot exists. No writer is blocked. Returns the number of pre-cutover rows that this call
     published.
 
     If TransactionStaysOpen is raised, the relay remains the publisher.
@@ -495,9 +495,9 @@ def keep_workers_out(conn: Connection, names: RelayNames) -> Iterator[None]:
 def _set_cutover(pipeline: Pipeline) -> int:
     """Choose and return the outbox position at which the connector takes over from the relay.
 
-    In a single transaction, this stores the position and marks the connector as the outbox's publisher. The
-    connector publishes any rows below the position that committed after the cutover, so those rows are moved
-    to the history table.
+    In a single transaction, this stores the position and marks the connector as the outbox's publisher. A row
+    with a lower position may have committed after the cutover. The connector publishes such rows, so they are
+    moved to the history table.
     """
     conn, definition = pipeline.conn, pipeline.definition
     until = cutover.establish(pipeline)

@@ -1,9 +1,9 @@
 """Switch a table from the application's own poller to the relay.
 
 A poller's records have no known id, so Kafka cannot be used to determine which rows were delivered. Instead,
-the user identifies those rows with a SQL condition. They are moved to the table `<outbox>_legacy`, which no
-command reads or prunes. In the history table, `audit` would report them as missing. The relay publishes all
-remaining rows.
+the user identifies those rows with a SQL condition. The matching rows are moved to the table
+`<outbox>_legacy`, which no command reads or prunes. The history table is not used, because `audit` would
+report the rows as missing. The relay publishes all remaining rows.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class RowCounts:
 
 
 def plan(pipeline: Pipeline, condition: str) -> RowCounts | None:
-    """Count the rows that match `condition` (published) and those that do not. Changes nothing.
+    """Count the published rows, which match `condition`, and the remaining rows. Changes nothing.
 
     Returns None if the relay has taken over with this condition. Raises UsageError if PostgreSQL rejects the
     condition, and Failed if the relay is not set up. Raises Refused if the condition is NULL for a row, the
@@ -83,8 +83,8 @@ def take_over(pipeline: Pipeline, condition: str) -> RowCounts | None:
 
     Writers are not blocked and no data is lost. After an interruption, call this function again. The result
     and errors are the same as for `plan`. Refused is also raised if changes to the table suggest that the
-    poller is still running. That check cannot notice a poller that has nothing to do, or that sleeps for
-    longer than QUIET_SECONDS.
+    poller is still running. That check cannot detect a poller that is idle or sleeps for longer than
+    QUIET_SECONDS.
     """
     conn, definition = pipeline.conn, pipeline.definition
     with pipeline.hold_lock():

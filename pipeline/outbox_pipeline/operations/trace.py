@@ -1,7 +1,8 @@
 """Follow events from the outbox to Kafka and the consumer groups. Changes nothing.
 
 The search starts in the partition of the event's key, at the time the event was written. It is widened only
-if the record is not found there. If the row is gone, the time comes from the id, provided it is a UUIDv7.
+if the record is not found there. If the row no longer exists and the id is a UUIDv7, the id's timestamp is
+used.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class OutboxConfig(AppConfig):
 
 
 def load_listed_consumers() -> list[ConsumerName]:
-    """Load the Kafka consumers listed in OUTBOX["CONSUMERS"]. These do not need `distinct_from`."""
+    """Load the Kafka consumers listed in OUTBOX["CONSUMERS"]. Listed consumers need no `distinct_from`."""
     receivers = [receiver_of(application.load(reference)) for reference in settings.read().consumers]
     return [receiver._consumer_name(receiver.table) for receiver in receivers if receiver is not None]
 

@@ -36,7 +36,7 @@ class DeadLetter(FailedEvent):
 
 
 class ParkedEvent(FailedEvent):
-    """An event that a Consumer retries from a table, or that waits behind such an event."""
+    """An event that a Consumer has stored to retry later, or a later event with the same key."""
 
 
 class DeadJob(FailedEvent):

@@ -1,4 +1,4 @@
-"""The setting OUTBOX of a Django project."""
+"""The OUTBOX setting of a Django project."""
 
 from __future__ import annotations
 

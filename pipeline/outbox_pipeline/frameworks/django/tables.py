@@ -49,12 +49,12 @@ def after_migrate(
 ) -> None:
     """Handle the post_migrate signal by adding any tables that a new release or a changed setting needs.
 
-    Nothing is created by a backward migration, or while the app's own migrations are not applied, so tables
-    that were dropped on purpose are not recreated.
+    Does nothing after a backward migration or while this app has unapplied migrations, so that deliberately
+    dropped tables are not recreated.
 
-    `flush` sends the signal too, without a plan. In a test database, our tables are then emptied like all
-    others. In any other database they are left alone, because undelivered events would be lost and handled
-    events could be handled again.
+    Django's `flush` command also sends this signal, but without a migration plan. The outbox and inbox tables
+    are then emptied if this is a test database. Other databases are left unchanged, because undelivered
+    events would be lost and handled events could be handled again.
     """
     connection, setting = connections[using], settings.read()
     if any(backwards for _, backwards in plan or ()) or _is_unapplied(sender.label, connection):
@@ -70,7 +70,7 @@ def after_migrate(
 
 
 def require_postgresql(connection: BaseDatabaseWrapper) -> None:
-    """Raise UsageError if the connection is to another kind of database."""
+    """Raise UsageError if the connection is not to PostgreSQL."""
     if connection.vendor != "postgresql":
         raise UsageError(
             f"outbox and inbox need PostgreSQL, not {connection.display_name}",

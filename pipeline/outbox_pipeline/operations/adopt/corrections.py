@@ -160,8 +160,8 @@ def _bypassing_router(view: View, topics: Sequence[str]) -> dict[str, str]:
 def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction]:
     """Yield a correction that adds a predicate, so that the router does not fail on rows of other tables.
 
-    No correction is made if the connector tolerates errors, because it currently drops those rows. Tables
-    that are not in an include list get no predicate either, because they may be captured by accident.
+    No correction is made if the connector tolerates errors, because it already drops those rows. The
+    predicate covers only tables in an include list, because other tables may have been captured by accident.
     """
     view = survey.connector.view
     if survey.connector.option("predicate") or view.get("errors.tolerance").lower() == "all":

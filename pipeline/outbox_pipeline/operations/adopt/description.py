@@ -329,7 +329,7 @@ def outbox_keys(
     *,
     kept: bool,
 ) -> Tree:
-    """Build the `outbox` section for an existing table. Set `kept` if it already has the delete trigger."""
+    """Build the `outbox` section for an existing table. Set `kept` if the delete trigger exists."""
     return {
         "table": str(table),
         **({"owner": owner} if owner else {}),
@@ -422,8 +422,8 @@ def encoding_seen(raw: bytes, *, structured: bool) -> Encoding:
     """Infer the encoding of a record's key or value from its bytes.
 
     Bytes such as `{"a": 1}` are ambiguous: a JSON converter may have encoded an object, or the payload may
-    have been passed on as plain text. Set `structured` if Debezium's Event Router hands the converter an
-    object. Such bytes then count as JSON rather than PLAIN.
+    have been passed on as plain text. Set `structured` if Debezium's Event Router passes an object to the
+    converter. Ambiguous bytes are then treated as JSON rather than PLAIN.
     """
     try:
         text = raw.decode()

@@ -148,8 +148,8 @@ class Observer:
     def find_slots_most_at_risk(self, name: str | None) -> list[Definition]:
         """Return one logical slot for each server that the user configured, without querying Connect.
 
-        If `name` is given, that slot is returned. Otherwise inactive slots are preferred, and among those the
-        slot that keeps the most WAL. Unreachable servers are skipped.
+        If `name` is given, that slot is returned. Otherwise the slot that retains the most WAL is chosen, and
+        inactive slots take priority over active ones. Unreachable servers are skipped.
         """
         found: dict[object, Definition] = {}
         for login in logins.of_operator(self.environ, self.definition):
@@ -170,8 +170,8 @@ class Observer:
     def find_connector_login(self, name: str, *, as_admin: bool) -> Secret:
         """Return the connection string for a connector's database.
 
-        With `as_admin`, the definition's postgres.admin is tried first. Raises UnknownServer if the server
-        that was reached may not be the connector's.
+        With `as_admin`, the definition's postgres.admin is tried first. Raises UnknownServer if the
+        connection may have reached a different server than the connector uses.
         """
         access = access_from(self.environ, self.url, definition=self.definition)
         with ConnectClient(access.connect) as client:

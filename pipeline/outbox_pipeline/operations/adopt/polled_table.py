@@ -127,7 +127,10 @@ def _login(conn: Connection, pipeline: str) -> Tree:
 
 
 def build_report(conn: Connection, definition: Definition) -> AdoptionReport:
-    """Report the records that the relay would write, and any obstacles. May raise Unreachable."""
+    """Report the relay's record format, and any problems that would affect a switch to the relay.
+
+    Raises Unreachable if a server does not respond.
+    """
     outbox, template = definition.outbox, definition.kafka.topic
     with Reader(definition.kafka) as reader:
         topics = reader.list_topics(topic_pattern(template))

@@ -101,8 +101,9 @@ def existing_connector(
 ) -> ExistingConnector:
     """Check that a connector can be adopted, and return it as an ExistingConnector. No I/O.
 
-    Raises UsageError if `resolved` lacks a required value, or includes a property that is secret or contains
-    no reference. Raises Refused if the connector is not supported.
+    `resolved` supplies the values of properties that contain `${...}` references. Raises UsageError if a
+    required value is missing, or if a value is given for a secret or for a property without a reference.
+    Raises Refused if the connector is not supported.
     """
     where = f"connector {name}"
     stored = {key: value for key, value in stored.items() if key != "name"}

@@ -1,1 +1,1 @@
-"""The commands of manage.py, one module each."""
+"""The app's manage.py commands."""
