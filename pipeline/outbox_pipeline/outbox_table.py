@@ -73,7 +73,7 @@ def name_parts(table: str | TableName) -> tuple[str, ...]:
         return table.schema, table.name
     parts = tuple(table.split("."))
     if len(parts) > 2 or not all(parts):
-        raise UsageError(f"{table!r} is not a table name", remedy="write it as schema.table, without quotes")
+        raise UsageError(f"{table!r} is not a table name", remedy="use the form schema.table, without quotes")
     return parts
 
 

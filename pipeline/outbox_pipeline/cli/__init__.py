@@ -447,7 +447,7 @@ def cli(
         from outbox_pipeline.servers.postgres.shell_commands import WITHOUT_FILE
 
         if command not in WITHOUT_FILE:
-            raise UsageError(f"{command} needs a definition file", remedy="write one with outboxctl adopt")
+            raise UsageError(f"{command} needs a definition file", remedy="create it with outboxctl adopt")
 
     if ctx.invoked_subcommand:
         return None
@@ -592,7 +592,7 @@ def _report_error(error: Exception, as_json: bool) -> int:
     if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":
         # Python decodes invalid UTF-8 input to lone surrogates, which cannot be encoded again later.
         error = UsageError(
-            "an argument, environment variable or name is not UTF-8 text", remedy="write it in UTF-8"
+            "an argument, environment variable or name is not UTF-8 text", remedy="encode it as UTF-8"
         )
     error = as_own_error(error)
 

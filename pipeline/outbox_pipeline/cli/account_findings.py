@@ -122,8 +122,8 @@ class Repairs:
         if reason is StateReason.NOT_IN_THE_INBOX and not (self.groups or self.reference):
             return NextStep(
                 f"{_MAY_BE_BEHIND}. If it has caught up and should handle these events, publish them again, "
-                "for example with outboxctl replay --id ID --reason TEXT. Replaying does not resend a "
-                "task from a handler. If this is the name of a task, see docs/how-to/celery.md"
+                "for example with outboxctl replay --id ID --reason TEXT. A task sent by a handler "
+                "cannot be resent this way. For tasks, see docs/how-to/celery.md"
             )
 
         since = rewind_time(account.earliest[reason], self.now)

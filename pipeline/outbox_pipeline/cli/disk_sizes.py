@@ -45,7 +45,8 @@ def _parse_option(option: str) -> tuple[str, int]:
         return server, value_types.disk_size(size)
     except ValueError:
         raise UsageError(
-            f"--disk-size {option}: not a valid disk size", remedy="write 200GB, 1.5TiB or db:5432=200GB"
+            f"--disk-size {option}: not a valid disk size",
+            remedy="use a value such as 200GB, 1.5TiB or db:5432=200GB",
         ) from None
 
 

@@ -74,7 +74,7 @@ inbox.add_command(rename_)
     default=Partitioning.NONE.value,
     show_default=True,
     help="How to partition a new inbox. With daily partitions, old ids are removed with DROP TABLE instead "
-    "of DELETE, but pg_restore --clean fails on the database.",
+    "of DELETE. The drawback is that pg_restore --clean fails on the database.",
 )
 @dry_run_option()
 @click.option(
@@ -292,7 +292,7 @@ def _queues(states: dict[str, dict[str, durable.Count]], workers: dict[str, int]
     "--also",
     multiple=True,
     metavar="NAME",
-    help="Also expire the ids of this consumer name, for example a name that is only used with "
+    help="Also expire the ids stored under this consumer name, such as a name used only with "
     "claim(). Repeatable.",
 )
 @dry_run_option()
@@ -366,7 +366,7 @@ def forget(
     """
     if consumer is None:
         if target.app is None:
-            raise UsageError("no consumer is selected", remedy="give MODULE:APP or --consumer NAME")
+            raise UsageError("no consumer is selected", remedy="pass MODULE:APP or --consumer NAME")
         consumer = target.app.name
     if ids and (since or until):
         raise UsageError(
@@ -398,7 +398,7 @@ def _duration(text: str) -> timedelta:
     try:
         return quantities.duration(text)
     except ValueError as error:
-        raise UsageError(f"--retention: {error}", remedy="write '14 days'") from None
+        raise UsageError(f"--retention: {error}", remedy="use a value such as '14 days'") from None
 
 
 @contextmanager

@@ -138,7 +138,7 @@ def _find_obstacle(app: Application, conn: Connection, reference: str) -> str | 
         with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
             examine_name(app, conn, reference)
     except RenamedConsumer as refusal:
-        return as_invoked(f"it will not start yet, because {refusal}")
+        return as_invoked(f"the consumer will not start yet, because {refusal}")
     return None
 
 

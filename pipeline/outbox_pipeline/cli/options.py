@@ -37,7 +37,9 @@ def moment(text: str | None, option: str = "--since") -> datetime | None:
         parsed = datetime.fromisoformat(text)
         return parsed.astimezone(UTC) if parsed.tzinfo else parsed.replace(tzinfo=UTC)
     except (ValueError, OverflowError):
-        raise UsageError(f"{option} {text}: not an ISO 8601 time", remedy="write 2026-01-31T12:00Z") from None
+        raise UsageError(
+            f"{option} {text}: not an ISO 8601 time", remedy="use a value such as 2026-01-31T12:00Z"
+        ) from None
 
 
 def dry_run_option(

@@ -352,8 +352,7 @@ def ddl(invocation: Invocation) -> CommandResult:
     "--skip",
     type=click.Choice(destruction.SKIPPABLE),
     multiple=True,
-    help="Do not remove objects from the specified system, which then does not need to be reachable. "
-    "Repeatable.",
+    help="Leave the objects in this system in place, for example if it is unreachable. Repeatable.",
 )
 @pass_invocation
 def destroy(
@@ -442,7 +441,7 @@ def _destroyed_lines(planned: Sequence[Removal], done: Sequence[Removal]) -> Ite
     type=click.Choice(strimzi.API_VERSIONS),
     help="Version of Strimzi's API.  [default: v1 for --format strimzi, v1beta2 for kafkaconnector]",
 )
-@click.option("--show-secrets", is_flag=True, help="Print secrets and unknown properties instead of ***.")
+@click.option("--show-secrets", is_flag=True, help="Do not mask secrets and unknown properties.")
 @pass_invocation
 def render(
     invocation: Invocation,
@@ -543,7 +542,9 @@ def _find_debezium_version(definition: Definition, text: str | None) -> Version:
         try:
             return Version.parse(text)
         except ValueError:
-            raise UsageError(f"not a Debezium version: {text!r}", remedy="write it as 3.7.0.Final") from None
+            raise UsageError(
+                f"not a Debezium version: {text!r}", remedy="use a value such as 3.7.0.Final"
+            ) from None
 
     if not definition.connect.has_api:
         return ASSUMED

@@ -124,7 +124,7 @@ def recover_(
 
     lines = list(audit_lines(result.report, f"{result.published:,} events published; "))
     if result.report.unexpected and pipeline.definition.outbox.rows is RowPolicy.KEPT:
-        why = "the rows of the unexpected records were deleted early, or lost in a restore"
+        why = "the unexpected records have no rows: the rows were deleted early, or lost in a restore"
         lines.append(output.warning_line(why))
 
     faults = []
@@ -259,8 +259,8 @@ def _write_off(
     lines = _write_off_lines(invocation, done, local_gaps, dry_run=dry_run)
     if table_parts:
         lines.append(
-            f"the write-off includes the reported changes to {count(len(table_parts), 'table')} that have "
-            "no record in Kafka. They are excluded if more such changes have been counted since the report"
+            f"the write-off also covers the changes to {count(len(table_parts), 'table')} that were reported "
+            "as missing from Kafka, unless more changes have gone missing since that report"
         )
     code = ExitCode.WARNING if done.newer_gaps else ExitCode.OK
     return CommandResult({**document, "dry_run": dry_run}, lines, code)

@@ -113,7 +113,7 @@ def _plan_lines(plan: RewindPlan, event_type: str | None, forgotten: int) -> Lin
     if event_type is not None:
         yield f"  {forgotten:,} {event_type} to forget and apply again, discarded dead letters included"
     if plan.to_read_again:
-        yield f"  {len(plan.to_read_again):,} parked, to read again after older events of their keys"
+        yield f"  {len(plan.to_read_again):,} parked, to be read again after older events with the same key"
     yield f"  {plan.known - forgotten - len(plan.to_read_again):,} to skip, because they are in the inbox"
     if waiting := plan.waiting + len(plan.to_forget) - forgotten:
         yield f"  of these, {waiting:,} {event_type} are dead letters, parked or queued"

@@ -45,7 +45,7 @@ def _read_value_file(reference: str, option: str) -> str:
 
     if not content.strip() or len(content) > _MAX_FILE_BYTES:
         problem = "is too large" if content.strip() else "is empty"
-        raise UsageError(problem, where=f"{option} {reference}", remedy="write only the value into the file")
+        raise UsageError(problem, where=f"{option} {reference}", remedy="put only the value in the file")
     return content.decode(errors="surrogateescape").strip()
 
 
@@ -60,7 +60,7 @@ def connection_string(given: str, option: str) -> str:
     try:
         settings = conninfo_to_dict(dsn)
     except (psycopg.ProgrammingError, UnicodeError):
-        remedy = "write host=… port=… user=… or postgresql://user@host:port/database"
+        remedy = "use the form host=… port=… user=… or postgresql://user@host:port/database"
         raise UsageError(f"{option} is not a valid libpq connection string", remedy=remedy) from None
 
     if not from_file and any(settings.get(name) for name in _LIBPQ_SECRETS):

@@ -163,7 +163,7 @@ def rotate(name: str, secret: str, overlap: str, dsn: str, table: str, dry_run: 
     try:
         duration = quantities.duration(overlap)
     except ValueError as error:
-        raise UsageError(f"--overlap: {error}", remedy="write '1 day' or 0s") from None
+        raise UsageError(f"--overlap: {error}", remedy="use a value such as '1 day' or 0s") from None
     with _open_endpoints(dsn, table, dry_run) as endpoints:
         endpoints.rotate(name, secret, duration)
         previous = endpoints.get(name).previous_secret if duration else None

@@ -399,7 +399,7 @@ def _check_heartbeat_sender(
         remedy = (
             "run outboxctl doctor again when Kafka Connect is reachable"
             if client is None
-            else "see outboxctl plan, and docs/explanation/slots.md for connectors that apply did not create"
+            else "run outboxctl plan. If apply did not create the connector, see docs/explanation/slots.md"
         )
 
     yield Finding(

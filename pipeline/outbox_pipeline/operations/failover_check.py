@@ -166,7 +166,7 @@ def _copy(standby: FailoverServer, slot: FailoverSlot, live: Slot) -> Iterator[F
     elif copy.temporary:
         problem, advice = "is still being copied to the standby", "wait until the slot has advanced"
     elif copy.lost or not _follows(live, copy):
-        problem = "also exists on the standby, but that slot is lost or is not a copy of it"
+        problem = "also exists on the standby, but the standby's slot is lost or is not a copy"
         advice = "drop that slot on the standby; it is then copied again"
     else:
         if skipped:  # an older copy repeats changes, but misses none

@@ -60,8 +60,8 @@ BATCH_PARTITIONS = 20  # empty partitions that are dropped under one lock of the
 OLD_SNAPSHOT_SECONDS = 60.0
 SETTLE_SECONDS = 2.0  # old rows are not in flight on a working pipeline, so a longer wait gains nothing
 EXPIRED_REMEDY: Final = (
-    "to delete such rows, set outbox.prune_expired: true; outboxctl doctor lists the topics whose "
-    "retention.ms or retention.bytes lets records expire before their rows are pruned"
+    "to delete such rows, set outbox.prune_expired: true; outboxctl doctor lists the topics in which "
+    "records can expire before their rows are pruned (retention.ms, retention.bytes)"
 )
 
 

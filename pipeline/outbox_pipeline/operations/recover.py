@@ -214,7 +214,7 @@ def _combined(plans: Sequence[RecoveryPlan]) -> RecoveryPlan:
 def _relay_plan(conn: Connection, definition: Definition) -> RecoveryPlan:
     if not relay_objects.read(conn, relay_names(definition)).history:
         raise Refused(
-            "a relay publishes this outbox, and keeps no published rows: there is nothing to recover from",
+            "a relay publishes this outbox and keeps no published rows, so no events can be recovered",
             where=f"table {definition.outbox.table}",
             remedy="to accept a loss, run outboxctl write-off. After a restore, "
             "run outboxctl switch --to relay",

@@ -31,10 +31,10 @@ READER_SECONDS = 15.0
 POLL_SECONDS: Final = 0.2
 NOT_READ: Final = "connector_down"
 _WITHOUT_OFFSET: Final = (
-    "MSK Connect: delete it and create it again, under a new name if the worker sets offset.storage.topic",
+    "MSK Connect: delete it and create it again. Use a new name if the worker sets offset.storage.topic",
     "Confluent Cloud: delete its offsets, then resume it",
     "Debezium Server: stop it, delete its offsets file, and start it",
-    "if the offset cannot be reset: delete the connector, and recreate it under a name not used before",
+    "if the offset cannot be reset: delete the connector, and recreate it under a name that was never used",
 )
 
 

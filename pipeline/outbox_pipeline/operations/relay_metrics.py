@@ -24,7 +24,7 @@ HELP: Final = {
     "relay; 0 if there is none. Rows behind a dead letter are ignored.",
     "waiting_dead_letters": "Dead letters waiting to be retried or discarded. Counting stops at 10000.",
     "comparison_current": "1 if this relay compares the published events with Kafka and is less than five "
-    "minutes behind. Not served for RabbitMQ or without a history table.",
+    "minutes behind. Omitted for RabbitMQ, or if there is no history table.",
     "pruning_failed": f"1 if the last pruning run failed or stopped early. {_IN_CHARGE}",
     "events_missing": f"Published events that are missing from Kafka. {_IN_CHARGE}",
     "events_unknown": f"Published events that may be missing from Kafka. {_IN_CHARGE}",

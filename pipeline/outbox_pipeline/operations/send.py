@@ -53,7 +53,7 @@ def _read_mapping(pipeline: Pipeline, shape: OutboxShape, *, own_id: bool) -> Ou
             raise Refused(
                 f"column {column['name']} has no default, and outboxctl send has no value for it",
                 where=f"table {shape.table}",
-                remedy="give the column a default, or use outbox.add with OutboxTable.constants",
+                remedy="add a default to the column, or use outbox.add with OutboxTable.constants",
             )
     return OutboxTable(pipeline.definition.outbox.table, fields)
 

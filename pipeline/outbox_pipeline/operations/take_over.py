@@ -152,7 +152,7 @@ def _count(conn: Connection, shape: OutboxShape, condition: str, last: int) -> R
     except (psycopg.ProgrammingError, psycopg.DataError, psycopg.NotSupportedError) as error:
         raise UsageError(
             f"--published: {error.diag.message_primary or error}",
-            remedy=f"write the condition as in a WHERE clause, using the columns {', '.join(shape.live)}",
+            remedy=f"use the syntax of a WHERE clause. Available columns: {', '.join(shape.live)}",
         ) from None
 
 

@@ -165,7 +165,7 @@ class FailedEventAdmin(_ModelAdmin):
         result = "will be retried now" if action == "retry" else "discarded"
         self.message_user(request, f"{self._counted(changed)} {result}.", messages.SUCCESS)
         if len(entries) == MAX_CHANGED:
-            text = f"An action applies to at most the oldest {MAX_CHANGED:,} events. There may be more."
+            text = f"Each action is limited to the oldest {MAX_CHANGED:,} events. There may be more."
             self.message_user(request, text, messages.WARNING)
         return HttpResponseRedirect(return_to)
 

@@ -69,5 +69,5 @@ def check_driver(**_: object) -> list[checks.CheckMessage]:
         "review code that imports psycopg2, such as its exceptions and adapters, then uninstall psycopg2 or "
         "add this id to SILENCED_SYSTEM_CHECKS"
     )
-    problem = "psycopg2 is installed, but Django now uses psycopg 3, which came with outbox-pipeline"
+    problem = "psycopg2 is installed, but Django now uses psycopg 3, which outbox-pipeline requires"
     return [checks.Warning(problem, hint=hint, id="outbox_pipeline.W001")]

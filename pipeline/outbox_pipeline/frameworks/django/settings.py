@@ -44,7 +44,7 @@ def read() -> OutboxSetting:
     """Return the project's setting. Raises UsageError if it is missing or invalid."""
     given = getattr(settings, "OUTBOX", None)
     if not isinstance(given, Mapping):
-        remedy = 'write OUTBOX = {"DEFINITION": BASE_DIR / "outbox.yaml"}, or {} if the project only consumes'
+        remedy = 'set OUTBOX = {"DEFINITION": BASE_DIR / "outbox.yaml"}, or {} if the project only consumes'
         raise UsageError("is missing or not a dict", where=_WHERE, remedy=remedy)
     for key, value in given.items():
         if key not in _KEYS:
@@ -52,7 +52,9 @@ def read() -> OutboxSetting:
         types, example = _KEYS[key]
         entries = value if isinstance(value, list | tuple) else ()
         if not isinstance(value, types) or not all(isinstance(entry, str) for entry in entries):
-            raise UsageError(f"{key} cannot be {value!r}", where=_WHERE, remedy=f"write it like {example}")
+            raise UsageError(
+                f"{key} cannot be {value!r}", where=_WHERE, remedy=f"use a value such as {example}"
+            )
     found = OutboxSetting(**{key.lower(): value for key, value in given.items()})
     if found.database not in settings.DATABASES:
         remedy = nearest(found.database, settings.DATABASES)

@@ -39,7 +39,7 @@ def adopt_connector(
     """
     resolved = {key: value for key, _, value in (entry.partition("=") for entry in resolve)}
     if not all(resolved.values()):
-        raise UsageError("--resolve has no value", remedy="write --resolve PROPERTY=VALUE")
+        raise UsageError("--resolve has no value", remedy="use --resolve PROPERTY=VALUE")
     if file is None:
         with ConnectClient(access.connect) as client:
             return _adopt_existing(access, choices, client, _fetch_registered(client, name, resolved), table)

@@ -72,7 +72,7 @@ def needed(survey: Survey, definition: Definition) -> list[Correction]:
         if one.kind is FindingKind.LOSES_EVENTS and one.code in _SAFE_VALUES
     ]
     if survey.connector.view.get("snapshot.mode") == "always":
-        cause = "snapshot.mode=always publishes every row again at each start, even when apply restarts it"
+        cause = "snapshot.mode=always publishes every row again at each start, including restarts by apply"
         found.append(Correction("snapshot_mode", cause, _SAFE_VALUES["snapshot_mode"]))
     harmful = set(_harmful(survey, definition))
     found = [one for one in found if one.code not in harmful]

@@ -51,16 +51,16 @@ Tree = dict[str, Any]
 
 KAFKA_PORT: Final = 9092
 ROWS_COMMENT: Final = (
-    "If set to kept, only outboxctl may delete rows, and outboxctl status can report healthy. Choose kept "
-    "only if neither your application nor a clean-up job deletes rows."
+    "The value kept allows only outboxctl to delete rows, and is required for the verdict healthy. Do not "
+    "use it if your application or a clean-up job deletes rows."
 )
 _COMMENTS: Final = {
     "pipeline": "Written by outboxctl adopt. Next: outboxctl plan, then outboxctl apply.",
     "postgres.admin": "A libpq connection string. If empty, PGHOST, PGUSER and so on are used.",
-    "postgres.connector": "How Kafka Connect reaches the database, taken from the connector.",
+    "postgres.connector": "Kafka Connect's database connection settings, copied from the connector.",
     "outbox.owner": "The table's current owner. A role listed here is trusted: its triggers may run with the "
     "rights of postgres.admin.",
-    "outbox.columns": "From the Event Router's options. event_type and occurred_at are guessed by name.",
+    "outbox.columns": "Taken from the Event Router's options. event_type and occurred_at are guessed.",
     "outbox.rows": ROWS_COMMENT,
     "outbox.add_position": "The relay, switch and recover commands sort rows by a numeric id or by this "
     "column. Adding it blocks readers and writers; outboxctl plan estimates the duration.",
@@ -70,7 +70,7 @@ _COMMENTS: Final = {
     "connect.preserve": "outboxctl apply does not change these properties. They are unset, contain "
     "references or may be secrets. If a property is not a secret, move it to config with its value.",
     "connect.config": "The connector's other properties, kept as they are unless marked as unsafe.",
-    "watch.heartbeat_interval": "How often outboxctl watch advances an idle slot; off: never.",
+    "watch.heartbeat_interval": "How often outboxctl watch advances an idle slot. Use off to disable.",
 }
 _VARIABLE_START: Final = re.compile(rf"(?!{PROVIDER_REFERENCE.pattern})\$\{{")
 

@@ -308,7 +308,7 @@ def _why_not_own(chosen: source_login.ChosenLogin) -> str:
     if not errors:
         return "only Kafka Connect can resolve the connector's credentials"
     if isinstance(errors[0], UnknownServer):
-        return "the connector's address may lead to a different server from this machine"
+        return "the connector's address may lead to a different server when used from this machine"
     return f"the connector's credentials do not work from this machine ({errors[0].problem})"
 
 
