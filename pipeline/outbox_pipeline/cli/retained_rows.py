@@ -103,9 +103,9 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
     unless outboxctl watch or the relay already does the maintenance. Only rows older than outbox.retention
     are removed.
 
-    A row is removed only if its record is found in Kafka, it is superseded in a compacted topic, or it was
+    An old row is removed if its record is found in Kafka, it is superseded in a compacted topic, or it was
     written off. If its record was verified earlier but has since expired, the row is removed only from the
-    relay's history table, unless outbox.prune_expired is set.
+    relay's history table, unless outbox.prune_expired is set. All other rows are kept.
 
     In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
 
