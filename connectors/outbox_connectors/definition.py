@@ -611,8 +611,8 @@ class Definition:
     def keeps_history(self) -> bool:
         """Whether the relay moves published rows to the history table instead of deleting them.
 
-        For an adopted outbox it always does. There, `outbox.rows: deleted` is the default, and only means
-        that the application may delete rows.
+        Always True for an adopted outbox, where `outbox.rows: deleted` is the default and means only that the
+        application may delete rows.
         """
         adopted = not (self.ownership.our_table and self.ownership.our_connector)
         return self.outbox.rows is RowPolicy.KEPT or adopted

@@ -16,7 +16,7 @@ _END_OF_SENTENCE = re.compile(r"; |\. (?=[A-Z])")
 class Severity(StrEnum):
     """The severity of a finding. CRITICAL means that events can be lost or that delivery has stopped.
 
-    A connector's configuration is critical only if that happens in ordinary operation, without another fault.
+    A configuration finding is critical only if it has this effect in normal operation, with no other failure.
     """
 
     OK = "ok"
@@ -80,7 +80,7 @@ class Finding:
     empty if no action is needed. `source` cites the supporting documentation or measurement. `evidence` holds
     the observed values.
 
-    `is_precaution` marks advice about what could happen. It is listed after what is happening.
+    `is_precaution` marks a potential problem. Such findings are listed after current problems.
 
     Three fields are only for findings about a connector's configuration:
 
@@ -132,7 +132,10 @@ class Finding:
 
 
 def _sentences(text: str) -> list[str]:
-    """Split text into sentences, ignoring parentheses and quotes. A long first one is split at a colon."""
+    """Split text into sentences, ignoring parentheses and quotes.
+
+    A long first sentence is also split at a colon.
+    """
     masked = _ASIDE.sub(lambda aside: "_" * len(aside[0]), text)
     ends = [match.start() for match in _END_OF_SENTENCE.finditer(masked)]
     ends.append(len(text))

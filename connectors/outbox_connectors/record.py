@@ -49,7 +49,7 @@ class Column:
 
     @property
     def unset(self) -> LiteralString | None:
-        """The text that is sent if this optional header is not set, or None for other kinds of column."""
+        """The text that is sent if this optional header is not set, or None for other columns."""
         if self.place is not Place.HEADER or not self.nullable:
             return None
         return "{}" if self.sql_type == "jsonb" else ""
@@ -58,8 +58,8 @@ class Column:
     def default(self) -> LiteralString | None:
         """The DEFAULT of an optional header's column, as PostgreSQL prints it; None for every other column.
 
-        Debezium sends the default in place of NULL, even for rows that are older than the default (measured
-        on 2.7.4 and 3.7.1). A header can therefore never be null.
+        Debezium sends the default in place of NULL, even for rows written before the default was added
+        (measured on 2.7.4 and 3.7.1). A header can therefore never be null.
         """
         return None if self.unset is None else f"'{self.unset}'::{self.sql_type}"
 
@@ -192,7 +192,7 @@ class EventFields(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A Kafka record as a consumer receives it. The partition follows from the key, see `partition_of`."""
+    """A Kafka record as a consumer receives it. The key determines its partition (`partition_of`)."""
 
     topic: str
     key: bytes | None  # never None in the contract

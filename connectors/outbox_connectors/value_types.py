@@ -50,8 +50,8 @@ class ValueType:
 class Key:
     """One key of the definition file.
 
-    `default` is YAML text, and can refer to another key: `<pipeline>_outbox`. If it is None, the key is
-    required, except in a file that sets the key named in `unless`.
+    `default` is YAML text, and can refer to another key: `<pipeline>_outbox`. If `default` is None, the key
+    is required. `unless` names another key that makes this one optional when set.
     """
 
     name: str
@@ -71,7 +71,7 @@ def key(
     inside: tuple[str, str] | None = None,
     **options: Any,
 ) -> Any:
-    """Declare a dataclass field as a key, for the loader, the JSON Schema and the reference page.
+    """Declare a dataclass field as a key of the definition file.
 
     `name` defaults to the name of the field. `inside` is the name and meaning of a section that holds only
     this key. Use a ClassVar for a key that is not stored in the dataclass. `options` are passed to `field`.
@@ -260,7 +260,7 @@ def _free_from(text: str) -> str:
 
 
 def disk_size(text: str) -> int:
-    """Parse the size of a disk into bytes. Raises ValueError."""
+    """Parse the size of a disk into bytes, or raise ValueError."""
     size = quantities.size(text)
     if not 0 < size < 2**63:
         raise ValueError(f"not a valid disk size: {text!r}")

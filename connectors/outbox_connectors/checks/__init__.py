@@ -2,7 +2,7 @@
 
 The checks contact no server. A configuration that this project generates has no findings.
 
-To add a check, list its function in the `RULES` of its module, and give its code a kind in `finding_kinds`.
+To add a check, add the function to its module's `RULES`, and classify the finding code in `finding_kinds`.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ def check(
     adapted, so that following it does not change the records. The advice is also adapted if the outbox lacks
     the standard columns.
 
-    If neither the transformations nor the include list mention an outbox or an EventRouter, `table` is not
-    checked, and only the findings that apply to any connector are returned.
+    Only general checks are made, and `table` is ignored, unless the transformations or the include list refer
+    to an outbox or an EventRouter.
 
     The result also lists harmless differences from this project's settings. These findings have the kind
     `differs` and the severity `ok`.
@@ -196,11 +196,11 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
 def retention(
     definition: Definition, live: Sequence[TopicSpec] = (), *, relayed: bool = False
 ) -> list[Finding]:
-    """Return a warning for each topic that may not keep records longer than the outbox keeps rows.
+    """Return a warning for each topic whose records may expire before their outbox rows are pruned.
 
     `outboxctl prune` deletes a row once it is older than `outbox.retention`. Unless `outbox.prune_expired` is
-    set, it must first find the row's record in the topic. If the outbox is `relayed`, it is enough that the
-    record was found before it expired. `live` contains the topic settings that were read from the broker.
+    set, the row's record must still be in the topic. If the outbox is `relayed`, the record only needs to
+    have been verified before it expired. `live` contains the topic settings that were read from the broker.
     """
     if definition.outbox.prune_expired or (relayed and not definition.keeps_history):
         return []

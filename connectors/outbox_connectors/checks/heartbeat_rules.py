@@ -1,6 +1,6 @@
 """Check that a connector's transformations and converters accept the records of Debezium's heartbeats.
 
-The key of such a record is a Struct with the field `serverName`, and its value a Struct with `ts_ms`.
+A heartbeat's key is a Struct with the field `serverName`. Its value is a Struct with the field `ts_ms`.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Debezium silently ignores unknown properties, so an outdated name is easy to miss. We verified that Debezium
 3.7.0.Final supports none of the old property names. We did not verify which release removed each one, so the
-release numbers are approximate. Nothing is reported for a version before that release, because it may need
-the old name. An unknown version is treated as the newest.
+release numbers are approximate. An old name is not reported for earlier versions, which may still need it. An
+unknown version is treated as the newest.
 """
 
 from __future__ import annotations

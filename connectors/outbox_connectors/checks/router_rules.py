@@ -154,8 +154,8 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
 def _no_predicate(view: View, alias: str) -> Finding:
     """Build the finding for a router without a predicate.
 
-    The finding is critical if the connector also captures a signal table, a heartbeat table, or any other
-    table besides one with "outbox" in its name. Otherwise, it is a warning, because all tables may be
+    The finding is critical if the connector captures a signal table, a heartbeat table or an ordinary table
+    in addition to a table with "outbox" in its name. Otherwise, it is a warning, because all tables may be
     outboxes.
     """
     entries = view.names("table.include.list")

@@ -80,7 +80,7 @@ def _row_trigger(view: View, table: CapturedTable) -> Iterator[Finding]:
 
 
 def _partition_root(view: View, table: CapturedTable) -> Iterator[Finding]:
-    """Report a table that is published by partition, if the connector would miss a partition."""
+    """Report a partition that the connector would miss because rows are published under partition names."""
     if not table.partitioned or table.publishes_via_root:
         return
 
@@ -160,7 +160,10 @@ def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[st
 
 
 def _is_other_type(column: TableColumn, types: tuple[str, ...]) -> bool:
-    """Return whether a column has none of these types. Domains, enums and extension types return False."""
+    """Return whether the column's type is not in `types`.
+
+    The result is False for domain, enum and extension types.
+    """
     is_known = column.base_type in (*_STRINGS, *_NO_STRINGS) or column.base_type.endswith("[]")
     return is_known and column.base_type not in types
 

@@ -149,8 +149,7 @@ EXPECTATIONS: Final = (
 def _expectations(view: View) -> Iterator[Finding]:
     """Report each property in EXPECTATIONS whose value is not one of the acceptable ones.
 
-    A property that is not set is judged by its default. A value that Debezium has removed is left to
-    `renamed_rules`.
+    If a property is not set, its default is checked. Obsolete values are reported by `renamed_rules`.
     """
     for wanted in EXPECTATIONS:
         value = view.get(wanted.key) or wanted.default

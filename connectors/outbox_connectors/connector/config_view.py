@@ -125,7 +125,7 @@ class View:
 
     @property
     def streams(self) -> bool:
-        """Whether the connector reads a slot, and does not stop after its snapshot."""
+        """Whether the connector streams from a slot instead of stopping after its snapshot."""
         mode = self.get("snapshot.mode").lower()
         if mode == "configuration_based":
             return self.true("snapshot.mode.configuration.based.start.stream")
@@ -239,7 +239,7 @@ def understands_filters(config: Mapping[str, str]) -> bool:
 def unevaluated_filter(config: Mapping[str, str]) -> str:
     """Describe the first list or entry that `passes_filters` cannot evaluate, or return "" if there is none.
 
-    It cannot evaluate references, Java-only syntax, or an entry with a comma inside braces.
+    References, Java-only syntax and commas inside braces cannot be evaluated.
     """
     for key in FILTER_LISTS:
         if holds_reference(config.get(key, "")):

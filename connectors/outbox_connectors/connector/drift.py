@@ -136,7 +136,7 @@ def _property_drifts(
 def _corrected_by_adoption(keys: list[str], live: Mapping[str, str]) -> tuple[str, ...]:
     """Return the predicate properties among `keys`, if the live connector has no predicate at all.
 
-    On an adopted connector, their drift is not misrouting: without a predicate, every event is routed.
+    On an adopted connector, a missing predicate does not misroute events, because every row is routed.
     `apply` adds the predicate along with the heartbeats.
     """
     routes_all = not any("predicate" in key for key in live)

@@ -1,7 +1,7 @@
 """Decide which values of a connector's configuration may be printed.
 
 Any plug-in can take a secret under any name, so a value is printed only if its property is listed here. The
-names are those of Debezium's connector for PostgreSQL, Kafka Connect, and their own transformations.
+list covers Kafka Connect, Debezium's PostgreSQL connector, and their built-in transformations.
 """
 
 from __future__ import annotations
@@ -133,11 +133,11 @@ def shown_values(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def shown_message(text: str, config: Mapping[str, str]) -> str:
-    """Return a plug-in's message without the values of `config` that must not be printed.
+    """Mask the potentially secret values of `config` in a plug-in's message.
 
-    A value that is displayed elsewhere is not masked: masking the user name would reveal that it is also the
-    password. Words that occur in property names are not masked either. For example, "*** authentication
-    failed" would reveal the password, and hide the cause from the code that parses the message.
+    A secret is not masked if it equals a displayed value, such as the user name, or a word in a property
+    name. The mask itself would reveal such a secret, as in "*** authentication failed". It would also hide
+    the cause from the code that parses the message.
     """
     printed = set(shown_config(config).values())
     printed.update(word for key in config for word in shown_name(key).split("."))

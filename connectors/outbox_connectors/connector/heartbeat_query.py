@@ -74,7 +74,7 @@ def _privileges(verb: str, clauses: str) -> tuple[str, ...]:
 
 
 def _names(text: str) -> tuple[str, ...]:
-    """Return the identifiers in a text as PostgreSQL reads them: unquoted, or folded to lower case."""
+    """Return the identifiers in `text`. Quotes are removed, and unquoted names are folded to lower case."""
     names = re.findall(_NAME, text)
     return tuple(
         name[1:-1].replace('""', '"') if name.startswith('"') else name.encode().lower().decode()

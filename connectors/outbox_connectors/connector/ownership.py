@@ -66,14 +66,14 @@ def why_foreign(definition: Definition, live: Mapping[str, str]) -> str | None:
 def why_no_heartbeat(
     definition: Definition, live: Mapping[str, str] | None, topic_exists: bool | None
 ) -> str | None:
-    """Explain why no row may be written to the heartbeat table, or return None if one may be.
+    """Explain why writing to the heartbeat table is unsafe, or return None if it is safe.
 
     `live` is the connector's current configuration, or None if there is no connector. Some
     configurations make the connector ignore the row or fail on it.
 
-    `topic_exists` indicates whether `definition.heartbeat_topic` exists. None means unknown. The row is
-    allowed only if the value is True. Without the topic, the connector waits forever and delivers no
-    more events, although its state is still RUNNING (measured on Debezium 3.7.0.Final).
+    `topic_exists` indicates whether `definition.heartbeat_topic` exists, and is None if that is unknown.
+    Writing is safe only if it is True. Without the topic, the connector waits forever and delivers no more
+    events, although its state is still RUNNING (measured on Debezium 3.7.0.Final).
     """
     name = definition.connect.connector
     topic = definition.heartbeat_topic
@@ -92,8 +92,8 @@ def why_no_heartbeat(
 def heartbeat_topics(definition: Definition) -> list[str]:
     """List the topics that `apply` creates for the heartbeat table and for Debezium's own heartbeats.
 
-    An adopted connector keeps its own settings. The list is empty if such a connector cannot deliver the rows
-    of the heartbeat table, or if its heartbeat query refers to that table.
+    An adopted connector keeps its own settings, so the list is empty if that connector cannot deliver the
+    rows of the heartbeat table, or if its heartbeat query refers to that table.
     """
     topics = []
     if definition.ownership.our_connector:
@@ -111,7 +111,7 @@ def heartbeat_topics(definition: Definition) -> list[str]:
 
 
 def has_heartbeat_table(definition: Definition) -> bool:
-    """Return whether the pipeline has a heartbeat table, and so can have heartbeats and canaries.
+    """Return whether the pipeline has a heartbeat table, which heartbeats and canaries require.
 
     Always True for a connector that `apply` created.
     """

@@ -83,7 +83,7 @@ def later_headers(definition: Definition) -> tuple[Placement, ...]:
 
 
 def placement_of(headers: Iterable[Placement]) -> str:
-    """Write headers as the value of the router's option `table.fields.additional.placement`."""
+    """Format headers as the value of the router's option `table.fields.additional.placement`."""
     return ",".join(f"{header.column}:header:{header.name}" for header in headers)
 
 
@@ -142,8 +142,8 @@ def router_alias(config: Mapping[str, str]) -> str:
 def encoding_of(config: Mapping[str, str], part: str, *, binary: bool = False) -> Encoding:
     """Return how a connector's converter encodes the key or the value of its records.
 
-    `part` is "key" or "value". Pass `binary=True` if that part holds bytes: the encoding is then PLAIN with
-    one of BINARY_CONVERTERS instead of StringConverter. An unset or unknown converter gives OTHER.
+    `part` is "key" or "value". Pass `binary=True` if that part holds bytes. PLAIN then requires one of
+    BINARY_CONVERTERS instead of StringConverter. An unset or unknown converter gives OTHER.
     """
     converter = config.get(f"{part}.converter", "").strip()
     if converter == JSON_CONVERTER:

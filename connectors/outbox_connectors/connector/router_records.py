@@ -250,8 +250,8 @@ class RouterRecords:
     """Converts the rows of one table to the Kafka records that Debezium's Event Router would write.
 
     Call `unsupported_parts()` first to check that the table is supported. `run_id` identifies one run of the
-    publishing process. It is written to the header `__debezium.context.runId`. `content_type` is the
-    one that the connector adds, if any.
+    publishing process. It is written to the header `__debezium.context.runId`. `content_type` is the value of
+    the content type header, if the connector adds one.
     """
 
     definition: Definition

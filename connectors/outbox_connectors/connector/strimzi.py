@@ -67,7 +67,7 @@ def as_yaml(document: Mapping[str, Any]) -> str:
 
 
 def read_connectors(text: str, source: str) -> list[dict[str, Any]]:
-    """Return each KafkaConnector among YAML documents as `{"name", "config"}`. Raises UsageError."""
+    """Return each KafkaConnector in `text` as `{"name", "config"}`. Raises UsageError for invalid input."""
     try:
         documents = list(yaml.load_all(text, Loader=yaml.BaseLoader))  # every scalar stays text
     except (yaml.YAMLError, RecursionError) as error:

@@ -115,7 +115,7 @@ def table_topics(config: Mapping[str, str]) -> TableTopics:
 
 
 def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
-    """Return whether a filter, a reference or an unknown transformation might keep a change from Kafka.
+    """Return whether a filter, a reference or an unknown transformation might drop a change.
 
     `kinds` holds the class of each transformation, by alias.
     """
@@ -202,7 +202,7 @@ def router_of(view: View, table: str) -> str | None:
 
 
 def heartbeat_bypass(config: Mapping[str, str], table: str = "") -> dict[str, str] | None:
-    """Return the settings that make heartbeats and the heartbeat `table`'s records bypass transformations.
+    """Return the settings that exempt heartbeats and rows of the heartbeat `table` from transformations.
 
     A transformation that expects a data field fails the task at the first heartbeat. The result is empty if
     no transformation can fail in this way.

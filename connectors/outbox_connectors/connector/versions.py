@@ -1,7 +1,8 @@
 """The range of tested server versions, and the features of each Debezium and Kafka Connect version.
 
-The properties were looked up in the jars of Debezium 1.9.7, 2.5.4, 2.7.4, 3.0.8, 3.2.7 and 3.6.3. Where a
-change falls between two of these, its release is approximate. `make test-matrix` tests both minimum versions.
+The properties were looked up in the jars of Debezium 1.9.7, 2.5.4, 2.7.4, 3.0.8, 3.2.7 and 3.6.3. For a
+change made between two of these versions, the release number is approximate. `make test-matrix` tests both
+minimum versions.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Version:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse a version such as `3.7.0.Final`, `3.7` or `3.8.0-SNAPSHOT`. Raises ValueError."""
+        """Parse a version such as `3.7.0.Final`, `3.7` or `3.8.0-SNAPSHOT`, or raise ValueError."""
         match = _VERSION.fullmatch(text.strip())
         if match is None:
             raise ValueError(f"not a Debezium version: {text!r}")

@@ -37,7 +37,7 @@ _MERGE: Final = "tag:yaml.org,2002:merge"
 def load(path: Path, environ: Mapping[str, str]) -> Definition:
     """Read the definition file at `path`, with `${NAME}` taken from `environ`.
 
-    Raises DefinitionError: one line with file, line, cause and remedy.
+    Raises DefinitionError if the file is unreadable or invalid.
     """
     where = str(path)
     try:
@@ -72,7 +72,7 @@ def load(path: Path, environ: Mapping[str, str]) -> Definition:
 
 
 def loads(text: str, *, source: str, environ: Mapping[str, str]) -> Definition:
-    """Parse a definition from `text`, using `source` as the file name in errors. Raises DefinitionError."""
+    """Parse a definition from `text`, or raise DefinitionError with `source` as the file name."""
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
@@ -143,7 +143,7 @@ class _Tree:
     def node(self, node: yaml.Node) -> Node:
         """Convert a PyYAML node and its children, expanding the variables in values.
 
-        Raises DefinitionError, for example for a tag, a duplicate key or a variable that is not set.
+        Raises DefinitionError for invalid input, such as a tag, a duplicate key or an unset variable.
         """
         if id(node) in self._done:
             return self._done[id(node)]
@@ -314,7 +314,8 @@ def interpolate(text: str, environ: Mapping[str, str], where: str = "") -> str:
     """Replace `${NAME}` and `${NAME:-default}` in `text` with values from `environ`.
 
     The inserted values are not expanded again. As in a shell, the default is used if the variable is unset or
-    empty. `$${` stands for a literal `${`. Raises DefinitionError.
+    empty. `$${` stands for a literal `${`. Raises DefinitionError if a variable is malformed, or is unset and
+    has no default.
     """
 
     def replacement(match: re.Match[str]) -> str:

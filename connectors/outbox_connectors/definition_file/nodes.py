@@ -93,9 +93,9 @@ class Section:
                 raise DefinitionError(f"unknown key {name}", where=node.key_where[key], remedy=remedy)
 
     def read(self, cls: type[T], **given: object) -> T:
-        """Build a dataclass from the keys that it declares, except for the fields that are `given`.
+        """Build the dataclass `cls` from this section. Fields passed in `given` are not read from the file.
 
-        A field whose default is None stays None if the file does not set its key. Raises DefinitionError.
+        A field that defaults to None stays None if its key is absent. Invalid values raise DefinitionError.
         """
         declared = keys_of(cls)
         kind = cast(Any, cls)
@@ -141,7 +141,7 @@ class Section:
         return Section(node or empty, self.keys[key].type.keys, self._name(key), self._root)
 
     def sections(self, key: str) -> Mapping[str, Section]:
-        """Return the subsections under `key`, by the names that the user gave them."""
+        """Return the subsections under `key`, keyed by their user-defined names."""
         outer = self._members(key)
         keys = self.keys[key].type.keys
         nodes = {
@@ -249,5 +249,5 @@ class Section:
 
 
 def _given(node: Node | None) -> Node | None:
-    """Return the node, or None if it is YAML's null, as for a key with nothing after its colon."""
+    """Return the node, or None if it is a YAML null."""
     return None if isinstance(node, Scalar) and node.kind is Kind.NOTHING else node

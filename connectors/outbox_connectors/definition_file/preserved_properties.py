@@ -38,9 +38,9 @@ def with_values(definition: Definition) -> Definition:
 def effective(stored: Mapping[str, str], preserve: Mapping[str, PreservedProperty]) -> dict[str, str]:
     """Return the configuration that Connect has `stored`, ready to be compared with the definition.
 
-    Each preserved property that Connect still holds in its original form gets the value that `apply` would
-    write, or is removed if `apply` would write none. If Connect holds another value, the result retains that
-    value, so that a comparison reveals the change. Changes to secrets cannot be detected.
+    A preserved property that is unchanged since adoption gets the value that `apply` would write. It is
+    removed if `apply` would not set it. A property that has changed keeps its stored value, so that a
+    comparison reveals the change. Changes to secrets cannot be detected.
     """
     config = dict(stored)
     for key, preserved in preserve.items():

@@ -135,8 +135,8 @@ def _without_connector(root: Section, definition: Definition) -> Definition:
 def _database(section: Section) -> str:
     """Return the database's name, from `postgres.database` or else `postgres.connector.database`.
 
-    Raises DefinitionError if neither is given, or if `postgres.admin` names a database other than this one or
-    `postgres`.
+    Raises DefinitionError if neither key is set, or if `postgres.admin` specifies another database (except
+    `postgres`).
     """
     if not section.value("database") and not section.has("connector"):
         raise section.fault("database", "is missing", "add it")

@@ -118,7 +118,7 @@ def refuse_existing(folder: Path) -> None:
 
 
 def write(folder: Path, contents: Mapping[str, str]) -> None:
-    """Write `contents`, keyed by relative path. Only the owner can read the passwords. Raises UsageError."""
+    """Write the files in `contents`, or raise UsageError. Only the owner can read the password files."""
     private = folder / PRIVATE_FOLDER
     try:
         private.mkdir(mode=0o700)

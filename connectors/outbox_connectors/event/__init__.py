@@ -43,7 +43,7 @@ class InvalidText(EventError):
 
 
 class InvalidJson(EventError):
-    """A value that is not JSON as PostgreSQL's jsonb understands it."""
+    """Raised for a value that cannot be stored as jsonb."""
 
 
 class InvalidField(EventError):
@@ -95,9 +95,9 @@ def encode(event: OutboxEvent, payload: Payload | None = None) -> Encoded:
 
 
 def header_texts(header_columns: object) -> dict[str, str]:
-    """Validate the `header_columns` of an event and return each value as text. Raises EventError.
+    """Return the values of an event's `header_columns` as text. Raises EventError if an entry is invalid.
 
-    Only the form of a name is checked, not whether the outbox has such a column.
+    Does not check whether the columns exist in the outbox.
     """
     if not isinstance(header_columns, Mapping):
         raise InvalidField(f"header_columns must be a mapping, not {type(header_columns).__name__}")
@@ -330,7 +330,7 @@ def _number(value: Decimal) -> str:
 
 
 def record_of(event: OutboxEvent, topic: str, payload: Payload | None = None) -> Record:
-    """Build the record that an event becomes once its row is committed. Raises EventError.
+    """Build the Kafka record for an event. Raises EventError if the event is invalid.
 
     Only the header columns that are set in the event are included.
     `payload` is the type of the outbox's payload column. If it is None, both JSON and bytes are accepted.

@@ -34,7 +34,7 @@ handled_event: ContextVar[HandledEvent | None] = ContextVar("handled_event", def
 
 
 def current_cause() -> Cause | None:
-    """Return the ids that a new event inherits, or None outside a handler of single events.
+    """Return the ids that a new event inherits, or None outside a single-event handler.
 
     If the handled event has no valid correlation id, its own id is used as the correlation id.
     """

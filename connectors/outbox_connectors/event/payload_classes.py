@@ -172,7 +172,7 @@ def _first_changed_path(sent: Any, read_back: Any, path: str) -> str | None:
 
 
 def _written(value: Any) -> Iterable[str]:
-    """Return the names of a payload's fields, without those that pydantic is told to exclude."""
+    """Return the names of a payload's fields, except pydantic fields marked with `exclude`."""
     if fields := getattr(type(value), "__pydantic_fields__", None):
         return [name for name, field in fields.items() if not field.exclude]
     return [*getattr(value, "__struct_fields__", ()), *getattr(value, "__dataclass_fields__", ())]

@@ -79,7 +79,7 @@ def failed_advertised_address(message: str, where: str) -> Unreachable | None:
     """Build an error if librdkafka's message is about a failure to connect to an advertised address.
 
     Returns None if the address is also a bootstrap address, or if the connection was working. When the whole
-    cluster is down, librdkafka returns to the bootstrap addresses, and reports only those (KIP-899).
+    cluster is down, librdkafka falls back to the bootstrap addresses and reports no others (KIP-899).
     """
     match = _CONNECTION.fullmatch(_without_counters(message))
     if match is None or match["node"] == "bootstrap" or "in state UP" in message:

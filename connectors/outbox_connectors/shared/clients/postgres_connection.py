@@ -157,8 +157,8 @@ _UNRESOLVED: Final = re.compile(r"failed to resolve host (?:None|'[^']*'): (?:\[
 def unreachable(message: str, where: str, *, dsn: str, database: str, otherwise: str = "") -> Unreachable:
     """Build a one-line Unreachable error from libpq's message about a failed connection.
 
-    A rejected login returns the subclass TlsCheckFailed, LoginFailed or AccessDenied. `dsn` and `database`
-    are the names, not the values, of the settings that the remedy refers to. `otherwise` is the remedy for a
+    For a rejected login, the error is a TlsCheckFailed, LoginFailed or AccessDenied. `dsn` and `database` are
+    the names, not the values, of the settings that the remedy refers to. `otherwise` is the remedy for a
     message that is not recognised.
     """
     lines = dict.fromkeys(" ".join(line.split()) for line in message.splitlines() if line.strip())

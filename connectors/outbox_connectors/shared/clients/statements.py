@@ -1,8 +1,8 @@
 """Load SQL statements from a package's `.sql` files, one file for each topic.
 
-A statement begins with the line `-- name: NAME`, and its next line says what it is for. Names are unique in
-the package. Values are `%(name)s` parameters. Identifiers are `{name}` placeholders, which callers fill with
-`psycopg.sql`. `NAME_pg17` replaces `NAME` on PostgreSQL 17 and later.
+A statement begins with the line `-- name: NAME`, followed by a line that describes its purpose. Names are
+unique in the package. Values are `%(name)s` parameters. Identifiers are `{name}` placeholders, which callers
+fill with `psycopg.sql`. `NAME_pg17` replaces `NAME` on PostgreSQL 17 and later.
 """
 
 from __future__ import annotations
@@ -30,6 +30,6 @@ def variants(package: str) -> Mapping[str, Mapping[int, LiteralString]]:
 
 @cache
 def read(package: str, name: str, server_major: int = 0) -> LiteralString:
-    """Return the newest variant of a statement that `server_major` supports. Raises KeyError if unknown."""
+    """Return the newest variant of statement `name` for `server_major`. An unknown name raises KeyError."""
     texts = variants(package)[name]
     return texts[max(major for major in texts if major <= server_major)]

@@ -1,9 +1,9 @@
 """Run DDL on a table in use without making its writers wait for long.
 
 A statement that waits for a table lock makes every later writer wait behind it (PostgreSQL docs, "Explicit
-Locking"). One open transaction and one ALTER TABLE thus stop the application. `run` waits briefly instead,
-rolls back so that the writers get through, and tries again. Every statement of ours whose lock conflicts with
-INSERT goes through it.
+Locking"). An ALTER TABLE that waits for one open transaction therefore blocks the application. To avoid this,
+`run` waits only briefly, rolls back so that writers can proceed, and retries. Use `run` for every statement
+whose lock conflicts with INSERT.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ def run(
     """Call `work` in a transaction with a lock timeout of about one second. Commit, and return the result.
 
     After a lock time-out or a deadlock the transaction is rolled back, and `work` is called again after a
-    pause of one to four seconds. It must therefore be repeatable. `conn` must be in autocommit mode, outside
-    a transaction. `tables` are the tables that `work` locks. They are used to identify the blocking
-    transaction, which is reported once through `on_progress`, and in the error.
+    pause of one to four seconds. `work` must therefore be safe to repeat. `conn` must be in autocommit mode,
+    outside a transaction. `tables` are the tables that `work` locks. The transaction that blocks them is
+    reported once through `on_progress`, and again in the error.
 
     Raises TableBusy after PATIENCE_SECONDS. Other exceptions from `work` are propagated.
     """

@@ -1,4 +1,4 @@
-"""Bring a table that an earlier release created up to date. Outbox and inbox both use this module.
+"""Upgrade a table that was created by an earlier release. Used for both the outbox and the inbox.
 
 The CREATE TABLE statement is the only description of a table. The columns that an existing table may lack
 are listed last, one per line, below the comment in `MARKER`. An upgrade adds those that are missing.
@@ -54,7 +54,7 @@ class AddedColumn:
 
 
 def original_columns(create_statement: str) -> list[str]:
-    """Return the names of the columns that every release of a table has, in order."""
+    """Return the names of a table's original columns, in order, omitting columns that an upgrade adds."""
     return [name for name, _ in _COLUMN.findall(create_statement.partition(MARKER)[0])]
 
 

@@ -39,8 +39,8 @@ class Stopping:
     `stop` runs in a new thread. `received` is the name of the most recent signal. If the context manager is
     entered outside the main thread, it does nothing, and the application must handle signals itself.
 
-    Inside the block, the main thread must not wait for long at a time. The kernel may hand a signal to
-    another thread, and Python then runs the handler only when the main thread next wakes by itself.
+    Inside the block, the main thread must avoid long blocking waits. If the kernel delivers a signal to
+    another thread, Python does not run the handler until the main thread wakes up.
     """
 
     def __init__(self, stop: Callable[[], None]) -> None:
@@ -109,7 +109,7 @@ class Interruption:
             sys.unraisablehook = self._unraisable
 
     def ignore_from_now(self) -> None:
-        """Ignore SIGINT from now on: the result is final, and the shutdown must not be interrupted."""
+        """Ignore SIGINT from now on, so that a finished command can shut down without interruption."""
         signal.signal(signal.SIGINT, signal.SIG_IGN)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:

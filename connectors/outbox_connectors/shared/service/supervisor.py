@@ -83,7 +83,7 @@ class Supervisor:
     """A supervisor that runs one child process per name in `places` and restarts it when needed.
 
     Each child starts with the signals in `blocked` masked, and must unblock them once it has installed its
-    handlers. A signal that arrives before then is neither lost nor fatal.
+    handlers. A signal that arrives earlier stays pending until then.
 
     The first restart of a child is delayed by `first_pause` seconds. The delay doubles each time the child
     exits within LONG_RUN_SECONDS of its start, up to `longest_pause`. On shutdown, children that do not exit

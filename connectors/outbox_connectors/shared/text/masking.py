@@ -63,9 +63,9 @@ def is_literal_secret(key: str, value: str) -> bool:
 
 
 def without_secret(key: str, value: str) -> str:
-    """Return a property's value with `***` in place of what is known to be a secret.
+    """Return a property's value with known secrets replaced by `***`.
 
-    That is not enough to print a connector's property: see `connector.harmless_values`.
+    This does not make a connector property safe to print. Use `connector.harmless_values` for that.
     """
     if is_secret(key) or key.endswith(_CERTIFICATES):
         return HIDDEN if is_literal(value) else value

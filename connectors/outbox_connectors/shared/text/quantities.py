@@ -54,7 +54,7 @@ def duration(text: str) -> timedelta:
 
 
 def size(text: str) -> int:
-    """Parse a size such as `64MB` (decimal units) or `1GiB` (binary units) into bytes. Raises ValueError."""
+    """Parse a size such as `64MB` (decimal) or `1GiB` (binary) into bytes, or raise ValueError."""
     part = _PART.fullmatch(text)
     unit = _BYTES.get(part[2].lower()) if part else None
     if part is None or unit is None:

@@ -48,7 +48,7 @@ AsyncConnectionOrSession: TypeAlias = _CommitsAsynchronously | _AsyncpgConnectio
 
 
 class Joined(Protocol):
-    """Properties of the application's transaction that need no query. Django may connect to read them."""
+    """Transaction properties that are available without a query. Reading them may make Django connect."""
 
     @property
     def autocommit(self) -> bool:
@@ -161,12 +161,12 @@ class PackedIds(bytes):
 
 
 def pyformat(statement: str | bytes, values: Values) -> tuple[str, dict[str, Any]]:
-    """Return the statement with `%(name)s` placeholders only, and its values."""
+    """Convert all placeholders to `%(name)s`, and return the statement and its values."""
     return _pyformat(statement), {name: _plain(value) for name, value in values.items()}
 
 
 def numbered(statement: str | bytes, values: Values) -> tuple[str, tuple[Any, ...]]:
-    """Return the statement with `$1` placeholders, and its values in their order.
+    """Convert the placeholders to `$1`, `$2` and so on, and return the statement and its values.
 
     asyncpg cannot send a value without knowing its type, so `%(name)t` values become quoted literals. Arrays
     are sent as text. Otherwise, asyncpg would look up their types once per connection, with a named prepared
@@ -181,7 +181,7 @@ def numbered(statement: str | bytes, values: Values) -> tuple[str, tuple[Any, ..
 
 
 def _array_text(elements: Any) -> str:
-    """Write an array as in PostgreSQL docs, Array Input and Output Syntax."""
+    """Format an array literal (PostgreSQL docs, "Array Input and Output Syntax")."""
     texts = (f"\\x{element.hex()}" if isinstance(element, bytes) else element for element in elements)
     quoted = (
         "NULL" if element is None else '"' + str(element).replace("\\", "\\\\").replace('"', '\\"') + '"'

@@ -4,7 +4,8 @@ Statements use SQLAlchemy's connection. SQLAlchemy therefore starts the transact
 applies its prepared statement settings for PgBouncer, and raises its own errors.
 
 Our listeners are added to individual sessions, not to the class. SQLAlchemy fails if a list of listeners
-changes while it is calling them, and this module is imported wherever an application first writes an event.
+changes while it is calling them, and this module may be imported at any time, when the first event is
+written.
 """
 
 from __future__ import annotations
