@@ -68,7 +68,7 @@ class ConnectorStatus:
 
     @property
     def exceptions(self) -> tuple[str, ...]:
-        """The exceptions in the stack trace of the connector itself, not of its tasks.
+        """The exceptions in the connector's own stack trace. Task failures are not included.
 
         The outermost exception comes first.
         """

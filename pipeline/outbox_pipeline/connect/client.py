@@ -1,8 +1,8 @@
-"""A client of Kafka Connect's REST API: workers, plug-ins, connectors and their offsets.
+"""A client for Kafka Connect's REST API: workers, plug-ins, connectors and their offsets.
 
 Every call has a timeout. The client waits during rebalances (409), while workers start (503), and until every
-worker knows about a new connector (404). Where an error or a stack trace repeats a value of the connector's
-configuration, that value is masked unless it is harmless.
+worker knows about a new connector (404). Connector configuration values in errors and stack traces are masked
+unless they are known to be harmless.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class ConnectClient:
 
     The constructor contacts no server, but raises DefinitionError for an invalid URL or a missing TLS file.
     `timeout` limits a single read request, and `patience` limits the total time for retries, both in seconds.
-    The methods handle only the statuses 2xx, 400 and 404. For any other, `Transport.send` retries or raises.
+    The methods handle only the statuses 2xx, 400 and 404. `Transport.send` handles all other statuses.
     """
 
     def __init__(

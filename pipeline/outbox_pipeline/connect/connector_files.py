@@ -50,7 +50,8 @@ class _NoConnector(UsageError):
 def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[ConnectorFile | UsageError]:
     """Read connectors from files, folders and standard input. Errors in files are returned, not raised.
 
-    Raises UsageError if a folder contains no connector, or if `name` is given and there are several.
+    Raises UsageError if a folder contains no connector, or if `name` is given and several connectors are
+    found.
     """
     entries: list[ConnectorFile | UsageError] = []
     for path in dict.fromkeys(paths):
@@ -64,7 +65,7 @@ def read_all(paths: Sequence[Path], name: str | None, warn: OnProgress) -> list[
 
 
 def read_file(path: Path, name: str | None) -> tuple[str, dict[str, str]]:
-    """Return the name and the properties of the one connector in a file. Raises UsageError."""
+    """Return a connector's name and properties. Raises UsageError if the file is invalid or ambiguous."""
     first, *others = _read(path, name)
     if others:
         raise UsageError("holds several connectors", where=first.source, remedy="specify one by name")

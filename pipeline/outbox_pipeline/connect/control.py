@@ -31,7 +31,7 @@ class Target:
 
     @property
     def pipeline(self) -> Definition | None:
-        """The definition if this connector belongs to it, and otherwise None."""
+        """The pipeline definition that this connector belongs to, or None."""
         shards = self.definition.shards if self.definition else ()
         return self.definition if any(shard.connect.connector == self.name for shard in shards) else None
 
@@ -67,9 +67,10 @@ class Target:
         """Raise Refused if the connector belongs to the definition, but the database is not the pipeline's.
 
         The check can take seconds, because it may make Connect log in to the database and wait for a
-        heartbeat. If PostgreSQL is unreachable or rejects the login, `warn` is called and the command
-        continues, because it must be possible to stop a connector while its database is down. Without `warn`,
-        Refused is raised.
+        heartbeat.
+
+        If PostgreSQL is unreachable or rejects the login, the method calls `warn` and returns, so that a
+        connector can be stopped while its database is down. If `warn` is None, it raises Refused instead.
         """
         definition = self.pipeline
         if definition is None or not definition.ownership.has_outbox:
@@ -88,14 +89,14 @@ class Target:
     def protect(self, action: str) -> None:
         """Raise Refused if stopping or starting the connector's task now could lose rows.
 
-        A task that stops can drop its slot, and one that starts can skip rows because of its stored offset.
-        Queries Kafka Connect, and PostgreSQL if open transactions matter. Raises Unreachable if that fails.
+        A task can drop its slot when it stops, and skip rows when it resumes from its stored offset. Queries
+        Kafka Connect and, if necessary, PostgreSQL. Raises Unreachable if a server cannot be reached.
         """
         restart_guard.protect(self.client, self.name, action, self.open_database)
 
 
 def resume(target: Target, before: ConnectorStatus, *, dry_run: bool, force: bool) -> None:
-    """Resume a connector. A paused one keeps its position in memory, so it needs no safety checks."""
+    """Resume a connector. Safety checks are skipped if it is paused, because its task keeps its position."""
     # A stopped connector is UNASSIGNED for a moment after its configuration has changed.
     if before.state in ("STOPPED", "UNASSIGNED") and not force:
         _check_start(target, "resume")

@@ -91,9 +91,9 @@ class HeartbeatCheck:
             self._client.close()
 
     def why_not(self, *, only_ours: bool = False) -> str | None:
-        """Return why a heartbeat must not be written now, or None if it may be.
+        """Return why a heartbeat must not be written now, or None if it is safe.
 
-        Pass `only_ours=True` to allow it only if `outboxctl apply` created the connector.
+        With `only_ours`, heartbeats are allowed only if `outboxctl apply` created the connector.
         """
         self._ask_servers()
         if not self._seen:

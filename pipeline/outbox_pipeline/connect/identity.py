@@ -1,7 +1,7 @@
 """Find out whether a pipeline's connector reads this database, or the original from which it was copied.
 
-A copy uses the same names as the original, and often the same Kafka and Connect clusters. The copy has no
-slot, which looks like a failure. Repairing it would stop the original's connector and publish to its topics.
+A copy uses the same names as the original, and often the same Kafka and Connect clusters. Its missing slot
+looks like a failure, but a repair would stop the original's connector and publish to the original's topics.
 
 Addresses and task states are not reliable evidence: a server can have many addresses, and a task stays
 RUNNING after its server is gone. The following checks are therefore made, in order:
@@ -92,9 +92,9 @@ def refuse_other_database(
 ) -> None:
     """Raise Refused if there is evidence that the pipeline was set up on, or reads, a different database.
 
-    A missing origin record is not such evidence. Changes nothing. Without `client`, Kafka Connect is not
-    contacted, but Kafka may be. `warn` is called if a running connector could not be checked. Raises
-    Unreachable.
+    A missing origin record is accepted. Changes nothing. If `client` is None, Kafka Connect is not contacted,
+    but Kafka may still be queried. `warn` is called if a running connector could not be checked. Raises
+    Unreachable if a required server does not respond.
     """
     if difference := origin.read(conn, definition).difference:
         raise refusal(conn, definition, difference)
@@ -178,11 +178,11 @@ def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[s
 
 
 def probe_config(conn: Connection, client: ConnectClient, stored: Mapping[str, str]) -> LoginPlace:
-    """Find out which database a connector configuration connects to. It need not be registered.
+    """Find out which database a configuration connects to. The connector need not be registered.
 
     Debezium logs in when Connect validates a configuration, and passes `database.*` on to its driver. The
-    option `post_auth_delay` makes that login last a second, during which it holds a lock on its database
-    that `conn` can see (PostgreSQL, postinit.c). Neither server logs an error.
+    option `post_auth_delay` delays that login by a second. Meanwhile, the new session holds a lock on its
+    database, and `conn` can see that lock (PostgreSQL, postinit.c). Neither server logs an error.
     """
     try:
         options = stored.get("driver.options") or stored.get("database.options", "")
@@ -247,8 +247,8 @@ def _may_stream(client: ConnectClient | None, shard: Definition) -> bool:
 def _heartbeat_arrives(shard: Definition, stopped_at: float | None) -> bool:
     """Return whether a heartbeat reaches Kafka within one heartbeat interval.
 
-    Returns False without waiting if the last heartbeat is not recent, or is older than `stopped_at`. That is
-    the epoch time by which `switch` had stopped the connector; waiting would only delay delivery.
+    Returns False without waiting if the last heartbeat is not recent, or is older than `stopped_at`.
+    `stopped_at` is the epoch time by which `switch` had stopped the connector.
     """
     pause = (shard.watch.heartbeat_interval or _DEFAULT_INTERVAL) + _HEARTBEAT_DELAY
     topic = re.compile(re.escape(shard.heartbeat_topic))

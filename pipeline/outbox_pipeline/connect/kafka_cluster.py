@@ -14,8 +14,8 @@ from outbox_pipeline.servers.kafka import open_administrator
 def is_cluster_of(connect: Connect, kafka: Kafka) -> bool:
     """Return whether the single broker in `kafka` is reachable and belongs to Connect's cluster.
 
-    An open port is not enough. It may belong to another cluster, where every event would appear to be
-    missing, or to a broker that advertises a name which only other containers can resolve.
+    An open port is not enough. The broker may belong to another cluster, where every event would appear to be
+    missing. It may also advertise a name that only other containers can resolve.
     """
     host, _, port = kafka.client["bootstrap.servers"].rpartition(":")
     try:

@@ -214,7 +214,7 @@ def _faults(finding: Finding) -> set[tuple[object, ...]]:
 
 
 def _is_grave(finding: Finding) -> bool:
-    """Return whether a finding can stop the connector or lose events, alone or with a second failure."""
+    """Return whether a problem can stop the connector or lose events, even if only after another failure."""
     can_lose = finding.kind is FindingKind.LOSES_EVENTS and finding.code not in _OF_TUNING
     can_stop = finding.kind is FindingKind.STOPS and finding.code in _FAILS_EVERY_ROW
     return can_lose or can_stop or finding.severity is Severity.CRITICAL
@@ -263,7 +263,7 @@ def save_copy(folder: Path, name: str, config: Mapping[str, str], now: datetime)
 
 
 def await_worker(client: ConnectClient, name: str, seconds: float, on_progress: OnProgress) -> None:
-    """Wait until a worker, which may still be starting, responds to requests. Raises Unreachable."""
+    """Wait up to `seconds` for a worker to respond. Raises Unreachable if it does not."""
     problem = None
     for _ in backoff.pace_attempts(seconds, POLL_SECONDS):
         try:

@@ -66,8 +66,8 @@ def read_open_transactions(
     """Find the open or prepared transactions that have written to a published table, oldest first.
 
     If `publication` is None, all tables are considered. Reads pg_locks and pg_stat_activity in one statement,
-    and locks no table. A role without pg_read_all_stats sees these transactions too, but not their
-    application and age.
+    and locks no table. A role without pg_read_all_stats sees these transactions too, but cannot read their
+    application name or age.
     """
     return tuple(
         catalog.read_publication_rows(

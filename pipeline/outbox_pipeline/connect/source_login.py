@@ -48,14 +48,14 @@ class ChosenLogin:
 def choose(
     candidates: Sequence[Login], config: Mapping[str, str], verify: Callable[[Connection], None]
 ) -> ChosenLogin:
-    """Try the logins in order, and return the first that reaches the server of the connector with `config`.
+    """Try the logins in order, and return the first that reaches the database server specified in `config`.
 
     `verify` must raise UnknownServer if a session is on a different server. It is not called for a login that
     the operator configured for this particular server.
 
-    A server that fails a TLS check may be an impostor, so no further logins are tried. If the failed login
-    was the connector's own, the operator's logins are still tried, so that a connector's author cannot lock
-    the operator out.
+    A server that fails a TLS check may be an impostor, so no further logins are tried. There is one
+    exception: if the connector's own login fails the check, the operator's logins are still tried. Otherwise,
+    a connector's author could lock the operator out.
     """
     failures: list[tuple[Login, OutboxError]] = []
     for login in candidates:
@@ -119,7 +119,7 @@ def _with_admin(
 def for_config(
     config: Mapping[str, str], client: ConnectClient | None, definition: Definition | None
 ) -> ChosenLogin:
-    """Choose the login for the database of a configuration, which need not be registered."""
+    """Choose the login for the database in `config`. The connector need not be registered."""
     view = View({"database.port": "5432", **config})
     if not view.reads_postgres or not view.get("database.dbname"):
         return ChosenLogin()

@@ -1,6 +1,6 @@
-"""Check that a session is connected to the same server as a connector that outboxctl did not create.
+"""Check that a session and a connector use the same server, for connectors not created by outboxctl.
 
-The slot's name is no evidence, because most slots are called `debezium`. The server matches if it has the
+The slot's name proves nothing, because most slots are called `debezium`. The server matches if it has the
 address in the connector's configuration. That address often does not resolve on this machine, for example
 `postgres:5432` in a container. In that case, the slot must be consistent with the connector's stored offset,
 and there must be no sign of a different server.
@@ -51,10 +51,10 @@ class Address:
 
 
 def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> None:
-    """Raise UnknownServer unless the session is on the server of the connector with `connect.config`.
+    """Raise UnknownServer unless `conn` is connected to the server specified in `connect.config`.
 
     A server that was recognized by its slot is cached in a local file, because the slot no longer matches the
-    offset once it is dropped or recreated. Writes nothing to any server. Raises psycopg errors.
+    offset once it is dropped or recreated. Writes nothing to any server. Errors from psycopg are propagated.
     """
     view = View({**_DEFAULTS, **connect.config})
     ((own_ip, own_port, system_identifier, in_recovery),) = conn.execute(sql.get("read_server_address"))
@@ -84,7 +84,7 @@ def verify(conn: Connection, connect: Connect, environ: Mapping[str, str]) -> No
 
 
 def has_address(conn: Connection, view: View, connect_url: str) -> bool:
-    """Return whether the session's server has the connector's configured address. Raises psycopg errors."""
+    """Return whether the session's server has the connector's address. Propagates errors from psycopg."""
     ((own_ip, own_port, _, _),) = conn.execute(sql.get("read_server_address"))
     return _is_at(_resolve_named_address(view, connect_url), conn, own_ip, own_port)
 

@@ -140,7 +140,7 @@ class NotOffered(Refused):
 
 
 class NoConnectApi(NotOffered):
-    """Raised instead of a request if the definition says that Kafka Connect's REST API is not available."""
+    """Raised on any request if `connect.managed_by` is `external`, which means that there is no REST API."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -239,7 +239,7 @@ class Transport:
     def _send_once(
         self, method: str, path: str, body: object, params: Mapping[str, str] | None, timeout: float
     ) -> HttpAnswer:
-        """Send a request without retrying. Raises Unreachable if there is no response; see also `_read`."""
+        """Send a request without retrying. Raises Unreachable if there is no response."""
         try:
             response = self._session.request(
                 method,
@@ -419,7 +419,7 @@ def _reason(error: BaseException) -> str:
 
 
 def _layers(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and all those that it wraps, each once."""
+    """Yield an exception and, recursively, the exceptions that it wraps. Duplicates are skipped."""
     pending, seen = [error], set[int]()
     while pending:
         inner = pending.pop()

@@ -214,9 +214,9 @@ def drop_heartbeat(conn: Connection, definition: Definition) -> None:
 
 
 def _heartbeat_senders(definition: Definition) -> tuple[str, ...]:
-    """List the roles that write to the table, besides its owner.
+    """List the roles that write to the heartbeat table, besides its owner.
 
-    Without `watch.heartbeat_interval` the watch sends no heartbeats, and our connector writes them itself.
+    If `watch.heartbeat_interval` is off, the connector writes the heartbeats, unless it is adopted.
     """
     if definition.watch.heartbeat_interval is not None:
         return definition.watch.roles or definition.outbox.writers
@@ -242,10 +242,10 @@ def _grants(privileges: Mapping[str, Sequence[str]], definition: Definition) -> 
 
 
 def _read_dedup(conn: Connection, table: TableName, roles: list[str]) -> tuple[list[str], bool | None]:
-    """Read which of `roles` lack INSERT, and whether this role may prune.
+    """Return the `roles` that lack INSERT on the dedup table, and whether the current role may prune it.
 
-    Superusers and nonexistent roles are omitted. If the table does not exist yet, the current role is omitted
-    too, because it will own the table, and the second value is None.
+    Superusers and nonexistent roles are omitted. If the table does not exist yet, the second value is None,
+    and the current role is omitted because it will own the table.
     """
     values = {"schema": table.schema, "table": table.name, "roles": roles}
     ((lacking, may_prune),) = conn.execute(statements.get("dedup_read"), values)

@@ -1,4 +1,4 @@
-"""Replace the password of the connector's role without failing a task that is working.
+"""Replace the password of the connector's role without causing a running task to fail.
 
 A task keeps its sessions when the password changes. However, Kafka Connect resolves the password reference
 only when it starts a task. After the next broken connection, the task would use the old password and fail

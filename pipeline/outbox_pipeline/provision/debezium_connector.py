@@ -171,7 +171,7 @@ def refuse_old_versions(pipeline: Pipeline) -> None:
 
 
 def check_versions(client: ConnectClient, definition: Definition) -> list[Finding]:
-    """Return a warning if Kafka Connect or Debezium is too old, or is a version known to lose rows.
+    """Return a warning if Kafka Connect or Debezium is too old, or if Debezium is known to lose rows.
 
     There is at most one warning. `plan`, `doctor` and `adopt` show it.
     """
@@ -255,7 +255,7 @@ def check_start(pipeline: Pipeline) -> None:
 
 
 def check_restart(pipeline: Pipeline) -> None:
-    """Raise Refused if it is unsafe for `apply` to restart a working connector without changing it."""
+    """Raise Refused if it is unsafe for `apply` to restart a working connector that needs no update."""
     connect = partial(_connect_as_admin, pipeline.definition)
     restart_guard.protect(pipeline.client, pipeline.connector, "apply", connect)
     _check_positions(pipeline)

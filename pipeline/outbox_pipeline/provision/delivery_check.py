@@ -2,9 +2,9 @@
 
 The connector's task must stay RUNNING, the replication slot must be in use, and a canary must reach Kafka.
 
-The RUNNING state alone proves nothing. A task can show it for half an hour, or forever, although the
-slot is lost, the role lacks privileges, or the table is missing from the publication (measured on
-Debezium 3.7.0.Final).
+The RUNNING state alone proves nothing. A task can stay RUNNING for half an hour, or indefinitely, even if the
+slot is lost, the role lacks privileges, or the table is missing from the publication (measured on Debezium
+3.7.0.Final).
 """
 
 from __future__ import annotations

@@ -130,12 +130,12 @@ def check(pipeline: Pipeline, removals: Collection[Removal]) -> None:
 def destroy(pipeline: Pipeline, *, data: bool, skip: Collection[str] = ()) -> tuple[Removal, ...]:
     """Remove the pipeline, keeping the table and the topics unless `data` is set.
 
-    The function holds the pipeline's lock, runs all checks before removing anything, and is safe to rerun
-    after an interruption. Raises Refused if privileges are missing, and Failed at the first object that
+    Waits up to two minutes for the pipeline's lock, and runs all checks before removing anything. Safe to
+    rerun after an interruption. Raises Refused if privileges are missing, and Failed at the first object that
     cannot be removed. An object that turns out to be in use elsewhere is reported as kept, without an error.
 
-    The function waits up to two minutes for the lock. Finally, it erases the database's recorded identity,
-    unless a system was skipped or the relay's settings remain.
+    The database's recorded identity is erased last, unless a system was skipped or the relay's settings
+    remain.
     """
     with pipeline.hold_lock():
         check(pipeline, plan(pipeline, data=data, skip=skip))
@@ -228,7 +228,7 @@ def _destination_steps(
 
 
 def _kept_for_relay(step: RemovalStep) -> RemovalStep:
-    """Keep an object that a running relay publishes to. The relay's tables are kept too."""
+    """Change a removal step so that it keeps its object, because a running relay uses that object."""
 
     def plan() -> Removal:
         planned = step.plan()

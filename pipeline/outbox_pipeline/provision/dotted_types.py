@@ -2,8 +2,9 @@
 
 Kafka does not create a topic whose name differs from an existing one only in '.' versus '_'
 (`org.apache.kafka.common.internals.Topic.hasCollision`), and the connector stops at such a row. A CHECK
-constraint cannot look at other rows, so it lists the types that may contain a dot. It rejects all other types
-with a dot, and the listed types spelled with '_'. Existing rows are not checked.
+constraint cannot look at other rows, so it has a fixed list of the allowed types that contain a dot. It
+rejects any other type that contains a dot, and any listed type with '_' in place of a dot. Existing rows are
+not checked.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Plan an index on a table that is in use. `pipeline.build_index` executes the statements.
 
 PostgreSQL cannot build an index on a partitioned table CONCURRENTLY. The documented workaround is to create
-the index on the parent only, build an index on each partition, and attach these (PostgreSQL docs, "Partition
-Maintenance"). If a build was interrupted, the next plan resumes it.
+the index on the parent only, build an index on each partition, and attach each of those indexes (PostgreSQL
+docs, "Partition Maintenance"). If a build was interrupted, the next plan resumes it.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def _statement(
 
 @dataclass(frozen=True, slots=True)
 class WantedIndex:
-    """An index on one column, named like its table with a suffix."""
+    """A single-column index. Its name is the table's name plus `suffix`."""
 
     table: TableName
     suffix: str
@@ -150,7 +150,7 @@ class WantedIndex:
 
 
 def outbox_indexes(outbox: Outbox) -> Iterator[WantedIndex]:
-    """Yield the indexes for finding new and old rows. Existing columns of an adopted table get none."""
+    """Yield the outbox's position and age indexes. An adopted table's own columns are not indexed."""
     yield from _position_index(outbox, outbox.table)
     # A BRIN index would not do: once the space of pruned rows is reused, every range seems to have old rows.
     if outbox.columns is None and outbox.partition is Partitioning.NONE:

@@ -1,7 +1,7 @@
 """Report that every role may write logical messages, and optionally revoke that privilege.
 
-By default, PostgreSQL lets every role call `pg_logical_emit_message`. The connector publishes no such
-message, but it receives each one, and one of 200 MB exhausts the memory of the Connect worker (measured on
+By default, PostgreSQL lets every role call `pg_logical_emit_message`. The connector does not publish these
+messages, but it still receives them. A 200 MB message exhausts the memory of the Connect worker (measured on
 Debezium 3.7.0.Final). The function belongs to the whole database, so `apply` leaves it alone unless
 `postgres.restrict_messages` is set.
 """

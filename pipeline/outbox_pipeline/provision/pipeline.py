@@ -117,7 +117,7 @@ def postgres_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
 
 
 def table_steps(pipeline: Pipeline, *, pruned: bool = False) -> Iterator[ProvisioningStep]:
-    """Yield the steps that connector and relay share: the outbox, the writers' grants and auxiliary tables.
+    """Yield the steps for the outbox, writers' grants and auxiliary tables, which both publishers need.
 
     With `pruned`, the outbox also gets the index that `prune` uses. The relay removes rows itself.
     """
@@ -288,7 +288,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """Create the pipeline's missing objects, and update existing objects where that is safe.
 
     Waits up to two minutes for the pipeline's lock, and holds it throughout. Returns the plan as it was
-    before the changes. A new connector is started, but nothing here waits for its task.
+    before the changes. A new connector is started, but this function does not wait for its task.
 
     If a relay is publishing the outbox or the preliminary checks fail (see `check`), an error is raised
     before anything is changed.
@@ -382,12 +382,12 @@ def apply_slots_and_topics(pipeline: Pipeline) -> None:
 
 
 def apply_postgres(pipeline: Pipeline) -> Plan:
-    """Create only the objects in PostgreSQL: role, tables, grants, publication, slot.
+    """Create or update only the PostgreSQL objects: the role, tables, grants, publication and slot.
 
     `conn` must be in autocommit mode and connected to the connector's database.
 
-    Waits up to two minutes for the pipeline's lock, unless this session holds it. Existing objects are
-    updated too. The checks of `apply` are skipped, so a lost slot is simply created again.
+    Waits up to two minutes for the pipeline's lock, unless this session holds it. The checks of `apply` are
+    skipped, so a lost slot is simply created again.
     """
     with pipeline.hold_lock():
         shard_layout.refuse_other(pipeline.conn, pipeline.definition)
@@ -414,9 +414,9 @@ def check(
     """Raise an error if `apply` would be unable to finish. Changes nothing.
 
     - `error` is raised if `apply` cannot create or change some objects. The message lists them all. A paused
-      or stopped connector is ignored, and so is any object for which `repaired_before` returns True. Use that
-      for objects that the caller will repair before it calls `apply`. If the connector is still paused or
-      stopped then, `apply` fails at that step, after it has changed the other objects.
+      or stopped connector is ignored. The caller must resume it first, or `apply` will fail at that step,
+      after changing the other objects. Objects that the caller will repair before calling `apply` are ignored
+      too; `repaired_before` must return True for them.
     - Refused is raised if `apply` would overwrite a working connector that was not created from this
       definition, or would restart the connector at a moment when that could lose rows.
     - Failed is raised if Kafka Connect rejects the connector's configuration. Connect needs the table and the
@@ -562,7 +562,7 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute the statements of `indexes.plan`, committing each one separately.
 
-    Raises TransactionStaysOpen. Running it again resumes the build.
+    Raises TransactionStaysOpen if the wait for open transactions times out. A rerun resumes the build.
     """
     if any(map(indexes.is_concurrent, planned.sql)):
         pipeline.on_progress(
@@ -595,7 +595,8 @@ def _limit_wait_for_transactions(conn: Connection, planned: ObjectPlan) -> Itera
 def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Create the slot, or enable failover on an existing slot.
 
-    PostgreSQL creates a slot only after all open write transactions have ended. Raises TransactionStaysOpen.
+    PostgreSQL creates a slot only after all open write transactions have ended. Raises TransactionStaysOpen
+    if that wait times out.
     """
     conn = pipeline.conn
     if planned.state is State.DIFFERENT:

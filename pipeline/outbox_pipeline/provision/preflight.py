@@ -147,9 +147,9 @@ def check_event_topics(
     """Check that this Kafka user can read all event topics, and can write to the required ones.
 
     Write access is required for `known_topics` and the topics of `types`. A missing topic is accepted if the
-    caller `creates` it or the broker creates it automatically. A topic that cannot exist is accepted too,
-    because its rows are rejected individually. Any other missing topic raises Refused. Also raises
-    AccessDenied for a missing ACL, and Unreachable if Kafka is down.
+    caller `creates` it or the broker creates it automatically. A topic name that Kafka would reject is
+    accepted too, because the affected rows are rejected individually. Any other missing topic raises Refused.
+    Also raises AccessDenied for a missing ACL, and Unreachable if Kafka is down.
     """
     admin = open_administrator(definition.kafka)
     names = TopicNames(admin)
@@ -242,7 +242,7 @@ def brokers_may_create_topics(admin: Administrator) -> bool:
 def check_room_for_ids(conn: Connection, definition: Definition, *, free_bytes: int | None = None) -> None:
     """Raise Refused if there is too little disk space to compare the outbox with its Kafka topics.
 
-    An audit writes ids to temporary files. The estimate allows for one id of every row and every record.
+    An audit writes ids to temporary files. The estimate allows for one id per row and one per record.
     """
     place = find_temporary_folder()
     admin = open_administrator(definition.kafka)

@@ -103,8 +103,9 @@ def member(definition: Definition) -> sql.Composed:
 def needs_root(definition: Definition) -> bool:
     """Return whether a new publication must publish the rows of partitions under the outbox's own name.
 
-    This is also required for a table that `apply` did not create, because it may be partitioned. The
-    exception is an adopted connector, which may capture the partitions by name.
+    This is required for daily partitions, and for a table that `apply` did not create, which may be
+    partitioned. The second case does not apply to an adopted connector, which may capture the partitions by
+    name.
     """
     existing = not definition.ownership.our_table and definition.ownership.our_connector
     return existing or definition.outbox.partition is Partitioning.DAILY

@@ -1,7 +1,7 @@
 """Plan the connector's role and privileges, and the INSERT grants for roles that write to the outbox.
 
 The connector's role needs LOGIN and REPLICATION, CONNECT on the database, USAGE on the schema and SELECT on
-the outbox. Further privileges of a role are not revoked; `role_reach` reports them.
+the outbox. Any additional privileges are not revoked; `role_reach` reports them.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _PROHIBITED = (
 
 @dataclass(frozen=True, slots=True)
 class LiveRole:
-    """A role as the server describes it."""
+    """The attributes of an existing role."""
 
     login: bool
     replication: bool
@@ -72,8 +72,8 @@ class LiveRole:
 class LiveGrants:
     """A role's privileges on the outbox table, its schema and its database.
 
-    A privilege is None if the object does not exist yet. The `owns_` fields are about this session's role,
-    which would do the granting. A missing schema or table counts as owned, because that role creates it.
+    A privilege is None if the object does not exist yet. The `owns_` fields refer to the current role, which
+    issues the grants. A missing schema or table is treated as owned, because the current role will create it.
     """
 
     connect: bool | None

@@ -477,7 +477,8 @@ def _missing_column(name: str, sql_type: str) -> FieldChange:
 def _trigger(live: LiveTable, outbox: Outbox) -> Iterator[Change]:
     """Yield a change that adds or enables a BEFORE INSERT row trigger, unless the outbox already has one.
 
-    Any such trigger gives the rows of a COPY distinct LSNs, which Debezium needs. Our trigger never fires.
+    With such a trigger, each row of a COPY gets its own LSN, as Debezium requires. The trigger need not fire,
+    and ours never does.
     """
     if any(live.row_triggers.values()):
         return
