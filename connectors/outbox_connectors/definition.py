@@ -179,9 +179,9 @@ _LEFT: Final = "Threshold for the time left until the slot is invalidated or the
 class ConnectorSsl:
     """The section `postgres.connector.ssl`."""
 
-    sslrootcert: str = key(TEXT, "", "CA certificate, a path on every Connect worker.")
-    sslcert: str = key(TEXT, "", "Client certificate, a path on every Connect worker.")
-    sslkey: str = key(TEXT, "", "Key of the client certificate, a path on every Connect worker.")
+    sslrootcert: str = key(TEXT, "", "Path of the CA certificate on every Connect worker.")
+    sslcert: str = key(TEXT, "", "Path of the client certificate on every Connect worker.")
+    sslkey: str = key(TEXT, "", "Path of the client's private key on every Connect worker.")
     sslpassword: str = key(types.TEXT_REFERENCE, "",
         "Reference to the password of the key, resolved by Connect.")
 
@@ -190,7 +190,7 @@ class ConnectorSsl:
 class ConnectorLogin:
     """The section `postgres.connector`."""
 
-    host: str = key(types.SOME_TEXT, None, "Host name, as Connect's workers see it.")
+    host: str = key(types.SOME_TEXT, None, "Database host name that the Connect workers use.")
     port: int = key(types.whole_number(1, 65_535), "5432", "Port.")
     database: str = key(types.IDENTIFIER, None, "Database that holds the outbox.")
     user: str = key(types.IDENTIFIER, None,
@@ -267,7 +267,7 @@ class Outbox:
         "The table, as schema.table.")
     writers: tuple[str, ...] = key(types.IDENTIFIERS, "", "Roles that get INSERT.")
     payload: Payload = key(types.one_of(Payload), "jsonb",
-        "Type of the payload column: jsonb or bytea. For an existing json or text column write jsonb.")
+        "Type of the payload column: jsonb or bytea. For an existing json or text column, use jsonb.")
     partition: Partitioning = key(types.one_of(Partitioning), "none",
         "Partitioning of the table: none or daily. With daily, `outboxctl prune` drops old partitions.")
     retention: timedelta = key(types.SOME_TIME, "7 days",
@@ -313,10 +313,10 @@ class RecordFormat:
     expand_json: bool = types.key(FLAG, "false",
         "Parse the payload, so that the record's value is a JSON object instead of a JSON-encoded string.")
     envelope: tuple[Placement, ...] = types.key(_PLACEMENTS, "",
-        "Extra columns to put into the record's value, next to the payload. Write each as column, or as "
+        "Extra columns to put into the record's value, next to the payload. Each entry is column, or "
         "column:name to rename it.")
     headers: tuple[Placement, ...] | None = none_if_absent(types.key(_PLACEMENTS, "",
-        "Columns that become record headers, in order, after the id header. Write each as column, or as "
+        "Columns that become record headers, in order, after the id header. Each entry is column, or "
         "column:name to rename it. By default, the standard headers are used."))
     context_headers: bool = types.key(FLAG, "false",
         "Put Debezium's four __debezium.context headers before the id header.")
@@ -397,7 +397,7 @@ class Connect:
         "Debezium's topic.prefix; stored offsets are keyed by it.")
     auth: ConnectAuth = key(section(ConnectAuth), "", "Authentication for the REST API, if it needs any.")
     config: Mapping[str, str] = key(types.PROPERTIES, "",
-        "Connector properties. They override those that apply sets.")
+        "Connector properties. They override the generated values.")
     adopted: bool = key(FLAG, "false",
         "Marks a pre-existing connector. It gets only the properties derived from this file, and none of "
         "our defaults. `outboxctl adopt` sets this.")
@@ -454,7 +454,7 @@ class RabbitMQ:
         "Queues that must be bound to the exchange. The relay waits until all of them exist. If "
         "management_url is set, status also reports queues that are not bound.")
     management_url: str = key(replace(TEXT, parse=lambda url: url.rstrip("/")), "",
-        "Management API, such as http://host:15672. With it, status and watch show the bound queues.")
+        "Management API URL, such as http://host:15672. If set, status and watch show the bound queues.")
 
     def __str__(self) -> str:
         return f"RabbitMQ at {self.host}:{self.port}"
@@ -469,7 +469,7 @@ DESTINATIONS: Final[Mapping[str, type[DestinationSettings]]] = {
 
 @dataclass(frozen=True, slots=True)
 class _Relay:
-    destination: str = key(types.matching("|".join(DESTINATIONS), f"write {' or '.join(DESTINATIONS)}"),
+    destination: str = key(types.matching("|".join(DESTINATIONS), f"use {' or '.join(DESTINATIONS)}"),
         "kafka",
         f"Either {' or '.join(DESTINATIONS)}. The other relay keys apply only to RabbitMQ. With RabbitMQ, "
         "you can omit the kafka and connect sections.")
@@ -490,8 +490,8 @@ class WatchSection:
     """The section `watch`. `heartbeat_interval` is None if the file sets it to `off`."""
 
     heartbeat_interval: timedelta | None = key(types.HEARTBEAT_INTERVAL, "10s",
-        "Interval of the heartbeats that `outboxctl watch` sends, 1s to 1h. With off, the connector sends "
-        "its own heartbeats.")
+        "Interval of the heartbeats that `outboxctl watch` sends, from 1s to 1h. If set to off, the "
+        "connector sends its own heartbeats.")
     roles: tuple[str, ...] = key(types.IDENTIFIERS, "",
         "Roles that run `outboxctl watch` and `status`. `apply` creates them if they are missing, and grants "
         "what monitoring needs. If empty, the roles in outbox.writers may send heartbeats.")

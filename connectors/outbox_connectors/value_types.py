@@ -254,7 +254,7 @@ def _heartbeat_interval(text: str) -> timedelta | None:
 def _free_from(text: str) -> str:
     if text != "unknown" and not text.startswith("/"):
         raise BadValue(
-            "is not a path", "write an absolute path, or give the whole disk's size as watch.disk.size"
+            "is not a path", "use an absolute path, or set watch.disk.size to the size of the whole disk"
         )
     return text
 
@@ -294,7 +294,7 @@ SLOT: Final = matching(r"[a-z0-9_]{1,63}", "use at most 63 lower-case letters, d
 # commas. Only names that neither step changes are accepted.
 TABLE: Final = matching(
     r"([A-Za-z_][A-Za-z0-9_-]{0,62}\.)?[A-Za-z_][A-Za-z0-9_-]{0,62}",
-    "write schema.table, each of letters, digits, '_' and '-'",
+    "write schema.table, using only letters, digits, '_' and '-'",
 )
 CONNECT_NAME: Final = matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 letters, digits, '.', '_' and '-'")
 TOPIC_TEMPLATE: Final = _text(
@@ -344,9 +344,9 @@ HEARTBEAT_INTERVAL: Final = ValueType(
     remedy=f"{DURATION.remedy}, or off",
     parse=_heartbeat_interval,
 )
-DISK_PATH: Final = _text(r"unknown|/.*", remedy="write unknown or an absolute path", parse=_free_from)
+DISK_PATH: Final = _text(r"unknown|/.*", remedy="use an absolute path, or the word unknown", parse=_free_from)
 DISK_SIZE: Final = _text(
     r"unknown|\s*\d+(\.\d+)?\s*([kKmMgGtT]([iI])?)?[bB]\s*",
-    remedy="write unknown, or a size like 200GB",
+    remedy="use a size like 200GB, or the word unknown",
     parse=lambda text: None if text == "unknown" else disk_size(text),
 )

@@ -187,7 +187,7 @@ def releases(*, debezium: Version | None, connect: Version | None, has_outbox: b
     remedy = f"upgrade to {FIXES_COPY_PAGES} or later"
     if has_outbox:
         cause += "The reconciliation detects such rows, and outboxctl recover publishes them"
-        remedy += "; until then, let outboxctl watch send the heartbeats and keep the outbox's row trigger"
+        remedy += "; until then, keep the outbox's row trigger and let outboxctl watch send the heartbeats"
     else:
         cause += "Without an outbox, such rows cannot be identified"
     return [mistake("old_debezium", W, cause, remedy, _VERSIONS)]
@@ -236,7 +236,7 @@ def retention(
 
     if hidden := [spec.name for spec in live if not spec.config]:
         cause = f"the retention of {some_of(hidden)} was not checked, because Kafka denied access"
-        step = NextStep("give this Kafka user DESCRIBE_CONFIGS on the event topics")
+        step = NextStep("grant this Kafka user DESCRIBE_CONFIGS on the event topics")
         findings.append(Finding("topics_not_checked", Severity.OK, cause, step))
     return findings
 

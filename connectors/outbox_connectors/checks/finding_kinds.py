@@ -142,11 +142,11 @@ def mentioned(findings: Iterable[Finding], *, everything: bool = False) -> tuple
 
 
 EMITS_MESSAGE: Final = re.compile(r"pg_logical_emit_message\s*\(\s*(\w+)", re.IGNORECASE)
-_READERS: Final = "leave it if consumers expect this format: a change would alter the records that they get"
+_READERS: Final = "keep this setting if consumers expect this format: changing it would alter the records"
 _KEYS: Final = f"{_READERS}; a changed key can move an aggregate to another partition"
 _OFFSETS: Final = (
-    "compare offset and slot first (outboxctl connectors offsets show): with {}, the connector starts only "
-    "if the stored offset is not older than the slot's restart_lsn"
+    "compare the offset and the slot first (outboxctl connectors offsets show): with {}, the connector "
+    "starts only if the stored offset is not older than the slot's restart_lsn"
 )
 _PUBLICATION: Final = (
     "check that the publication exists and includes the table (psql: \\dRp+) before you set "
@@ -234,8 +234,8 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     ),
     "unlimited_retries": (
         None,
-        "leave it if the slot is monitored (outboxctl status); if you set a limit, the task fails during a "
-        "longer outage",
+        "keep this setting if the slot is monitored (outboxctl status); with a limit, a long outage fails "
+        "the task",
     ),
     "skipped_inserts": (
         None,
@@ -253,7 +253,7 @@ FOREIGN_REMEDIES: Final[dict[str, tuple[Severity | None, str]]] = {
     "bare_heartbeat": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.<schema>.<table>")),
     "heartbeat_query": (
         None,
-        "check that the connector captures the table that the query writes to. If it does, do nothing",
+        "check that the connector captures the table that the query writes to; if so, no change is needed",
     ),
     "heartbeat_query_unused": (None, _HEARTBEAT.format("__debezium-heartbeat.<topic.prefix>")),
     "excluded_heartbeats": (Severity.WARNING, _HEARTBEAT.format("<topic.prefix>.message")),

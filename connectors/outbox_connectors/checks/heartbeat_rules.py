@@ -80,7 +80,7 @@ def _other_converter(key: str, converter: str) -> str:
         return f"{_TURN_OFF}, or use a converter that accepts a Struct, which changes the format of records"
     return (
         f'set {key}="{DELEGATING_CONVERTERS[0]}" and {key}.delegate.converter.type="{JSON_CONVERTER}", which '
-        "write the same bytes and accept heartbeats (an update needs --accept-change for that). "
+        "write the same bytes and accept heartbeats (this update requires --accept-change). "
         "Alternatively, remove heartbeat.interval.ms"
     )
 

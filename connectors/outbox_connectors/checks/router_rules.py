@@ -216,12 +216,12 @@ def _placements(view: View) -> Iterator[Finding]:
                     f"placement {entry} fails the task: it must be column:header, column:envelope or "
                     "column:partition"
                 )
-                yield mistake("placement", C, cause, "write column:header:name", any_format=True)
+                yield mistake("placement", C, cause, "use column:header:name", any_format=True)
             elif place != "header":
                 yield from _other_place(entry, place)
             elif name == "id":
                 cause = f"placement {entry} adds a second header named id"
-                yield mistake("placement", C, cause, "remove it; the router adds one")
+                yield mistake("placement", C, cause, "remove it; the router already adds an id header")
             placed.append(f"{column}:{place}:{name}")
 
         missing = [entry for entry in PLACEMENT.split(",") if entry not in placed]
@@ -389,7 +389,7 @@ def _bytea(shown: str, converter: str) -> Iterator[Finding]:
         yield mistake("value_converter", C, cause, _WITH_DELEGATE, kind=kind)
     elif converter not in BINARY_CONVERTERS:
         cause = f"{shown} writes a bytea payload in another format"
-        remedy = "leave it if its consumers expect this format; to write the bytes unchanged use "
+        remedy = "keep this setting if consumers expect this format; to write the bytes unchanged, use "
         remedy += "BinaryDataConverter"
         yield mistake(
             "value_converter", W, cause, remedy, kind=FindingKind.DIFFERS, assumes=("value.converter",)

@@ -174,7 +174,7 @@ def _other_column(key: str, missing: str, table: CapturedTable) -> str:
     if not alike:
         return f"add the column, or use one of these in {key}: {', '.join(names)}"
     if key.endswith(_PLACEMENT):
-        return f"write {alike[0]} instead of {missing} in {key}"
+        return f"use {alike[0]} instead of {missing} in {key}"
     return f"set {key}={alike[0]}"
 
 

@@ -202,7 +202,7 @@ def _include_list(view: View) -> Iterator[Finding]:
     names = view.names("table.include.list")
     # A connector that excludes all tables takes its events from logical messages.
     if not names and ".*" not in view.names("table.exclude.list"):
-        cause = "table.include.list is absent: a published table is captured unless another list excludes it"
+        cause = "table.include.list is absent: every published table is captured unless it is excluded"
         remedy = "list the outbox table, for example table.include.list=public.outbox"
         yield mistake("table_include_list", W, cause, remedy, assumes=("table.include.list",))
 
@@ -212,13 +212,13 @@ def _include_list(view: View) -> Iterator[Finding]:
                 f"table.include.list has {name} without a schema: no row is captured, and no error is "
                 "reported"
             )
-            remedy = f"write it with its schema, as in public.{name}"
+            remedy = f"qualify it with its schema, as in public.{name}"
             yield mistake(
                 "table_include_list", C, cause, remedy, kind=FindingKind.LOSES_EVENTS, any_format=True
             )
         elif re.search(r"(?<![\\\])])\.(?![*+?])", name):
             cause = f"table.include.list has {name}: an unescaped dot matches any character"
-            yield mistake("table_regex", W, cause, "write schema\\.table", "Debezium documentation")
+            yield mistake("table_regex", W, cause, "use schema\\.table", "Debezium documentation")
 
 
 def _skipped_operations(view: View) -> Iterator[Finding]:
@@ -382,7 +382,7 @@ def literal_secrets(view: View) -> Iterator[Finding]:
         if is_literal_secret(key, value):
             cause = f"{key} holds a plaintext secret that is readable through Connect's REST API"
             remedy = (
-                f"write {key}=${{env:VARIABLE}} or ${{file:/path:key}}, with that provider in the worker's "
+                f"use {key}=${{env:VARIABLE}} or ${{file:/path:key}}, with that provider in the worker's "
                 "config.providers"
             )
             yield mistake("literal_secret", W, cause, remedy)
@@ -497,7 +497,7 @@ def plain_http_findings(connect: Connect) -> Iterator[Finding]:
     secret = connect.auth.secret_kind
     if secret and url.scheme == "http" and not is_local(url.hostname or ""):
         cause = f"the {secret} of connect.auth is sent to {url.hostname} without encryption"
-        remedy = "give the worker an HTTPS listener, and write its https:// address in connect.url"
+        remedy = "enable an HTTPS listener on the worker, and set connect.url to its https:// address"
         yield mistake("plain_http_login", W, cause, remedy, "RFC 7617, RFC 6750")
 
 

@@ -16,7 +16,7 @@ _ROOT: Final = section(Definition).keys
 _ABOUT: Final = (
     "One pipeline: an outbox table in PostgreSQL, its slot and publication, a Debezium connector and the "
     "topics. ${NAME} and ${NAME:-default} come from the environment. ${provider:path:key} is resolved by "
-    "Kafka Connect. Write $${ for a literal ${."
+    "Kafka Connect. Use $${ for a literal ${."
 )
 
 

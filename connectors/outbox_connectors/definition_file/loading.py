@@ -324,9 +324,7 @@ def interpolate(text: str, environ: Mapping[str, str], where: str = "") -> str:
         if match["provider"]:
             return match["provider"]
         if match["broken"]:
-            remedy = (
-                "write ${NAME}, ${NAME:-default} or ${provider:path:key}; for a literal '${', write '$${'"
-            )
+            remedy = "use ${NAME}, ${NAME:-default} or ${provider:path:key}; for a literal '${', use '$${'"
             raise DefinitionError(
                 "'${' does not start a valid variable or reference", where=where, remedy=remedy
             )
@@ -337,9 +335,7 @@ def interpolate(text: str, environ: Mapping[str, str], where: str = "") -> str:
         if default is not None:
             return value or default
         if value is None:
-            remedy = (
-                f"export it, give a default as ${{{name}:-value}}, or write '$${{' to get a literal '${{'"
-            )
+            remedy = f"export it, give a default as ${{{name}:-value}}, or use '$${{' for a literal '${{'"
             raise DefinitionError(f"variable {name} is not set", where=where, remedy=remedy)
         return value
 

@@ -189,7 +189,7 @@ def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
     A password is required unless there is a client certificate, or the connector is `adopted`.
     """
     if postgres.value("database"):
-        raise postgres.fault("database", "applies only to RabbitMQ", "write postgres.connector.database")
+        raise postgres.fault("database", "applies only to RabbitMQ", "use postgres.connector.database")
 
     section = postgres.section("connector")
     ssl = section.value("ssl")
@@ -198,7 +198,7 @@ def _login(postgres: Section, adopted: bool) -> ConnectorLogin:
             raise section.fault(
                 key,
                 "is a reference that only Kafka Connect resolves, but outboxctl needs the actual name",
-                f"write the name itself, or use a local environment variable, as in {key}: "
+                f"specify the name itself or a local environment variable, as in {key}: "
                 f"${{OUTBOX_{key.upper()}}}",
             )
 
@@ -375,7 +375,7 @@ def _amqp_url(section: Section) -> SplitResult:
             return url
     except ValueError:
         pass
-    remedy = "write amqp://user@host:5672/vhost or amqps://user@host/vhost, without a query"
+    remedy = "use amqp://user@host:5672/vhost or amqps://user@host/vhost, without a query string"
     raise section.fault("url", "is not usable" if text else "is missing", remedy)
 
 
@@ -383,11 +383,9 @@ def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
     """Raise DefinitionError unless the user, the password and the certificates are a valid combination."""
     password = rabbitmq.password.value
     if not rabbitmq.user and (password or not rabbitmq.cert_file):
-        raise section.fault(
-            "url", "has no user name", "write amqp://user@host, or log in with cert_file alone"
-        )
+        raise section.fault("url", "has no user name", "use amqp://user@host, or log in with cert_file alone")
     if refers_to_provider(password) and not secret_reference.REFERENCE.fullmatch(password):
-        raise section.fault("password", "cannot be resolved", f"write {secret_reference.FORMS}")
+        raise section.fault("password", "cannot be resolved", f"use {secret_reference.FORMS}")
     if rabbitmq.key_file and not rabbitmq.cert_file:
         raise section.fault("key_file", "cannot be used alone", "set cert_file too")
     if not rabbitmq.tls and (rabbitmq.ca_file or rabbitmq.cert_file):
@@ -397,7 +395,9 @@ def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
 def _check_management(section: Section, rabbitmq: RabbitMQ) -> None:
     url = rabbitmq.management_url
     if url and ("@" in url or value_types.check_base_url(url)):
-        raise section.fault("management_url", "is not usable", "write http://host:15672, without credentials")
+        raise section.fault(
+            "management_url", "is not usable", "use the form http://host:15672, without credentials"
+        )
     if url and not rabbitmq.user:
         raise section.fault(
             "management_url", "needs credentials", "put a user name in url, and set a password"

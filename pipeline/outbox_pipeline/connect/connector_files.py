@@ -223,7 +223,7 @@ def _connector(document: Mapping[str, Any], source: str, name: str | None) -> Co
 
     chosen = name or document.get("name") or properties.get("name")
     if not isinstance(chosen, str) or not chosen.strip():
-        remedy = "give it as the argument NAME, or add a name to the file"
+        remedy = "pass the argument NAME, or add a name to the file"
         raise UsageError("the connector has no name", where=source, remedy=remedy)
 
     config = {}

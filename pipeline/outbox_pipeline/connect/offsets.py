@@ -309,7 +309,7 @@ def plan_set(
         if not accept_loss:
             raise Refused(
                 f"the number of rows that would be skipped is not known: {str(error).splitlines()[0]}",
-                remedy="fix that, or accept the loss with --accept-loss",
+                remedy="fix that error, or accept the loss with --accept-loss",
             ) from error
     if effect is not None and effect.skipped and not accept_loss:
         raise Refused(

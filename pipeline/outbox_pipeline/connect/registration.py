@@ -330,7 +330,7 @@ def explain(status: ConnectorStatus) -> str:
     if not status.tasks:
         return (
             "no task: Debezium is still starting, creating its slot (which waits for open transactions), or "
-            "retrying a slot that it cannot read; outboxctl status shows which"
+            "retrying a slot that it cannot read; run outboxctl status to find out"
         )
 
     for task in status.tasks:

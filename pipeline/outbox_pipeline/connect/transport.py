@@ -261,7 +261,7 @@ class Transport:
         except requests.exceptions.ReadTimeout as error:
             problem = f"no answer to {method} {path} within {timeout:g} s"
             raise self._unreachable(
-                problem, "look at the worker's log: a worker stops responding if it cannot reach Kafka"
+                problem, "check the worker's log: a worker stops responding if it cannot reach Kafka"
             ) from error
         except requests.exceptions.RequestException as error:
             problem = f"does not answer: {_reason(error)}"
@@ -324,7 +324,7 @@ class Transport:
         if answer.status < 300 or answer.status in (400, 404):
             return answer
         if answer.status == 500 and answer.message.startswith(_TIMED_OUT):
-            raise self._unreachable(answer.message, "look at the worker's log")
+            raise self._unreachable(answer.message, "check the worker's log")
         raise Failed(answer.message, where=self.where)
 
     def _unreachable(self, problem: str, remedy: str) -> Unreachable:

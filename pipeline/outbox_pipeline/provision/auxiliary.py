@@ -87,9 +87,7 @@ def _plan(
     for suffix in suffixes:
         table = auxiliary_tables.name(outbox, suffix)
         if kind in (HEARTBEAT, DEDUP) and len(table.name.encode()) > _NAME_BYTES:
-            return blocked(
-                kind, name, f"is longer than {_NAME_BYTES} bytes", "give the outbox a shorter name"
-            )
+            return blocked(kind, name, f"is longer than {_NAME_BYTES} bytes", "use a shorter outbox name")
 
         live, foreign = read(conn, outbox, suffix)
         if foreign:

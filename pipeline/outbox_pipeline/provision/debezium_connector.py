@@ -143,7 +143,7 @@ def compare(pipeline: Pipeline) -> ObjectPlan:
             KIND,
             name,
             f"{client.where} has no Debezium PostgreSQL connector installed",
-            "unpack debezium-connector-postgres into a folder of the worker's plugin.path and restart it",
+            "unpack debezium-connector-postgres into a folder under plugin.path, then restart the worker",
         )
 
     wanted = render(definition, debezium=version, postgres_major=postgres.server_major(pipeline.conn))

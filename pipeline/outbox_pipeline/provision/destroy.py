@@ -379,7 +379,7 @@ def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterat
     reasons = dict.fromkeys(names, keep)
     legacy = TableName(outbox.schema, relay_names(definition).legacy)
     if live_table.read(conn, legacy) is not None:
-        reasons[legacy] = "it holds rows from before this pipeline"
+        reasons[legacy] = "it holds rows that predate this pipeline"
 
     for name, why in reasons.items():
         yield RemovalStep(

@@ -58,7 +58,7 @@ def with_check(
     for name in declared:
         if (first := spellings[collision_key(name)]) != name:
             why = f"contains the aggregate type {first}, whose Kafka topic would collide with that of {name}"
-            return blocked(planned.kind, planned.name, why, f"write {first} in kafka.aggregates")
+            return blocked(planned.kind, planned.name, why, f"use {first} in kafka.aggregates")
 
     dotted = sorted(n for n in spellings.values() if "." in n and re.fullmatch(AGGREGATE_TYPE_PATTERN, n))
     statement = _statement(table, dotted)

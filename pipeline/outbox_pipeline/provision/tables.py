@@ -296,7 +296,7 @@ def _shape(live: LiveTable, outbox: Outbox) -> Iterator[tuple[FieldChange, str]]
     if list(live.primary_key) != want_key:
         columns = ", ".join(want_key)
         if live.primary_key:
-            remedy = f"replace the primary key by one on ({columns}), or choose another outbox.table"
+            remedy = f"replace the primary key with one on ({columns}), or choose another outbox.table"
         else:
             remedy = f"ALTER TABLE {_name(outbox)} ADD PRIMARY KEY ({columns})"
         yield FieldChange("primary key", ", ".join(live.primary_key) or "none", columns), remedy

@@ -149,33 +149,33 @@ def _without_counters(message: str) -> str:
     return " ".join((tail if separator and head.startswith("[") else words).split())
 
 
-_PEM: Final = "write ssl.ca.location, a PEM file, instead of a Java trust store"
-_LOGIN: Final = "write sasl.username and sasl.password instead"
+_PEM: Final = "set ssl.ca.location to a PEM file instead of using a Java trust store"
+_LOGIN: Final = "use sasl.username and sasl.password instead"
 # Names of the Java client and of kafka-python -> what to write for librdkafka.
 OTHER_NAMES: Final[dict[str, str]] = {
     "sasl.jaas.config": _LOGIN,
-    "sasl.client.callback.handler.class": "remove it: it names a class for the Java client",
-    "sasl.login.callback.handler.class": "write sasl.oauthbearer.method and the properties that it needs",
+    "sasl.client.callback.handler.class": "remove it: it applies only to the Java client",
+    "sasl.login.callback.handler.class": "use sasl.oauthbearer.method and its related properties",
     "ssl.truststore.location": _PEM,
     "ssl.truststore.password": _PEM,
     "ssl.truststore.type": _PEM,
-    "ssl.truststore.certificates": "write ssl.ca.pem instead",
+    "ssl.truststore.certificates": "use ssl.ca.pem instead",
     "ssl.keystore.type": "remove it: ssl.keystore.location is a PKCS#12 file",
-    "ssl.keystore.key": "write ssl.key.pem instead",
-    "ssl.keystore.certificate.chain": "write ssl.certificate.pem instead",
-    "key.serializer": "remove it: it names a class for the Java client",
-    "value.serializer": "remove it: it names a class for the Java client",
-    "key.deserializer": "remove it: it names a class for the Java client",
-    "value.deserializer": "remove it: it names a class for the Java client",
+    "ssl.keystore.key": "use ssl.key.pem instead",
+    "ssl.keystore.certificate.chain": "use ssl.certificate.pem instead",
+    "key.serializer": "remove it: it applies only to the Java client",
+    "value.serializer": "remove it: it applies only to the Java client",
+    "key.deserializer": "remove it: it applies only to the Java client",
+    "value.deserializer": "remove it: it applies only to the Java client",
     "max.poll.records": "remove it: librdkafka has no such limit",
-    "bootstrap_servers": "write bootstrap.servers",
-    "security_protocol": "write security.protocol",
-    "sasl_mechanism": "write sasl.mechanism",
-    "sasl_plain_username": "write sasl.username",
-    "sasl_plain_password": "write sasl.password",
-    "ssl_cafile": "write ssl.ca.location",
-    "ssl_certfile": "write ssl.certificate.location",
-    "ssl_keyfile": "write ssl.key.location",
+    "bootstrap_servers": "use bootstrap.servers",
+    "security_protocol": "use security.protocol",
+    "sasl_mechanism": "use sasl.mechanism",
+    "sasl_plain_username": "use sasl.username",
+    "sasl_plain_password": "use sasl.password",
+    "ssl_cafile": "use ssl.ca.location",
+    "ssl_certfile": "use ssl.certificate.location",
+    "ssl_keyfile": "use ssl.key.location",
 }
 _WITH_PASSWORD: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 

@@ -211,10 +211,10 @@ def _kind_of(held: object, caller: str, *, asynchronous: bool) -> _Kind:
         remedy = "put `await` before the call that returned it"
     elif kind is None:
         problem = f"a {name} is not a connection to PostgreSQL"
-        remedy = "pass a connection of psycopg, psycopg2, asyncpg or Django, or a SQLAlchemy session"
+        remedy = "pass a psycopg, psycopg2, asyncpg or Django connection, or a SQLAlchemy session"
     elif kind.asynchronous:
         problem = f"a {name} is asynchronous"
-        remedy = f"write `await {caller.replace('()', '_async(...)')}`"
+        remedy = f"use `await {caller.replace('()', '_async(...)')}`"
     else:
         problem = f"a {name} is not asynchronous"
         remedy = f"call {caller.replace('_async', '')}"

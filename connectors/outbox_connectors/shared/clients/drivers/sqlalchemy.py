@@ -114,9 +114,7 @@ async def join_async(held: Any) -> _Asynchronous:
     """Adapt an AsyncConnection, an AsyncSession or an async_scoped_session."""
     held = held() if callable(held) else held
     if getattr(held, "sync_connection", held) is None:
-        raise UsageError(
-            "the connection is not open yet", remedy="write `async with engine.begin() as conn:`"
-        )
+        raise UsageError("the connection is not open yet", remedy="use `async with engine.begin() as conn:`")
     return _Asynchronous(held, await held.run_sync(join))
 
 
