@@ -1,7 +1,8 @@
 """The relay's destinations: their common interface, and one implementation for each `relay.destination`.
 
-To add a destination, add a dataclass of its keys to `DestinationSettings` in `outbox_connectors.definition`,
-implement `protocol` in a new module, and return it from `destination_of`. Its verdicts go in `watch.rules`.
+To add a destination, add a dataclass for its settings to `DestinationSettings` in
+`outbox_connectors.definition`, subclass `protocol.Destination` in a new module, and return an instance from
+`destination_of`. Add its verdicts to `watch.rules`.
 """
 
 from __future__ import annotations

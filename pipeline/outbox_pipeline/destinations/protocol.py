@@ -71,7 +71,7 @@ class BrokenRows(OutboxError):
 class UnconfirmedBatch(Unreachable):
     """Raised if the broker did not confirm some rows of a batch.
 
-    `delivered` and `rejected` are the row counts of this attempt.
+    `delivered` and `rejected` count the rows that the broker accepted and rejected in this attempt.
     """
 
     def __init__(self, problem: str, *, delivered: int = 0, rejected: int = 0) -> None:
@@ -79,10 +79,10 @@ class UnconfirmedBatch(Unreachable):
         self.delivered, self.rejected = delivered, rejected
 
     def attempts_to_count(self, earlier: int) -> int:
-        """Return the number of failed attempts from which to calculate the next retry delay.
+        """Return the failure count to use for calculating the next retry delay.
 
-        `earlier` is the previous number. The delay adapts to how fast a full queue drains: it grows until an
-        attempt has several times more delivered than rejected messages, and then shrinks again.
+        `earlier` is the previous count. The delay adapts to how fast a full queue drains. It grows until the
+        broker accepts several times as many messages as it rejects, and then shrinks again.
         """
         if not self.delivered:
             return earlier
@@ -210,8 +210,8 @@ class Destination(ABC):
     def steps(self, stripes: int, *, add_partitions: bool, has_publisher: bool) -> Iterable[ProvisioningStep]:
         """Return the steps that create the destination's objects. They run after the steps for PostgreSQL.
 
-        Existing event topics get more partitions only with `add_partitions`. If `has_publisher` is False, no
-        step may recommend `apply`, which would create a connector.
+        Partitions are added to existing event topics only if `add_partitions` is set. If `has_publisher` is
+        False, no step may recommend `apply`, which would create a connector.
         """
 
     @abstractmethod
@@ -219,7 +219,7 @@ class Destination(ABC):
         """Return (kind, name, step) for each object to destroy. Events are deleted only if `data` is set."""
 
     def find_further_removals(self, shards: Sequence[Definition]) -> Iterable[tuple[str, str, RemovalStep]]:
-        """Query the broker for objects that `destroy --data` must handle in addition to `removals`."""
+        """Query the broker for any objects that `destroy --data` must handle but `removals` does not list."""
         return ()
 
     def check_definition(self) -> None:
@@ -231,7 +231,10 @@ class Destination(ABC):
         """Raise OutboxError if the relay cannot currently publish to this destination."""
 
     def read_progress(self) -> dict[int, ProgressRecord]:
-        """Return the last progress record of each stripe. On failure, raises OutboxError within seconds."""
+        """Return the last progress record of each stripe.
+
+        Raises OutboxError within a few seconds if the records cannot be read.
+        """
         return {}
 
     def count_published(self, conn: Connection) -> int | None:
@@ -251,7 +254,7 @@ class Destination(ABC):
         """Return the names that the watch uses for this destination."""
 
     def read_risks(self) -> Iterable[Finding]:
-        """Return warnings about this destination for `doctor` and `relay --init`. Raises Unreachable."""
+        """Return warnings about this destination for `doctor` and `relay --init`. May raise Unreachable."""
         return ()
 
     def source(self) -> DestinationSource | None:

@@ -60,8 +60,8 @@ def plan(
 
     The plan is blocked, so that `apply` refuses it, in two cases:
 
-    - Partitions must be added and `add_partitions` is not set. Adding them moves keys to other partitions.
-      Without `advise_apply`, the remedy uses Kafka's own tool.
+    - Partitions must be added and `add_partitions` is not set. Adding them moves keys to other partitions. If
+      `advise_apply` is False, the remedy suggests kafka-topics.sh instead of `apply`.
     - Changing a setting could make Kafka delete or refuse events.
 
     Extra partitions and a different replication factor are left unchanged.
@@ -130,7 +130,7 @@ def adds_partitions(objects: Iterable[ObjectPlan]) -> bool:
 
 
 def create_or_alter(kafka: Kafka, spec: TopicSpec, planned: ObjectPlan) -> None:
-    """Create or change a topic as planned. Raises Failed or Unreachable."""
+    """Create or change a topic as planned. Raises Failed or Unreachable on failure."""
     if planned.state is State.MISSING:
         topics.create(kafka, [spec])
         return
@@ -142,7 +142,7 @@ def create_or_alter(kafka: Kafka, spec: TopicSpec, planned: ObjectPlan) -> None:
 def validate(definition: Definition, objects: Iterable[ObjectPlan]) -> None:
     """Check that Kafka would accept the planned topic changes in `objects`. Changes nothing.
 
-    Raises what `create_or_alter` would raise, such as AccessDenied for a missing ACL.
+    Raises the same errors as `create_or_alter`, such as AccessDenied for a missing ACL.
     """
     plans = [planned for planned in objects if planned.kind == KIND]
     missing = {planned.name for planned in plans if planned.state is State.MISSING}
@@ -164,7 +164,7 @@ def _requested_changes(plans: Iterable[ObjectPlan]) -> tuple[dict[str, int], dic
 
 
 def remove(definition: Definition, name: str) -> None:
-    """Delete a topic with all events in it, and wait until it is deleted. Raises Failed or Unreachable."""
+    """Delete a topic and its events, and wait until it is gone. Raises Failed or Unreachable on failure."""
     admin = open_administrator(definition.kafka)
     for future in admin.client.delete_topics([name]).values():
         try:
@@ -227,8 +227,9 @@ class ClusterTopics:
 def read_cluster(definition: Definition) -> ClusterTopics:
     """Return the broker count and the state of the topics that the pipeline depends on.
 
-    A group of topics is empty if the Kafka user lacks permission to describe it. On a cluster with a single
-    broker, no topics are returned, because replication is impossible. Raises Unreachable.
+    A list of topics in the result is empty if the Kafka user may not describe those topics. On a cluster with
+    a single broker, no topics are returned, because replication is impossible. Raises Unreachable if Kafka is
+    unavailable.
     """
     admin = open_administrator(definition.kafka)
     brokers = len(admin.read_metadata(time_limits.KAFKA_ADMIN).brokers)
@@ -248,9 +249,9 @@ def read_cluster(definition: Definition) -> ClusterTopics:
 
 
 def read_retentions(definition: Definition) -> list[TopicSpec]:
-    """Return the existing event topics, declared or not, with the broker's settings.
+    """Return the existing event topics, including undeclared ones, with their settings on the broker.
 
-    A topic's `config` is empty if the Kafka user may not read it. Raises Unreachable.
+    A topic's `config` is empty if the Kafka user may not read it. Raises Unreachable if Kafka is unavailable.
     """
     names = _list_event_topics(definition)
     states = _read_topic_states(definition, names)
@@ -284,9 +285,9 @@ def _sample_aggregate_types(definition: Definition) -> set[str]:
 
 
 def list_existing(definition: Definition) -> list[str]:
-    """List the existing topics that are in the definition or match `kafka.topic`. Raises Unreachable.
+    """List the existing topics that are in the definition or match `kafka.topic`.
 
-    Kafka omits topics that the user may not access.
+    Kafka omits topics that the user may not access. Raises Unreachable if Kafka is unavailable.
     """
     with Reader(definition.kafka) as reader:
         return _own_names(definition, reader.list_topics(re.compile(".+")))

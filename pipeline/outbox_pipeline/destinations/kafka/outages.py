@@ -5,8 +5,8 @@ A producer retries in the background, and reports an unavailable broker or a rej
 
 - If Kafka responds, only one connection, broker or topic has a problem. The request is abandoned at its time
   limit, and a new producer sends its rows again.
-- If Kafka does not respond, a new producer would only cause duplicates. The worker is then cut off, and the
-  request waits until Kafka is back or another worker can take over the stripe.
+- If Kafka does not respond, a new producer would only cause duplicates. The worker is marked as cut off, and
+  the request waits until Kafka is back or another worker can take over the stripe.
 """
 
 from __future__ import annotations

@@ -155,10 +155,10 @@ class TopicLimits:
     _locks: dict[str, Lock] = field(default_factory=dict)
 
     def read(self, topic: str) -> int | None:
-        """Return the topic's maximum record size in bytes. Raises Failed or Unreachable.
+        """Return the topic's maximum record size in bytes. Raises Failed or Unreachable on failure.
 
-        The limit is None if compression is enabled, because the size of a record is then unknown until it is
-        sent.
+        The limit is None if compression is enabled, because a record's compressed size is not known in
+        advance.
         """
         with self._locks.setdefault(topic, Lock()):
             if topic not in self._limits:

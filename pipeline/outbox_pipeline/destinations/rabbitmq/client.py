@@ -108,7 +108,7 @@ def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -
 
 
 def _root_cause(error: BaseException) -> BaseException:
-    """Return the innermost exception, following all four ways in which pika nests exceptions."""
+    """Return the innermost exception. pika nests exceptions in four different ways."""
     wrapped = (*getattr(error, "exceptions", ()), getattr(error, "exception", None), *error.args)
     inner = next((one for one in (*wrapped, error.__cause__) if isinstance(one, BaseException)), None)
     return error if inner is None else _root_cause(inner)
@@ -320,10 +320,11 @@ def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
 
 
 def plan_removal(broker: RabbitMQ) -> Removal:
-    """Plan to delete the exchange if its settings match those that `apply` uses. Raises Unreachable.
+    """Plan to delete the exchange if its settings match those that `apply` uses.
 
     RabbitMQ does not record who declared an exchange. An exchange with different settings is kept, because it
-    may be in use even without bindings, for example through an alternate exchange.
+    may be in use even without bindings, for example through an alternate exchange. Raises Unreachable if the
+    broker is unavailable.
     """
     try:
         difference = _probe_difference(broker)
