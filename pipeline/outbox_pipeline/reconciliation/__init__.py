@@ -2,9 +2,9 @@
 
 `Reconciler` checks incrementally, using a stored checkpoint. `compare` checks a range of rows once.
 
-The checkpoint is used only for alerts. `audit`, `recover` and `prune` act on the result of `compare`.
-`expiry` decides whether Kafka's retention explains a missing record, `doubt` decides when the comparison must
-start over, and `resume_point` decides when a recovery may start from the checkpoint.
+The checkpoint is used only for alerts. The commands `audit`, `recover` and `prune` act on the result of
+`compare`. The module `expiry` decides whether Kafka's retention explains a missing record. `doubt` decides
+when the comparison must start over, and `resume_point` decides when a recovery may start from the checkpoint.
 """
 
 from outbox_pipeline.reconciliation.comparison import Comparison, compare

@@ -38,7 +38,7 @@ class Mark:
     """A reading of the current positions in PostgreSQL and Kafka. The fields are read in the order listed.
 
     The mark is *settled* once its `writers` have finished (see `relay.scan_start`). After that, no new row
-    can appear at or below `position`, and the rows of all records before `ends` are visible.
+    can appear at or below `position`, and the row of every record before the offsets in `ends` is visible.
     """
 
     at: float  # epoch seconds on the database server's clock
@@ -122,9 +122,9 @@ class LateTrigger:
 class Checkpoint:
     """The progress of the reconciliation.
 
-    Every row up to `position` is treated as delivered, except those in `in_flight` and `groups`. This
-    includes dead letters, and rows that the relay or the application deleted legitimately, although their
-    records were not read.
+    Every row up to `position` is treated as delivered, except those in `in_flight` and `groups`. Dead
+    letters, and rows that the relay or the application deleted legitimately, are also treated as delivered,
+    even though their records were not read.
     """
 
     position: int = 0
@@ -163,8 +163,8 @@ class Checkpoint:
     def follow_publisher(self, *, relayed: bool) -> None:
         """Record the current publisher. When a relay takes over, it publishes every row left in the outbox.
 
-        Missing rows up to `position` then become in flight again. Missing rows beyond `position` stay missing
-        until their records are read, because they cannot be in flight yet and would be forgotten if deleted.
+        Missing rows up to `position` are then marked as in flight again. Rows beyond `position` cannot be in
+        flight yet. They stay missing until their records are read, so that they are not forgotten if deleted.
         """
         if relayed and not self.relayed:
             missing = self.positions(Outcome.MISSING).up_to(self.position)
@@ -189,7 +189,7 @@ class Checkpoint:
 
     @property
     def topics_in_use(self) -> set[str]:
-        """The topics in which at least one record was found or is missing."""
+        """The topics in which a record has been found, or from which a record is missing."""
         found_in = {name for name, topic in self.topics.items() if topic.routed and topic.id}
         missing = (group for group in self.groups if group.outcome is Outcome.MISSING and group.positions)
         return found_in.difference(self.former_topics) | {group.topic for group in missing}
@@ -216,8 +216,8 @@ class Checkpoint:
     def note_deleted_topic(self, name: str, by_topic: Mapping[str, PositionSet], at: float) -> None:
         """Record that a topic was deleted.
 
-        The topic's delivered rows become missing, and its events that have no row become unknown. `by_topic`
-        must contain all rows up to the checkpoint's position.
+        Rows that had been delivered to the topic are marked as missing. Its events without a row are marked
+        as unknown. `by_topic` must contain all rows up to the checkpoint's position.
         """
         before = self.topics[name]
         numbers = by_topic.get(name, PositionSet())
@@ -321,7 +321,7 @@ class Checkpoint:
     # -- rows
 
     def add_rows(self, by_topic: Mapping[str, PositionSet], position: int) -> None:
-        """Add all rows, by topic, between the checkpoint's position and `position`."""
+        """Advance the checkpoint to `position`. `by_topic` must hold all new rows up to that position."""
         for name in by_topic:
             self.topics.setdefault(name, TopicProgress()).former_template = ""
         new = PositionSet.union(by_topic.values())
@@ -330,7 +330,7 @@ class Checkpoint:
         self.position = position
 
     def note_holes(self, after: int, by_topic: Mapping[str, PositionSet]) -> None:
-        """Record recent positions in `holes` if they are above `after` and have no row."""
+        """Add to `holes` the recent positions above `after` that have no row."""
         oldest = self.position - HOLE_POSITIONS
         passed = PositionSet.of(range(max(after, oldest) + 1, self.position + 1))
         self.holes |= passed - PositionSet.union(by_topic.values())
@@ -367,7 +367,7 @@ class Checkpoint:
     def note_routed(self, name: str, at: float) -> None:
         """Record that rows are routed to this topic.
 
-        Rows that were assumed to be in another topic are marked as missing.
+        Rows whose records were assumed to be in another topic are marked as missing.
         """
         self.topics[name].routed = True
         for group in list(self.groups):
@@ -407,10 +407,10 @@ class Checkpoint:
     def note_not_found(
         self, name: str, due: PositionSet, expired: PositionSet, at: float, why_elsewhere: str | None = None
     ) -> None:
-        """Mark overdue rows as missing, or as unknown if their records may be expired or in another topic.
+        """Mark overdue rows as missing, or as unknown if there is another explanation.
 
-        `expired` holds the rows whose records may have expired before they were read. `why_elsewhere`
-        explains why records may be in another topic.
+        `expired` holds the rows whose records may have expired before they were read. `why_elsewhere` is set
+        if the records may be in another topic, and gives the reason.
         """
         why_expired = ReasonCode.BEFORE_FIRST_LOOK if self.first_look else ReasonCode.EXPIRED_UNREAD
         self.set_outcome(Outcome.UNKNOWN, name, why_expired, expired, at)
@@ -466,7 +466,7 @@ class Checkpoint:
         return ScopePart.of(kind, last, rows, unlisted, int(self.restarted_at))
 
     def write_off(self, losses: Sequence[OutcomeGroup], reason: str, at: float) -> None:
-        """Write off the events in `losses`, even if they have no row. Skip events whose outcome changed."""
+        """Write off the events in `losses`, with or without a row, unless their outcome has since changed."""
         for loss in losses:
             positions = loss.positions & self.positions(loss.outcome)
 

@@ -43,12 +43,12 @@ def find_possibly_superseded(
 ) -> list[OutboxRow]:
     """Return the rows that could overwrite a newer record with the same key in a compacted topic.
 
-    A record is known to be older than a row only if the record's own row has a lower rank (see `Rows`). An
-    equal rank is not enough, because the rows of one transaction usually have the same time. A record without
-    a row is treated as older if it precedes a record that is known to be older, in the same partition.
+    Overwriting a record is safe only if the record comes from a row with a lower rank (see `Rows`). An equal
+    rank is not enough, because the rows of one transaction usually have the same time. A record whose row is
+    gone may be overwritten if a later record in the same partition comes from such a lower-ranked row.
 
-    A row in a compacted topic is also returned if it has no rank, or if `rows` lists a newer row with the
-    same key before it. Reads each compacted topic once. Raises Unreachable or Failed.
+    A row in a compacted topic is also returned if it has no rank, or if it follows a newer row with the same
+    key in `rows`. Reads each compacted topic once. Raises Unreachable or Failed if a topic cannot be read.
     """
     held: list[OutboxRow] = []
     for name in find_compacted_topics(definition, (row.topic for row in rows)):
@@ -75,7 +75,7 @@ def find_possibly_superseded(
 def find_followed_by_others(
     conn: Connection, definition: Definition, rows: Sequence[OutboxRow]
 ) -> list[OutboxRow]:
-    """Return the rows in compacted topics whose key also occurs in a later row outside `rows`.
+    """Return the rows that go to a compacted topic and share their key with a later row not in `rows`.
 
     The later row may be a tombstone that Kafka has removed together with the key. A row of equal rank is
     treated as later.
@@ -123,7 +123,7 @@ def _read_newest_ranks(
 ) -> dict[bytes, Rank]:
     """Return an upper bound for the rank of each key's last record. Keys without a record are omitted.
 
-    The bound is infinite if neither that record nor a later one in its partition has a row.
+    The bound is infinite if no row exists for that record or for any later record in its partition.
     """
     state = kafka.describe([name])[name]
     spans = enumerate(map(range, state.starts, state.ends))

@@ -1,7 +1,8 @@
 """Compare a range of rows with Kafka in one pass, using a single database snapshot.
 
 The comparison runs the same rounds as `Reconciler.step`, but reads the records again. The stored checkpoint
-helps to classify rows without a record. It can mark a row as delivered only if its record must have expired.
+helps to classify rows without a record. The checkpoint is accepted as evidence of delivery only if the row's
+record must have expired.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class Comparison:
         return numbers
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
-        """Yield the rows with these outcomes in batches, in the order in which they were written."""
+        """Yield batches of the rows with these outcomes, in the order in which the rows were written."""
         return self._rows.read_batches(self.numbers(*outcomes))
 
     def read_unarchived(self) -> PositionSet:
@@ -152,14 +153,16 @@ def compare(
     With `resume_at`, the rows and records that its checkpoint has already processed are skipped.
     `on_progress` receives progress messages during long reads and waits.
 
-    Waits up to `wait` seconds for rows in flight. Pass `final` if the publisher is stopped, so that no row is
-    in flight. With `on_records`, the topics and `other_topics` are read in full, and the callback receives
-    every record that has an id. With `messages`, it also receives the Kafka messages.
+    Waits up to `wait` seconds for rows in flight. Set `final` if the publisher is stopped, in which case no
+    row can be in flight.
 
-    While waiting for a slot, calls `send_heartbeat` once a second. A caller that holds the pipeline's lock
+    If `on_records` is given, the rows' topics and `other_topics` are read in full, and the callback receives
+    every record that has an id. If `messages` is set, the callback also receives the Kafka messages.
+
+    `send_heartbeat` is called once a second while waiting for a slot. A caller that holds the pipeline's lock
     must pass its backend's pid as `lock_holder`. While any other session holds that lock, slot positions are
     ignored, because a command may have advanced a slot past rows that it has not published yet. Raises
-    OutboxError.
+    OutboxError on failure.
     """
     whole = definition.whole
     stored = resume_at.checkpoint if resume_at else _load_checkpoint(whole)
@@ -212,7 +215,7 @@ def _begin_run(
     old: OldRows | None,
     on_progress: OnProgress | None,
 ) -> ComparisonRun:
-    """Select the rows to compare. If `old` is set, omit newer rows unless they can affect the result."""
+    """Create a run for the selected rows. With `old`, newer rows are omitted unless they matter."""
     if old and rows.state.ids_indexed and rows.detect_renumbering(share_positions=False) is rows:
         run = ComparisonRun(definition, rows.only(old), routing, stored, on_progress)
         if not run.depends_on_others(rows, old):
@@ -306,8 +309,8 @@ class ComparisonRun:
     def depends_on_others(self, every: Rows, old: OldRows) -> bool:
         """Return whether the outcome of the selected rows can depend on other rows in `every`.
 
-        Another row may supersede a selected row in a compacted topic, or have the same id. If the stored
-        checkpoint may be used to allow a delete, another row with the same position also matters.
+        Another row may supersede a selected row in a compacted topic, or have the same id. A row with the
+        same position also matters if rows may be deleted on the evidence of the stored checkpoint.
         """
         if self.shares_positions:
             return True
@@ -352,7 +355,7 @@ class ComparisonRun:
     def resume_reading(self, kafka: Topics) -> None:
         """Start reading near the stored checkpoint's offsets.
 
-        None of the compared rows may be marked as delivered in that checkpoint.
+        The rows being compared must not include any that this checkpoint marks as delivered.
         """
         topics = self._checkpoint.topics
         for name, topic in deepcopy(self._stored.topics).items():
@@ -468,7 +471,7 @@ class ComparisonRun:
                 self._delivered_earlier |= self._find_delivered_before(round_, name, numbers & self._wanted)
 
     def _still_needed(self, mark: Mark) -> Mark:
-        """Omit from `mark` the topics in which all old rows were found, if only old rows are compared."""
+        """When comparing only old rows, return `mark` without the topics whose rows have all been found."""
         if self._before is None:
             return mark
         unfound = (self._checkpoint.unresolved & self._wanted) - self._delivered_earlier
@@ -572,10 +575,10 @@ class ComparisonRun:
         return gone
 
     def _missed_before(self, name: str) -> PositionSet:
-        """Return the rows of a topic that are known to be missing only from the stored checkpoint.
+        """Return the rows of a topic that the stored checkpoint shows to be missing.
 
-        A row is returned if the checkpoint lists it as missing. A row is also returned if its record appears
-        to have expired, but the checkpoint had read all the expired records without finding it.
+        A row is returned if the checkpoint lists it as missing. A row whose record appears to have expired is
+        also returned if all expired records were read earlier and none of them matched the row.
         """
         checkpoint, stored = self._checkpoint, self._stored
         numbers = self._by_topic[name]

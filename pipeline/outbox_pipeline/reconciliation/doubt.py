@@ -64,7 +64,7 @@ def _find_sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | 
 
 
 def _has_new_files(before: Sequence[int], now: Sequence[int]) -> bool:
-    """Return whether both the table and its sequence have a new file. See `Checkpoint.numbering`."""
+    """Return whether the file numbers of both the table and its sequence have changed."""
     return bool(before) and all(old != new for old, new in zip(before[1:], now[1:], strict=False))
 
 

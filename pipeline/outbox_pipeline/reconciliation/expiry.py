@@ -36,7 +36,7 @@ class RecordDigest:
 
 @dataclass(slots=True)
 class PartitionProgress:
-    """The read position in a partition, and the range of rows whose records may have expired unread."""
+    """The read position in a partition, and which rows' records may have expired before being read."""
 
     start: int = 0  # the first offset that Kafka had at the last look
     offset: int = 0  # the next to read
@@ -50,8 +50,8 @@ class PartitionProgress:
     def skip_expired(self, end: int, position: int, retained_since: float) -> None:
         """Skip the records that Kafka has removed. They belonged to rows up to `position`.
 
-        `end` is the partition's end offset at the round's mark, so `start` may be greater. Time-based
-        retention has removed no records newer than `retained_since`.
+        `end` is the partition's end offset when the round's mark was taken, and may be lower than `start`.
+        `retained_since` is the start of the topic's retention period.
         """
         self.offset = min(self.start, end)
         self.expired_position = position
@@ -84,7 +84,7 @@ def _of_key(partitions: Sequence[PartitionProgress], key: str | None) -> Sequenc
 
 
 def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]) -> PositionSet:
-    """Return the rows whose records may have expired from their partition before it was read."""
+    """Return the rows whose records may have expired before they could be read."""
 
     def may_be_gone(row: RowKeyAndTime) -> bool:
         for partition in _of_key(partitions, row.key):
@@ -99,7 +99,7 @@ def possibly_expired(partitions: Sequence[PartitionProgress], rows: Iterable[Row
 def in_emptied_partition(
     partitions: Sequence[PartitionProgress], rows: Iterable[RowKeyAndTime]
 ) -> PositionSet:
-    """Return the rows whose partition has lost all its records. Read the partitions to the end first."""
+    """Return the rows whose partition has been emptied. The partitions must have been read to the end."""
 
     def is_emptied(key: str | None) -> bool:
         return any(0 < partition.start == partition.offset for partition in _of_key(partitions, key))

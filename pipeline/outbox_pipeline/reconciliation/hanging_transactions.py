@@ -1,12 +1,12 @@
 """Find Kafka transactions that have stayed open for longer than their timeout allows.
 
 A `read_committed` consumer reads a partition only up to its last stable offset, where the oldest open
-transaction starts. The broker aborts a transaction after its timeout. If the broker has lost track of a
-transaction, as Kafka 4.3 and 4.4 can in a restart (KAFKA-20734), the transaction hangs, and so do the
-consumers.
+transaction starts. The broker aborts a transaction after its timeout. However, Kafka 4.3 and 4.4 can lose
+track of a transaction during a restart (KAFKA-20734). A transaction that the broker has lost track of stays
+open and blocks the consumers.
 
-librdkafka cannot describe transactions. So the age of a transaction is taken from the timestamps of the
-records, and its timeout from the publisher of its first record.
+librdkafka cannot describe transactions. A transaction's age is therefore estimated from record timestamps,
+and its timeout is inferred from the producer that wrote its first record.
 """
 
 from __future__ import annotations
@@ -78,8 +78,6 @@ class OverdueTransaction:
 
 
 class _Origin(NamedTuple):
-    """The properties of a transaction that can be inferred from its first record."""
-
     timeout_seconds: float
     is_only_copy: bool
 
@@ -107,7 +105,8 @@ class TransactionFinder:
         `ends` holds the end offsets of the event topics. `cluster` holds the partitions of all topics.
         Connect's offset topics are checked too, because the connector reads them.
 
-        This takes up to two requests, unless a transaction is open. Raises Unreachable and KafkaException.
+        If no transaction is open, this takes at most two requests. Raises Unreachable or KafkaException if a
+        request fails.
         """
         ends = {partition: end for partition, end in ends.items() if self.is_event_topic(partition[0])}
         ends |= reader.read_offsets(self._internal_partitions(cluster), OFFSET_END)
@@ -154,7 +153,7 @@ class TransactionFinder:
 def _older_than(reader: OffsetReader, starts: Mapping[Partition, int], seconds: float) -> list[Partition]:
     """Return the partitions in which every record up to the transaction's start is older than `seconds`.
 
-    The markers of earlier transactions, which carry the broker's timestamp, are included.
+    The markers of earlier transactions count as records here. They carry the broker's timestamp.
     """
     first_young = reader.read_offsets(starts, int((time.time() - seconds) * 1000))
     return [partition for partition, offset in first_young.items() if not 0 <= offset <= starts[partition]]
@@ -193,7 +192,7 @@ def _read_origin(definition: Definition, record: Message) -> _Origin:
 
 
 def _is_connect_offset(record: Message) -> bool:
-    """Return whether a record is a Connect offset. Its key is a JSON array that starts with a name."""
+    """Return whether a record holds a Kafka Connect offset, which is keyed by a JSON array."""
     return bool(_CONNECT_OFFSETS.search(record.topic() or "")) and (record.key() or b"").startswith(b'["')
 
 
@@ -211,8 +210,8 @@ def _read_max_timeout(definition: Definition) -> float:
 def find_hanging(definition: Definition, on_progress: Callable[[str], None]) -> Finding | None:
     """Return a finding about the hanging transactions of a pipeline, if there are any. Changes nothing.
 
-    If a transaction is overdue, this waits up to OBSERVED_SECONDS for it to complete. Raises Unreachable
-    and KafkaException.
+    If a transaction is overdue, this waits up to OBSERVED_SECONDS for it to complete. Raises Unreachable or
+    KafkaException if a request fails.
     """
     finder, reader = TransactionFinder(definition), OffsetReader(definition.kafka, _CLIENT_NAME)
     cluster = reader.read_partitions()

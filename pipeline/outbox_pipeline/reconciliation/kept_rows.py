@@ -21,11 +21,11 @@ from outbox_pipeline.servers.postgres.delete_trigger import DeleteTrigger
 
 
 def kept_since(trigger: DeleteTrigger | None, noted: LateTrigger | None) -> float | None:
-    """Return the epoch time from which the delete trigger guarantees that every lost event has a row.
+    """Return the epoch time since which the delete trigger has protected the outbox's rows. No I/O.
 
-    Returns 0 if the guarantee has always applied, and None if it does not apply now. `trigger` is the
-    trigger's state in the catalog. `noted` is the checkpoint's entry for a trigger that was added late. No
-    I/O.
+    Every event lost since then is guaranteed to have a row. Returns 0 if rows have always been protected, and
+    None if there is currently no such guarantee. `trigger` is the trigger's state in the catalog. `noted` is
+    the checkpoint's entry for a trigger that was added late.
     """
     if trigger is None or not trigger.enabled:
         return None

@@ -43,9 +43,9 @@ def without_older(
 
     Returns the remaining pairs, and the rows whose match is uncertain.
 
-    A row's timestamp may be up to `skew` seconds ahead of its record. This tolerance does not apply to
-    records written before `restarted_at`. If such a record is older than the row, it belongs to an earlier
-    row. If `skew` is infinite, the times cannot be compared, and the row is returned as uncertain instead.
+    A row's timestamp may be up to `skew` seconds ahead of its record. This tolerance does not apply to a
+    record written before `restarted_at`: if it is older than the row, it belongs to an earlier row. The
+    exception is an infinite `skew`, which means that the times cannot be compared. Such a match is uncertain.
 
     `restarted_at` is the time at which a reset of the outbox's sequence was last detected, or 0.
     """
@@ -68,7 +68,10 @@ def without_older(
 def without_earlier(
     matches: Matches, times: Sequence[int], missing: PositionSet, judged_at: float
 ) -> Matches:
-    """Drop the pairs whose record predates a missing row. Such a record belongs to a deleted row."""
+    """Drop the pairs in which the row is `missing` and the record is older than the row.
+
+    Such a record belongs to an earlier row that has been deleted.
+    """
 
     def is_earlier(pair: int) -> bool:
         occurred = matches.occurred[pair]

@@ -1,8 +1,8 @@
 """The incremental reconciliation, and its checkpoint in the table `<outbox>_checkpoint`.
 
 The checkpoint is stored in the outbox's database, and is written after the rows that it covers. A failover or
-a restore therefore rolls both back together. An update succeeds only if no other process has changed the
-checkpoint since it was read.
+a restore therefore rolls both back together. Storing the checkpoint succeeds only if no other process has
+changed the checkpoint since it was read.
 """
 
 from __future__ import annotations
@@ -78,8 +78,6 @@ class _SaveResult(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _MissingRows:
-    """Cached information about the rows at the missing `positions`."""
-
     positions: PositionSet
     first_ids: tuple[str, ...] = ()
     existing: PositionSet = field(default_factory=PositionSet)
@@ -250,10 +248,10 @@ class Reconciler:
         """Compare new rows and records for up to about `seconds`, and store the checkpoint.
 
         If `wait` is set, the step continues until every row committed before the call has an outcome, or the
-        time is up. While rows are waiting for a slot's confirmation, it calls `send_heartbeat` once a second,
+        time is up. While rows are waiting for a slot to advance, `send_heartbeat` is called once a second,
         because an idle slot advances only after a heartbeat.
 
-        If there is a `Blocker`, nothing is compared, and the cause is returned in the status's `unavailable`.
+        If there is a `Blocker`, nothing is compared, and the status field `unavailable` gives the cause.
         """
         deadline = time.monotonic() + seconds
 
@@ -303,7 +301,7 @@ class Reconciler:
             return self._read_status(rows)
 
     def rows(self, *outcomes: Outcome) -> Iterator[list[OutboxRow]]:
-        """Yield the existing rows with these outcomes (not DELIVERED) in batches, by position."""
+        """Yield batches of the existing rows with these outcomes, by position. DELIVERED is not supported."""
         with self._connect_and_load() as rows:
             positions = self._checkpoint.positions(*outcomes)
             if Outcome.IN_FLIGHT in outcomes:
@@ -335,9 +333,10 @@ class Reconciler:
                     return result is _SaveResult.STORED
 
     def note_pruned(self, verified: PositionSet) -> None:
-        """Record that a comparison has verified these positions, whose rows may since have been pruned.
+        """Record that a comparison has verified the rows at these positions.
 
-        Rows that were in flight, missing or unknown are then treated as delivered.
+        The rows may since have been pruned. Any that were in flight, missing or unknown are treated as
+        delivered.
         """
         while True:  # again if another process has stored a checkpoint first
             with self._connect_and_load() as rows:
@@ -485,7 +484,7 @@ class Reconciler:
         """Load the stored checkpoint, unless the one in memory is based on the same version.
 
         If the table cannot be used, the checkpoint in memory is kept. A malformed or deleted checkpoint is
-        replaced with an empty one. Raises UnknownFormat if the stored one has another format number.
+        replaced with an empty one. Raises UnknownFormat if the stored format is unsupported.
         """
         if "checkpoint" not in rows.state.readable:
             self._version = None

@@ -146,9 +146,9 @@ class Topics:
 
 
 class KafkaClients(Topics):
-    """The clients for one cluster, for one thread at a time. They close when they are garbage-collected.
+    """The Kafka clients for one cluster. Not thread-safe.
 
-    Methods raise Unreachable and KafkaException.
+    The clients are closed on garbage collection. Methods raise Unreachable or KafkaException on failure.
     """
 
     def __init__(self, kafka: Kafka) -> None:
@@ -231,7 +231,7 @@ class KafkaClients(Topics):
         """Yield the committed records in these ranges of offsets, until `deadline` (time.monotonic).
 
         Stops early, without an error, if retention has just removed the next records or a transaction stays
-        open. Use the `next_offset` of the batches to see how far the reading got.
+        open. Each batch's `next_offset` shows how far its partition was read.
         """
         consumer = self._consumer = self._consumer or self._open_consumer()
         consumer.assign([TopicPartition(*partition, offsets.start) for partition, offsets in ranges.items()])
@@ -268,7 +268,7 @@ class KafkaClients(Topics):
             del self._reasons[:-20]
 
     def _check(self, failures: Sequence[tuple[KafkaError, str]], reading: _Reading) -> None:
-        """Raise fatal errors, and stop reading all partitions if records or a topic have been deleted."""
+        """Raise an exception on a fatal error. Stop reading if records or a topic have been deleted."""
         for error, topic in failures:
             if error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 raise missing_acl("READ", f"topic {topic}", self.servers)

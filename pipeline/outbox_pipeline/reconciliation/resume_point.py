@@ -57,7 +57,8 @@ class NoResumePoint:
 def read_resume_point(definition: Definition, *, include_unknown: bool) -> ResumePoint | NoResumePoint:
     """Read the stored checkpoint, and check it against PostgreSQL and Kafka. Stores nothing.
 
-    Rows with the outcome UNKNOWN are compared again only with `include_unknown`. Raises Unreachable.
+    Rows with the outcome UNKNOWN are compared again only if `include_unknown` is set. Raises Unreachable if a
+    server is unavailable.
     """
     borrow_kafka = kafka_lender(definition)
     with Reconciler(definition, store=False) as reconciler:
@@ -89,7 +90,7 @@ def _find_compacted_topic(kafka: Topics, checkpoint: Checkpoint) -> str | None:
 
 
 def not_found_by(checkpoint: Checkpoint, *, include_unknown: bool) -> PositionSet:
-    """Return the positions within the checkpoint that a recovery may have to republish. Pure."""
+    """Return the positions of the checkpoint's rows that a recovery may have to republish. Pure."""
     outcomes = (Outcome.MISSING, Outcome.UNKNOWN) if include_unknown else (Outcome.MISSING,)
     return checkpoint.in_flight | checkpoint.holes | checkpoint.positions(*outcomes)
 
@@ -99,9 +100,9 @@ def look_back(
 ) -> None:
     """Move the offsets in `topics` back towards `earliest`, the epoch time of the oldest row.
 
-    This is a safeguard. If the checkpoint wrongly skipped the record of one of the `rows`, its event would be
-    published twice. The number of records to reread is limited, because otherwise one old or backdated row
-    would make the comparison read the whole topic.
+    This guards against publishing an event twice because the checkpoint wrongly skipped its record. The
+    number of records to reread is limited, because otherwise one old or backdated row would make the
+    comparison read the whole topic.
     """
     partitions = [(name, index) for name in rows for index in range(len(topics[name].partitions))]
     if not partitions:

@@ -150,7 +150,7 @@ def poll_until(
 
 
 def describe_reading(done: int, total: int, seconds: float) -> RunningTotal:
-    """Return a progress message, given that `done` of `total` records were read in `seconds`. Pure."""
+    """Return a progress message with an estimate of the remaining time. Pure."""
     left = duration(seconds * (total - done) / done)
     return RunningTotal(
         f"compared {done:,} of {total:,} records ({100 * done // total} %), about {left} left"
@@ -226,11 +226,12 @@ class Round:
     def confirmed(self, lock_holder: int | None) -> list[int]:
         """Return the LSN that each shard's slot has confirmed, or an empty list if slots must be ignored.
 
-        Slots are ignored with a relay. They are also ignored while another session holds the pipeline's lock,
-        because a command may advance slots before it publishes. `lock_holder` is the pid of the caller's
-        session.
+        Slots are ignored if a relay is the publisher. They are also ignored while another session holds the
+        pipeline's lock, because a command may advance slots before it publishes. `lock_holder` is the pid of
+        the caller's session.
 
-        A shard whose slot is lost or gone gets MAX_BIGINT, so its rows are judged without waiting for it.
+        MAX_BIGINT is returned for a lost or missing slot, so that the shard's rows are classified
+        immediately.
         """
         state = self.rows.state
         if self.checkpoint.relayed or state.changed_by not in (None, lock_holder):
@@ -240,11 +241,12 @@ class Round:
     def read_ends(self) -> dict[str, list[int]]:
         """Read the partitions' end offsets, and detect partitions that have lost records.
 
-        This changes the checkpoint: the delivered rows of a deleted topic become missing, and a truncated
-        partition restarts the comparison. To detect truncation, the last record read from each partition is
-        fetched again. With `skips_idle`, this check is postponed for idle partitions until a row is not
-        found. The check cannot be omitted, because a truncated partition may have grown back to exactly its
-        former end.
+        If a topic was deleted, its delivered rows are marked as missing in the checkpoint. If a partition was
+        truncated, the comparison restarts.
+
+        To detect truncation, the last record read from each partition is fetched again. With `skips_idle`,
+        idle partitions are checked only when a row's record is not found. They must be checked then, because
+        a truncated partition may have grown back to exactly its former end.
         """
         checkpoint = self.checkpoint
         for name in self.routing.declared:
@@ -307,7 +309,7 @@ class Round:
                 break
 
     def _add_late_rows(self) -> None:
-        """Add the rows that have appeared at positions already passed, such as retried dead letters."""
+        """Add the rows that have appeared behind the checkpoint's position, such as retried dead letters."""
         checkpoint, rows = self.checkpoint, self.rows
         dead = rows.read_dead_letters()
         holes = checkpoint.holes.up_to(checkpoint.position) - dead
@@ -394,7 +396,6 @@ class Round:
         return bool(unresolved if self.wanted is None else unresolved & self.wanted)
 
     def _skip_expired(self, target: Mark) -> None:
-        """Move each partition's progress past the unread records that Kafka has removed."""
         retained_since = cache(self.read_retained_since)
         for (name, index), unread in self._unread(target).items():
             progress = self.checkpoint.topics[name].partitions[index]
@@ -404,7 +405,7 @@ class Round:
                     self._look_at_oldest_record((name, index))
 
     def _look_at_oldest_record(self, partition: Partition) -> None:
-        """Record the timestamp of a partition's oldest record, even though that record is beyond the target.
+        """Save the timestamp of a partition's oldest record, even though it is beyond the target mark.
 
         Otherwise, rows whose records were removed by size-based retention would be reported as missing.
         """
@@ -486,7 +487,7 @@ class Round:
         return without_older(matches, batch.times, self.routing.skew, self.checkpoint.restarted_at)
 
     def _note_oldest_time(self, partition: Partition, batch: RecordIds) -> None:
-        """Use the time of a partition's oldest remaining record to limit which rows may have expired."""
+        """Use the time of a partition's oldest record to narrow down which records may have expired."""
         progress = self._progress(partition)
         if batch.first_time is None or (progress.offset and not progress.awaits_record):
             return
@@ -505,10 +506,10 @@ class Round:
             progress.note_oldest_record(oldest)
 
     def _narrow_expired_positions(self, partition: Partition, batch: RecordIds) -> None:
-        """For an outbox without timestamps, use row positions to limit which records may have expired.
+        """For an outbox without timestamps, use row positions to narrow down which records may have expired.
 
-        Kafka removes the oldest records first. So a row cannot have lost its record to retention if it comes
-        after the rows of the oldest remaining records.
+        Kafka removes the oldest records first. A row's record therefore cannot have expired if the row is
+        newer than the rows that match the oldest remaining records.
         """
         name, _ = partition
         progress = self._progress(partition)
@@ -637,7 +638,8 @@ class Round:
     def _find_due(self, numbers: PositionSet, target: Mark) -> tuple[dict[str, PositionSet], PositionSet]:
         """Return the overdue rows among `numbers`, by topic, and the rows that no longer exist.
 
-        Without Kafka, a row in the relay's history is returned as gone, which `judge` treats as delivered.
+        If the destination is not Kafka, rows in the relay's history are returned as nonexistent, so that
+        `judge` treats them as delivered.
         """
         if not numbers:
             return {}, numbers
@@ -661,9 +663,9 @@ class Round:
     ) -> PositionSet:
         """Classify the rows whose records compaction may have removed, and return the remaining rows.
 
-        The search for superseding rows covers the range of `numbers` and all positions from `after`. An old
-        tombstone can explain an absent record only if `first_time` is set. Pass False for rows that are
-        already marked as missing.
+        The search for superseding rows covers the range of `numbers` and all positions from `after`. An
+        expired tombstone is accepted as the reason for an absent record only if `first_time` is True. Pass
+        False for rows that are already marked as missing.
         """
         checkpoint, now = self.checkpoint, self.rows.state.at
         exists = name in checkpoint.topics and checkpoint.topics[name].id

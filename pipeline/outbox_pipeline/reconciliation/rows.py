@@ -218,8 +218,8 @@ class Rows:
     def detect_renumbering(self, *, share_positions: bool) -> Rows:
         """Return these rows, renumbered by physical location if the sequence was reset.
 
-        A reset is assumed if the caller has seen two rows with the same position (`share_positions`), or if a
-        query finds a row ahead of the sequence. Otherwise `self` is returned.
+        A reset is assumed if two rows have the same position (`share_positions`), or if a row's position is
+        beyond the sequence's current value. Otherwise `self` is returned.
         """
         readable = self.state.sequence is not None and self.state.last is not None
         if not (share_positions or (readable and self.is_ahead_of_sequence())):
@@ -252,7 +252,7 @@ class Rows:
 
     @property
     def _template(self) -> str:
-        """The template by which rows are grouped: the topic name, or the aggregate type without Kafka."""
+        """The template used to group rows: `kafka.topic`, or the aggregate type for other destinations."""
         return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
 
     def is_relayed(self) -> bool:
@@ -279,7 +279,7 @@ class Rows:
         return int(self._fetch_one("reconcile_read_log_end", {})[0])
 
     def read_unchanged_in(self, conn: Connection) -> Rows:
-        """Return the rows that are unchanged since this snapshot, for use in the session `conn`."""
+        """Return the rows that have not changed since this snapshot, bound to the session `conn`."""
         values = {"leaves": list(self.state.leaves)}
         snapshot = self._fetch_one("reconcile_read_snapshot", values)
         following, open_transactions, files = map(sql.Literal, snapshot)
@@ -312,7 +312,7 @@ class Rows:
         return max((group.numbers.last for group in ahead), default=1)
 
     def is_ahead_of_sequence(self) -> bool:
-        """Read whether a row has a position that the sequence has not reached."""
+        """Return whether any row's position is beyond the sequence's current value. Queries the table."""
         beyond = self.read_first_after(self.read_last_position())
         # The sequence is read again, because a writer may have taken that position in the meantime.
         return beyond is not None and beyond > self.read_last_position()
@@ -338,8 +338,8 @@ class Rows:
     ) -> Iterator[RowGroup]:
         """Yield the rows with numbers from `first` to `last`, in groups of bounded size.
 
-        `before` selects rows older than that time. For history rows, the time of publication is used. A
-        group's `archived` flag shows whether its rows were in the history at the time `as_of`.
+        If `before` is given, only older rows are selected. A history row's age is measured from its
+        publication. A group's `archived` flag shows whether its rows were in the history at the time `as_of`.
         """
         values = {
             "first": first,
@@ -374,7 +374,7 @@ class Rows:
         return outbox.read_existing(numbers)
 
     def read_keys_and_times(self, numbers: PositionSet, *, keyed: bool) -> Iterator[RowKeyAndTime]:
-        """Yield each row's number and time. With `keyed`, include its key if keys are comparable."""
+        """Yield each row's number and time, plus its key if `keyed` and `compares_keys` are both true."""
         if not numbers:
             return
         values = _among(numbers) | {"keyed": keyed and self.compares_keys}
@@ -405,7 +405,7 @@ class Rows:
         return self.names.qualified(auxiliary_tables.name(self._definition.outbox.table, "write_off").name)
 
     def read_latest_others(self, rows: Sequence[OutboxRow]) -> dict[tuple[str, str | None], Decimal]:
-        """Return the highest rank for each topic and key in `rows`, considering only the other rows."""
+        """For each topic and key in `rows`, return the highest rank among the rows not in `rows`."""
         values = {"ids": [str(row.id) for row in rows], "keys": list({row.key for row in rows})}
         answer = self._fetch_all("reconcile_read_latest_others", values)
         return {(self._topic(kind), key): rank for kind, key, rank in answer}
@@ -476,8 +476,8 @@ class Rows:
         The first set holds the rows that are superseded by a later row with the same key. The later row must
         be in the range `later` and not in `unfound`.
 
-        Of the remaining rows, the second set holds tombstones that Kafka may have removed, and earlier rows
-        with the same key. Such a tombstone must be in `numbers` and older than `tombstones_ms`. If
+        The second set holds the tombstones in `numbers` that are older than `tombstones_ms`, which Kafka may
+        have removed. It also holds earlier rows with the same keys. Rows in the first set are excluded. If
         `tombstones_ms` is None, the second set is empty.
         """
         values = {
@@ -558,7 +558,7 @@ def _among(numbers: PositionSet) -> dict[str, Any]:
 
 
 def open_session(conn: Connection, definition: Definition, statement_seconds: float) -> OutboxShape:
-    """Prepare a new session for these queries, and read the outbox's columns. Raises psycopg.Error.
+    """Prepare a new session for these queries, and read the outbox's columns. psycopg errors propagate.
 
     `statement_seconds` is the statement timeout, or 0 for none. Commits do not wait for a standby, and
     row-level security makes a query fail instead of hiding rows.

@@ -25,7 +25,7 @@ class Outcome(StrEnum):
 
 
 class ReasonCode(StrEnum):
-    """Why rows have their outcome. These codes are stored and compared; `OutcomeCount.why` is for display."""
+    """The reason for a row's outcome. The codes are stored; use `OutcomeCount.why` for display."""
 
     NONE = ""  # the publisher has simply passed the row
     OTHER = "other"  # a reason from a later release; the detail is that release's code
@@ -133,8 +133,8 @@ class OutcomeCount:
 class ReconciliationStatus:
     """The result for a whole pipeline. Times are epoch seconds on the database server's clock.
 
-    Every row up to `position`, and every row committed before `compared_until`, has an outcome other than in
-    flight. `compared_until` is None until the first pass has ended.
+    No row is still in flight if it is at or below `position`, or was committed before `compared_until`.
+    `compared_until` is None until the first pass has ended.
     """
 
     unavailable: str = ""  # why rows cannot be compared; the counts of earlier steps still hold
@@ -169,7 +169,7 @@ class ReconciliationStatus:
         return self.rows_kept and not self.unavailable
 
     def had_rows_at(self, seen_at: float | None) -> bool:
-        """Return whether rows were already protected from deletion when a failure was seen at `seen_at`."""
+        """Return whether rows were already protected from deletion at `seen_at`, the time of a failure."""
         return self.kept_since is not None and self.kept_since <= (seen_at or 0.0)
 
     def document(self) -> dict[str, Any]:

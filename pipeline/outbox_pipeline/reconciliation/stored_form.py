@@ -39,9 +39,9 @@ def without_times(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def parse(text: str, where: str = "the checkpoint") -> Checkpoint:
-    """Parse a stored checkpoint. Raises MalformedCheckpoint or UnknownFormat.
+    """Parse a stored checkpoint. `where` identifies its source in error messages.
 
-    `where` describes the source in the message of UnknownFormat.
+    Raises UnknownFormat for an unsupported format number, and MalformedCheckpoint for other invalid input.
     """
     try:
         stored = json.loads(text)
