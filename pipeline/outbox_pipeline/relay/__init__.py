@@ -4,12 +4,12 @@
 
     relay.run(definition, relay.RelaySettings(workers=4), on_progress=print, stop=threading.Event())
 
-The order of each aggregate's events is kept: aggregates are hashed to stripes, a stripe has one owner, and
-its rows are published in the order of `position`. That is the commit order if only one transaction at a time
-writes to an aggregate (because of a row lock, or a version that must match). Events that concurrent
-transactions write about one aggregate have no defined order, neither with the relay nor with Debezium.
+The relay preserves the order of each aggregate's events. Each aggregate is hashed to a stripe, and one worker
+publishes the stripe's rows in `position` order. This is the commit order if only one transaction at a time
+writes to an aggregate, for example because of a row lock or a version check. If concurrent transactions write
+to one aggregate, the order of their events is undefined, as it is with Debezium.
 
-Delivery is at least once, and the order holds for the first arrival of each event.
+Delivery is at least once, and the ordering guarantee applies to the first delivery of each event.
 
 A broker's confirmation is not proof of delivery, so published rows are moved to a history table
 unless `outbox.rows` is `deleted`. `run` does not prune that table: see `operations.relay_maintenance`.
@@ -49,8 +49,8 @@ def run(
 ) -> RelayCounters:
     """Publish rows until `stop` is set or, with `until_empty`, until the backlog is published.
 
-    The backlog is every row that was committed before the call, whichever relay owns its stripe. A row that
-    becomes a dead letter, or waits behind one, is not waited for. Later rows may be published too.
+    The backlog consists of all rows committed before the call, including those in other relays' stripes. It
+    excludes dead letters and the rows that they block. Later rows may be published too.
 
     A single worker runs in the calling thread. Multiple workers run as separate processes. To stop promptly,
     set `stop` and then call `waiter.wake()`, which is safe in a signal handler. In-flight batches are

@@ -224,13 +224,13 @@ def admit_relay(conn: Connection, definition: Definition) -> None:
     2. The relay was the last publisher: accept.
     3. The outbox is empty: accept.
     4. The connector was the last publisher: refuse.
-    5. `apply` did not create the table, and no publisher is stored: refuse. Whoever published its rows may
-       not have put their ids into the records.
+    5. `apply` did not create the table, and no publisher is stored: refuse. The previous publisher's records
+       may lack event ids, so rule 6 could miss them.
     6. A row of the outbox is already in a Kafka topic, and no relay has published it: refuse.
     7. Otherwise: accept.
 
-    For a destination that cannot be searched, rule 6 is different. It refuses if the last publisher is
-    unknown and a connector was once set up for the outbox.
+    If the destination cannot be searched, rule 6 instead refuses if the last publisher is unknown and a
+    connector was once set up for the outbox.
 
     Raises Unreachable if Kafka cannot be read.
     """

@@ -79,7 +79,7 @@ def count(conn: Connection, definition: Definition, *, seconds: float | None = N
 
 
 def count_blocked(conn: Connection, definition: Definition) -> int:
-    """Count the outbox rows that wait behind a dead letter of their aggregate."""
+    """Count the outbox rows that are blocked by a dead letter of the same aggregate."""
     row = conn.execute(_read_shape_and_compose(conn, definition, "relay_count_blocked")).fetchone()
     return int(row[0]) if row else 0
 
@@ -88,7 +88,7 @@ def retry(conn: Connection, definition: Definition, ids: Sequence[str]) -> int:
     """Move dead letters back to their original outbox positions, and return how many were moved.
 
     Publishing of the affected aggregates resumes with these rows. Runs as one statement. Raises Failed if a
-    row violates an outbox constraint. Such a row must first be corrected in the dead-letter table.
+    row violates an outbox constraint.
     """
     name = outbox_shape.read(conn, definition.outbox).variant("relay_retry_dead_letters")
     try:

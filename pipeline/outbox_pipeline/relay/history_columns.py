@@ -64,7 +64,7 @@ def read_changes(conn: Connection, definition: Definition, shape: OutboxShape) -
 def can_store(target: str, source: str) -> bool:
     """Return whether every value of the type `source` is known to fit into the type `target`.
 
-    If so, a column of the type `target` is left unchanged, because its existing rows might not fit `source`.
+    A history column that is wide enough is never narrowed, because its existing values might not fit.
     """
     if target in _INTEGERS and source in _INTEGERS:
         return _INTEGERS.index(target) >= _INTEGERS.index(source)

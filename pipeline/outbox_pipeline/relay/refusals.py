@@ -18,7 +18,7 @@ LONGEST_SECONDS: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class TypeRetry:
-    """When and how a stripe sends the rows of an aggregate type again after a failure.
+    """The retry state of one aggregate type in a stripe: when to retry, and how many rows to send.
 
     One bad record fails its whole request, and Kafka's response does not identify the record. The batch is
     therefore halved repeatedly, preserving row order, until only the bad row is left.
@@ -46,7 +46,7 @@ class TypeRetry:
 
 
 def choose_dead_letters(found: Sequence[tuple[Row, str]], on_poison: OnPoison) -> list[tuple[Row, str]]:
-    """Select the undeliverable rows to move to the dead-letter table now, and return them with their causes.
+    """Return the undeliverable rows that should become dead letters now, each with its cause.
 
     Raises Failed if `on_poison` is STOP.
     """

@@ -114,7 +114,7 @@ def read_current_options(conn: Connection, definition: Definition) -> SetUpOptio
 def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Plan:
     """Compare the objects that the relay needs with the existing ones. Changes nothing.
 
-    Raises Unreachable.
+    Raises Unreachable if a server is unavailable.
     """
     objects = tuple(step.plan() for step in _steps(Pipeline(conn, definition), options))
     if not definition.has_kafka:

@@ -67,8 +67,9 @@ class ScanStarts:
     def settled(self, seen: Horizon, now: float) -> int | None:
         """Return an outbox position at or below which no new row can appear, or None if not yet known.
 
-        Call this method repeatedly. It saves one reading (`seen`), and returns None until all transactions in
-        that reading have finished. It then returns the saved sequence value and saves the current reading.
+        Call this method repeatedly. The first call saves `seen`. Later calls return None until all writers in
+        the saved reading have finished. The next call then returns the saved position and saves the new
+        `seen`.
         """
         if now >= self._since + FORGET_SECONDS:
             self.forget()
@@ -84,9 +85,9 @@ class ScanStarts:
     def raise_to(self, lowest: Mapping[int, int]) -> None:
         """Set, for each stripe in `lowest`, the outbox position at which future scans start.
 
-        First call `settled`, which returns a position up to which no new row can appear. Only then query
-        the position of each stripe's first row or dead letter. Pass that position, but at most the result of
-        `settled` plus one. If you query first, a row could still be committed at a lower position, and
-        scans would miss that row.
+        First call `settled`, which returns a position up to which no new row can appear. Only then query the
+        position of each stripe's first row or dead letter. Pass that position, capped at the result of
+        `settled` plus one. If you query first, a row could still be committed at a lower position, and scans
+        would miss that row.
         """
         self._lowest.update(lowest)

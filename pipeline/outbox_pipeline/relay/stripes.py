@@ -16,8 +16,8 @@ A stripe normally has one batch in flight. A slow batch, or the retry of an aggr
 continues in the background while the stripe publishes other types. An aggregate type is never in two batches
 of a stripe at once, which keeps the order of each aggregate's events.
 
-An adopted outbox may have only one topic, in which the events of a key can have different aggregate types.
-All of its rows are therefore treated as one type, which is named after that topic.
+Some adopted outboxes send all events to one topic, where events with the same key can have different
+aggregate types. All rows of such an outbox are treated as one type, named after the topic.
 """
 
 from __future__ import annotations

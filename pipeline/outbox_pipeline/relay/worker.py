@@ -479,8 +479,8 @@ class RelayWorker:
     def _backlog_is_done(self, session: RelaySession) -> bool:
         """Return whether the worker can exit because `until_empty` is set and the backlog is finished.
 
-        A row leaves the outbox only when it is published or becomes a dead letter. Newer rows are not waited
-        for, but they are still published, because no other relay can take this worker's stripes.
+        A row leaves the outbox only when it is published or becomes a dead letter. The worker does not wait
+        for newer rows. It still publishes them, because no other relay can take its stripes.
         """
         now, end = time.monotonic(), self._settings.backlog_end
         if not self._settings.until_empty or not self._next_rebalance or now < self._next_backlog_check:

@@ -61,7 +61,7 @@ class RelaySession:
 
     @classmethod
     def open(cls, definition: Definition, stripes: int) -> RelaySession:
-        """Connect, configure the session and LISTEN. Raises Unreachable."""
+        """Connect, configure the session and run LISTEN. Raises Unreachable if the connection fails."""
         conn = postgres.connect_as_admin(
             definition, f"outboxctl relay {definition.pipeline}", waits_for_locks=True
         )
@@ -174,7 +174,7 @@ class RelaySession:
     def take_over(self, stripe: int) -> tuple[int, list[str]]:
         """Return the batch number and event ids of a stripe's last batch. Call this after locking the stripe.
 
-        After a failover or a restore, the stored number is first raised to match the broker's.
+        After a failover or a restore, the stored batch number is first increased to the one in the broker.
         """
         if number := self.numbers_ahead.get(stripe):
             self.conn.execute(self._statement("relay_adopt_batch_number"), {"stripe": stripe, "n": number})
