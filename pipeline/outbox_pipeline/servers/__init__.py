@@ -1,9 +1,8 @@
 """Access to PostgreSQL (`postgres`), Kafka (`kafka`), and a pipeline's own stored state (`state`).
 
-`time_limits` defines the timeouts of all commands. In `postgres`, `catalog` models slots, publications and
-open transactions, `positions` checks a slot against a stored offset, `trust` decides which tables are safe to
-use, and `auxiliary_tables` lists our tables. `state.origin` detects a copy of the database, and `state.scope`
-limits which losses a printed `write-off` command can accept.
+`time_limits` defines the timeouts of all commands. `postgres.catalog` models slots, publications and open
+transactions. `postgres.positions` checks a slot against a stored offset. `postgres.trust` decides which
+tables are safe to use. `state.origin` detects a copy of the database.
 """
 
 from collections.abc import Callable

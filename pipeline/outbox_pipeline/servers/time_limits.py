@@ -78,7 +78,7 @@ def poll(
 ) -> Iterator[None]:
     """Yield immediately, and then every `pause` seconds until `seconds` have passed.
 
-    The loop ends without an error when the time is up. "waiting for `awaited`" is reported after FIRST_LINE
+    The loop ends without an error when the time is up. A progress message is reported after FIRST_LINE
     seconds, and then every NEXT_LINE seconds.
     """
     began = clock()

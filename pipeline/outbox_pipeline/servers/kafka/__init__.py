@@ -267,8 +267,8 @@ def _import_token_function(module: str) -> object:
 def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> None:
     """Raise Unreachable early if the brokers reject a new consumer's login or TLS connection.
 
-    Without this check, the consumer's first request would fail only after a long time-out. Call this before
-    assigning partitions: it polls the consumer and would discard any record that it gets.
+    Without this check, the consumer's first request would fail only after a long time-out. Call this function
+    before assigning partitions, because it polls the consumer and discards any records.
     """
     for _ in range(_LOGIN_ATTEMPTS):
         try:

@@ -117,7 +117,7 @@ class OffsetReader:
         the offset of the first record since then, or a negative number if there is none. Sends one request to
         each partition leader.
 
-        A deleted partition is usually left out of the result. Sometimes the call raises a KafkaException with
+        A deleted partition is usually omitted from the result, but may instead cause a KafkaException with
         one of the error codes in GONE.
         """
         # Kafka accepts these two constants in place of a timestamp (KIP-79).

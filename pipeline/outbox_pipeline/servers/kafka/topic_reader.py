@@ -226,9 +226,9 @@ class Reader:
         return frozenset(topic for topic, _ in self._next)
 
     def follow_last(self, pattern: re.Pattern[str], count: int) -> None:
-        """Start reading each partition of the matching topics `count` offsets before its end.
+        """Start reading the matching topics, beginning `count` offsets before the end of each partition.
 
-        Raises Unreachable.
+        Raises Unreachable if Kafka is unavailable.
         """
         for partition in sorted(self._list_partitions(pattern)):
             first, end = self._read_watermarks(*partition)
@@ -238,11 +238,11 @@ class Reader:
         )
 
     def list_topics(self, pattern: re.Pattern[str]) -> list[str]:
-        """List the topics whose names fully match `pattern`. Raises Unreachable."""
+        """List the topics whose names fully match `pattern`. Raises Unreachable if Kafka is unavailable."""
         return sorted({topic for topic, _ in self._list_partitions(pattern)})
 
     def behind(self) -> bool:
-        """Return whether any assigned partition has unread records. Raises Unreachable.
+        """Return whether any assigned partition has unread records. May raise Unreachable.
 
         Transaction markers count as unread until `read` has passed them. Deleted records do not count.
         """
@@ -293,7 +293,6 @@ class Reader:
         }
 
     def _read_watermarks(self, topic: str, partition: int) -> tuple[int, int]:
-        """Fetch a partition's first offset and end offset. Raises Unreachable or AccessDenied."""
         try:
             return fetch_watermarks(self._consumer, topic, partition, time_limits.READER_METADATA)
         except KafkaException as error:
@@ -342,7 +341,7 @@ def read_arrivals(
 class RecordSearch:
     """Searches committed records until `deadline` (a time.monotonic() value), which the caller may shorten.
 
-    `complete` is False once a search was cut short. Methods raise Unreachable or AccessDenied.
+    `complete` becomes False if a search times out. Methods raise Unreachable or AccessDenied on failure.
     """
 
     def __init__(self, consumer: Consumer, offsets: OffsetReader, seconds: float) -> None:
@@ -404,7 +403,7 @@ class RecordSearch:
 
 @contextmanager
 def open_record_search(kafka: Kafka, seconds: float) -> Iterator[RecordSearch]:
-    """Open a RecordSearch with a time limit of `seconds`. Raises Unreachable."""
+    """Open a RecordSearch with a time limit of `seconds`. Raises Unreachable if Kafka is unavailable."""
     settings = {**TO_THE_END, "queued.max.messages.kbytes": 16_384}
     with closing(open_groupless_consumer(kafka, GROUP, settings)) as consumer:
         yield RecordSearch(consumer, OffsetReader(kafka, GROUP), seconds)

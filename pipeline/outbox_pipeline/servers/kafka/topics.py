@@ -61,7 +61,7 @@ class TopicNames:
     """The names of a cluster's existing topics, plus the names that a command is about to create."""
 
     def __init__(self, admin: Administrator) -> None:
-        """Read the names. Raises Unreachable."""
+        """Read the existing topic names. Raises Unreachable if Kafka is unavailable."""
         self._names = {record.collision_key(name): name for name in admin.read_metadata(SECONDS).topics}
 
     def why_impossible(self, topic: str) -> str | None:

@@ -39,15 +39,13 @@ class Unread:
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """The records found between the offsets `start` and `position`."""
-
     start: int
     position: int
     found: Unread
     at_end: bool = False  # the end of the committed records was reached
 
     def after(self, message: Message) -> _Reading:
-        """Return this reading extended by `message`, which is a record or an end-of-partition event."""
+        """Return a copy updated with `message`, which is a record or an end-of-partition event."""
         offset, so_far = message.offset() or 0, self.found
         if message.error() is not None:
             return _Reading(self.start, offset, so_far if so_far.records else Unread(offset, 0), at_end=True)
@@ -85,12 +83,12 @@ class UnreadRecords:
         self._readings: dict[str, dict[Partition, _Reading]] = {}
 
     def count_unread(self, group: str, ranges: Mapping[Partition, range]) -> dict[Partition, Unread]:
-        """Count the group's unread records in `ranges`, which run from its next offset to the end offset.
+        """Count the group's unread records. Each range runs from the group's next offset to the end offset.
 
-        Reads Kafka for up to READ_SECONDS, continuing where the last call for this group stopped. Each offset
-        that is not read is counted as a record. Reading stops after the first COUNTED records. A partition is
-        skipped if it is unreadable, or if the group's offset has changed but still lags by more than COUNTED
-        offsets.
+        Reads Kafka for up to READ_SECONDS, continuing where the last call for this group stopped. Any offset
+        that has not been read yet is assumed to hold a record. Reading stops after the first COUNTED records.
+        A partition is skipped if it is unreadable, or if the group's offset has changed but still lags by
+        more than COUNTED offsets.
         """
         previous_readings, readings, to_read = self._readings.get(group, {}), {}, []
         for partition, offsets in ranges.items():

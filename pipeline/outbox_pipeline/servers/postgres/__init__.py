@@ -69,10 +69,10 @@ def connect(
     statements and locks to other clients. A caller that keeps no state between transactions can allow such a
     pooler with `pooler=True`, which also disables prepared statements.
 
-    Raises Refused for a pooler, for a server that is too old, and if an untrusted role overloads one of
-    PostgreSQL's functions or operators in the `search_path`. Raises DefinitionError if libpq cannot parse
-    `conninfo`, and Unreachable for any other failure. The message omits `conninfo`, which may contain a
-    password, and names the setting from `given_as`.
+    Raises Refused if a pooler is rejected, the server is too old, or an untrusted role has overloaded a
+    built-in function or operator in the `search_path`. Raises DefinitionError if libpq cannot parse
+    `conninfo`, and Unreachable for any other failure. Error messages use the setting name in `given_as`
+    instead of `conninfo`, which may contain a password.
     """
     settings = _resolve_settings(conninfo, given_as, os.environ, application_name, dbname)
     if replication:
@@ -87,9 +87,9 @@ def connect_as_admin(
 ) -> Connection:
     """Open a session with `open_admin_session` in the outbox's database, using the `postgres.admin` setting.
 
-    Raises Refused immediately if the outbox or one of its auxiliary tables would run an untrusted role's
-    code, so that a command does not fail halfway. With `only_look=True`, or without a definition file, that
-    early check is skipped, and only a statement that uses such a table is rejected.
+    Raises Refused if the outbox or one of its auxiliary tables would run an untrusted role's code. This early
+    check keeps a command from failing halfway. It is skipped if `only_look` is set or there is no definition
+    file. Statements that use such a table are still rejected.
     """
     conn = open_admin_session(
         definition.postgres.admin,
@@ -114,10 +114,10 @@ def open_admin_session(
     answer_seconds: float | None = time_limits.FOREIGN_ANSWER,
     waits_for_locks: bool = False,
 ) -> Connection:
-    """Open a session like `connect`, and call `administer` on it. `database` defaults to libpq's choice.
+    """Open a session like `connect`, and call `administer` on it.
 
-    If a response takes longer than `answer_seconds`, the session is closed and psycopg.OperationalError is
-    raised.
+    If `database` is None, libpq's default applies. If a response takes longer than `answer_seconds`, the
+    session is closed and psycopg.OperationalError is raised.
     """
     settings = _resolve_settings(conninfo, _DEFINITION, os.environ, application_name, database or None)
     with _open_and_prepare(settings, _DEFINITION) as conn:
@@ -134,8 +134,8 @@ def administer(conn: Connection, *, waits_for_locks: bool = False) -> None:
     `idle_session_timeout`, because a caller may hold a lock for as long as it reads Kafka.
 
     A statement fails after waiting time_limits.LOCK_WAIT for a lock. Otherwise it would keep waiting on the
-    server even after the command has exited. Commands that make changes pass `waits_for_locks`, so that a
-    migration does not interrupt them.
+    server even after the command has exited. Commands that make changes disable this timeout with
+    `waits_for_locks`, so that a migration's locks do not make them fail.
     """
     lock_timeout = None if waits_for_locks else f"{time_limits.LOCK_WAIT:g}s"
     with _close_on_failure(conn):
@@ -146,11 +146,10 @@ def administer(conn: Connection, *, waits_for_locks: bool = False) -> None:
 def _open_and_prepare(
     settings: Mapping[str, str], given_as: SettingNames, *, pooler: bool = False
 ) -> Iterator[GuardedConnection]:
-    """Open a session and set it up as `connect` describes. It stays open after the block.
+    """Open a session and set it up as described in `connect`. The session stays open after the block.
 
     Inside the block, each response must arrive within POSTGRES_FIRST_ANSWER seconds. A psycopg.Error or
-    OutboxError, including one from the block, closes the session and is raised as an OutboxError. `pooler`
-    allows a connection pooler.
+    OutboxError, including one from the block, closes the session and is raised as an OutboxError.
     """
     conn = _open(settings, given_as)
     conn.answer_seconds = time_limits.POSTGRES_FIRST_ANSWER
@@ -194,7 +193,7 @@ def _describe_locks(settings: Mapping[str, str], given_as: SettingNames) -> str:
 
 
 def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: SettingNames) -> None:
-    """Raise Refused if a pooler shares the session. The test may open a second connection."""
+    """Raise Refused if a pooler shares the session with other clients. May open a second connection."""
     if probe_for_shared_sessions(conn, lambda: _open(settings, given_as), time_limits.POSTGRES_FIRST_ANSWER):
         raise Refused(
             "a connection pooler gives the server session to other clients between transactions",

@@ -26,7 +26,8 @@ _CHOOSE_COLUMNS: Final = ("column.include.list", "column.exclude.list", "snapsho
 class SourceTable:
     """A table in the source database.
 
-    `name` and `root` have the form schema.table. `root` is the partition root, or else the table itself.
+    `name` and `root` have the form schema.table. For a partition, `root` is the top-level partitioned table.
+    Otherwise it equals `name`.
     """
 
     oid: int
@@ -53,9 +54,9 @@ class SourceTable:
 
 @dataclass(frozen=True, slots=True)
 class PublicationRules:
-    """The properties of a publication that determine which replica identities it accepts.
+    """The properties of a publication that determine which replica identities are valid for its tables.
 
-    `tables` holds the oids of the tables that it includes by name, by schema or through FOR ALL TABLES. The
+    `tables` holds the oids of the tables that are included by name, by schema or through FOR ALL TABLES. The
     keys of `column_lists` and `filter_columns` are oids too, written as text.
     """
 
@@ -97,7 +98,7 @@ class CapturedTables:
         return table.published or self.publication is None
 
     def is_wanted(self, table: SourceTable) -> bool:
-        """Return whether the table passes the connector's filters. With `via_root`, its root is checked."""
+        """Return whether the table, or its root if `via_root` is set, passes the connector's filters."""
         return passes_filters(self.config, table.root if self.via_root else table.name)
 
     def is_named(self, table: SourceTable) -> bool:
@@ -182,8 +183,8 @@ def read_privileges(
 ) -> ConnectorPrivileges | None:
     """Read the privileges of database.user on the tables with these oids. Return None for an unknown role.
 
-    A table is readable if the role has SELECT on every column. If the connector selects columns, SELECT on
-    any column is enough.
+    A table is readable if the role has SELECT on every column. If the connector reads only some columns,
+    SELECT on any column is enough.
     """
     role = view.get("database.user")
     every_column = not any(view.config.get(key) for key in _CHOOSE_COLUMNS)

@@ -119,8 +119,8 @@ class Slot:
 class OpenTransaction:
     """A transaction that is open, or prepared for two-phase commit.
 
-    If it has written data (it has an `xid`), it holds back WAL and dead rows, and blocks the creation of
-    slots. If it only holds a snapshot, it holds back only dead rows.
+    A transaction with an `xid` has written data. It prevents the removal of WAL and dead rows, and blocks the
+    creation of slots. A transaction that only holds a snapshot prevents only the removal of dead rows.
     """
 
     pid: int | None  # None: a prepared transaction belongs to no process
@@ -158,7 +158,7 @@ class OpenTransaction:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """A publication, including its coverage of the outbox passed to `publication_values`, if any.
+    """A publication, and whether it covers the outbox that was passed to `publication_values`, if any.
 
     `all_tables`, `schemas`, `tables` and `excluded` only describe its definition. To find out whether it
     publishes a table, use `covers_table` and `covers_heartbeat`, or `captured_tables.read` for other tables.
@@ -193,7 +193,7 @@ class Publication:
 
 
 def count_used_slots(slots: Iterable[Slot]) -> int:
-    """Count the slots that count against max_replication_slots."""
+    """Return the number of slots that count against max_replication_slots."""
     return sum(not slot.of_repack for slot in slots)
 
 
@@ -214,7 +214,7 @@ def slot_of(row: Mapping[str, Any]) -> Slot:
 
 
 def read_slots(conn: Connection) -> dict[str, Slot]:
-    """Read all slots of the server, by name."""
+    """Return all replication slots on the server, keyed by name."""
     with conn.cursor(row_factory=dict_row) as cursor:
         return {row["name"]: slot_of(row) for row in cursor.execute(sql.get("read_slots"))}
 
@@ -247,8 +247,7 @@ def publication_statement(name: str, major: int) -> bytes:
     """Return a publication query for a PostgreSQL version, with its subquery placeholders filled in.
 
     `{entries}` selects the tables and schemas listed in publications, and `{exclusions}` their EXCEPT lists.
-    `{published}` selects, for each table, whether it is published by the publication in the `publication`
-    parameter.
+    `{published}` selects whether each table belongs to the publication given by the `publication` parameter.
     """
     parts = {
         "entries": SQL(sql.get("read_publication_entries", major)),
@@ -306,7 +305,7 @@ class Rights:
         return self.monitors and not (self.createrole or self.create_in_database or self.owns_schema)
 
     def remedy(self, grant: str) -> str:
-        """Return `grant` as the remedy for a missing privilege. A monitoring role gets other advice."""
+        """Return the remedy for a missing privilege, which is `grant` unless this is a monitoring role."""
         if self.only_monitors:
             return f"run the command as the pipeline's owner, because {self.role} is a monitoring role"
         return grant

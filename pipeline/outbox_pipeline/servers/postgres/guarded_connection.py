@@ -48,7 +48,7 @@ class NamedTables:
 
 @lru_cache(maxsize=256)
 def tables_in(statement: str) -> NamedTables:
-    """Return the tables whose code a statement could run. Comments and string literals are ignored.
+    """Return the tables through which a statement could run code, ignoring comments and string literals.
 
     A quoted name is `possible` if it has a schema or follows a keyword such as FROM. A name that meets both
     conditions is also `required`, provided that the text is a single statement that reads or writes rows.
@@ -85,10 +85,11 @@ class _NoAnswer(Exception):
 class GuardedConnection(psycopg.Connection[TupleRow]):
     """A connection whose cursors raise Refused instead of sending a statement that could run untrusted code.
 
-    A table is checked on first use and again after RECHECK_SECONDS. If its name came from a connector, it is
-    checked before every statement. If a response takes longer than `answer_seconds`, the connection is closed
-    and psycopg.OperationalError is raised. TCP keepalives cannot detect a hung server, because the server's
-    kernel still responds to them.
+    A table is checked on first use and again after RECHECK_SECONDS. A table whose name came from a connector
+    is checked before every statement.
+
+    If a response takes longer than `answer_seconds`, the connection is closed and psycopg.OperationalError is
+    raised. TCP keepalives cannot detect a hung server, because the server's kernel still responds to them.
 
     If a statement fails after waiting time_limits.LOCK_WAIT for a lock, the result of `describe_locks` is
     added to the error as a note. No note is added after a shorter timeout, because callers that set one

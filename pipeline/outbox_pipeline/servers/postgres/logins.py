@@ -56,7 +56,7 @@ class LoginSource(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A libpq connection string, without the database. If it is empty, libpq's own variables apply."""
+    """A libpq connection string without a database. If it is empty, the PG* environment variables apply."""
 
     conninfo: Secret
     source: LoginSource
@@ -82,8 +82,8 @@ def candidates(
 
     If the operator has set a login for this server, it is the only candidate. The default login from the
     environment points to a single server, so it comes last unless `one_server` is set. The definition's TLS
-    settings apply to every login, except an operator's login with an explicit sslmode. Raises UsageError and
-    DefinitionError.
+    settings apply to every login, except an operator's login with an explicit sslmode. Raises UsageError or
+    DefinitionError if a connection string is invalid.
     """
     if for_server(view, environ):
         return [Login(from_environment(environ, definition, variable(view)), LoginSource.FOR_SERVER)]
@@ -98,7 +98,7 @@ def candidates(
 
 
 def with_fallbacks(first: Login, others: Sequence[Login]) -> list[Login]:
-    """Return `first`, followed by the other logins. Their TLS settings are raised to those of `first`."""
+    """Return `first`, followed by the other logins with TLS settings at least as strict as its own."""
     fallbacks = (login.at_least(first.conninfo) for login in others)
     return [first, *(login for login in fallbacks if login.conninfo != first.conninfo)]
 
@@ -161,7 +161,7 @@ def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
 
 
 def of_operator(environ: Mapping[str, str], definition: Definition | None) -> list[Secret]:
-    """Return the operator's default login, followed by the per-server logins. Raises UsageError."""
+    """Return the default login and then the per-server logins. Raises UsageError if one has no host."""
     names = sorted(name for name in environ if _OF_A_SERVER.fullmatch(name) and environ[name])
     given = (_named_login(name, environ[name]).conninfo for name in names)
     return [from_environment(environ, definition), *(_with_tls_of(definition, login) for login in given)]

@@ -80,8 +80,8 @@ class OutboxShape:
     `columns` maps each standard column name to the name used in this table, for example "event_type"
     to "type". Columns that the table lacks are left out.
 
-    `live` describes every column of the table, keyed by the column's actual name. It is empty if the
-    table has the standard layout. `header_columns` are those of the definition.
+    `live` describes every column of the table, keyed by the column's actual name. It is empty if the table
+    has the standard layout. `header_columns` lists the header columns that the definition configures.
     """
 
     table: TableName
@@ -152,7 +152,7 @@ class OutboxShape:
         return sql.SQL("({})").format(query)
 
     def parse_id(self, text: str) -> EventId:
-        """Convert an id that a user has given to the type of the id column. Raises UsageError."""
+        """Convert a user-supplied id to the type of the id column. Raises UsageError if it is invalid."""
         kind = self.id_kind
         try:
             if kind is IdKind.UUID:
@@ -187,9 +187,9 @@ class OutboxShape:
             )
 
     def _ordered(self, column: sql.Composable) -> sql.Composable:
-        """Build a SQL condition that is true if the id in `column` is of a kind that sorts by creation time.
+        """Build a SQL condition that is true if the id in `column` sorts by creation time.
 
-        Numbers and version 7 UUIDs do. Other UUIDs and text ids do not.
+        The condition holds for numbers and version 7 UUIDs, but not for other UUIDs or text ids.
         """
         if self.id_kind is IdKind.UUID:
             return sql.SQL("get_byte(uuid_send({id}), 6) >> 4 = 7").format(id=column)
@@ -200,7 +200,7 @@ class OutboxShape:
         return _base_type(self.live or _STANDARD, self.columns.get(name))
 
     def _expression_for(self, name: LiteralString) -> sql.Composable:
-        """Return the SQL for the column with this standard name; NULL if the table lacks it.
+        """Return the SQL for the column with this standard name, or NULL if the table lacks it.
 
         A time without a zone is taken to be UTC. A column that is compared with text values is cast to text.
         """
@@ -295,8 +295,8 @@ def read_columns(conn: Connection, table: TableName) -> dict[str, TableColumn]:
 def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableColumn]) -> OutboxShape:
     """Build the column mapping for an application's existing outbox table. Pure.
 
-    `columns` are the names that the definition gives, and `live` the columns that the table has. Raises
-    Refused if `live` is empty or lacks a configured column.
+    `columns` holds the column names from the definition, and `live` describes the table's actual columns.
+    Raises Refused if `live` is empty or lacks a configured column.
     """
     if not live:
         raise Refused("there is no such table", where=f"table {table}", remedy="correct outbox.table")

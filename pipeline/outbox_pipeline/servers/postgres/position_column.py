@@ -71,7 +71,7 @@ def require(conn: Connection, shape: OutboxShape, command: str) -> None:
 
 
 def find_obstacle(conn: Connection, table: TableName) -> Obstacle | None:
-    """Return why this session cannot add the column to a table that it owns, or None if it can."""
+    """Return why this session cannot add the position column to a table that it owns, or None if it can."""
     (found,) = read_rows(conn, _Conditions, "read_position_conditions", schema=table.schema, name=table.name)
     rights = catalog.read_rights(conn, table.schema)
 

@@ -1,7 +1,7 @@
 """Check whether a connector can resume, given its slot and the offset stored by Kafka Connect. No I/O.
 
-Every command that needs this answer builds a `SlotAndOffset` and calls `judge`. `connect.offsets` defines the
-four WAL positions that are compared.
+To run the check, build a `SlotAndOffset` and call `judge`. `connect.offsets` defines the four WAL positions
+that are compared.
 """
 
 from __future__ import annotations
@@ -387,9 +387,9 @@ def _diverged(stored: int) -> Finding:
 def _behind(stored: int, slot: Slot) -> Iterator[Finding]:
     """Yield a finding if the WAL at the stored offset is gone.
 
-    It is normal for the offset to be below confirmed_flush_lsn, because it is the position of a row, not of
-    its commit. For example, a transaction writes at 100, another one moves confirmed_flush_lsn to 200, the
-    first commits at 300, and the connector stores 100. A slot that was advanced manually looks the same, so
+    An offset below confirmed_flush_lsn is normal, because the offset is the position of a row, not of its
+    commit. For example, transaction A writes a row at 100, and transaction B moves confirmed_flush_lsn to
+    200. When A commits at 300, the connector stores 100. A slot that was advanced manually looks the same, so
     only a comparison of rows can detect that case.
     """
     if stored == UNFINISHED_OFFSET:

@@ -40,7 +40,7 @@ class RowFormat:
         - `{id}`, `{aggregate_id}` and so on: the columns of the outbox (see `OutboxShape.places`).
         - `{rows}`: the source for the FROM clause. The rows come from `table`, by default the outbox.
         - `{payload_on_the_wire}`: the payload as bytes if its column has type bytea, otherwise as text.
-        - `{header_values}`: the end of a select list for a Row; nothing without header columns.
+        - `{header_values}`: the header columns, to append to a select list. Empty if there are none.
         """
         binary = self.definition.outbox.payload is Payload.BYTEA
         header_values: sql.Composable = sql.SQL("")

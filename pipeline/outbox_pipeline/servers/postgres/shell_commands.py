@@ -100,7 +100,7 @@ def for_standby(step: NextStep) -> NextStep:
 
 
 def write_checks(columns: Mapping[str, str | None]) -> str:
-    """Return a statement that raises PostgreSQL's own error if a publication makes writes to a table fail.
+    """Return a statement that fails with PostgreSQL's error if a publication would block writes to a table.
 
     Run it in the same transaction as a change to a replica identity or a publication, so that a harmful
     change is rolled back. It modifies no rows. Unlike a write with `WHERE false`, it also covers partitions
@@ -177,9 +177,9 @@ class CommandTarget:
     def address(self, step: NextStep) -> NextStep:
         """Return the step with this target's options added to its outboxctl and psql commands.
 
-        With --connector, there is no definition file. The commands are then cut off at the first one that
-        needs a file, and `outboxctl adopt` is suggested instead. All commands are dropped if the step needs
-        an outbox that does not exist, or the REST API of an external connector.
+        With --connector, there is no definition file. The first command that needs a file, and all commands
+        after it, are then replaced with `outboxctl adopt`. All commands are dropped if the step needs a
+        nonexistent outbox or the REST API of an external connector.
         """
         if not self.has_file and step.commands == (ADOPT,):
             return replace(step, commands=(self.adoption()[1],))

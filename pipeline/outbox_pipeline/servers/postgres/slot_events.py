@@ -22,8 +22,8 @@ from outbox_pipeline.servers.postgres.slots import SlotInUse
 def read_held_ids(conn: Connection, definition: Definition) -> set[EventId]:
     """Return the ids of the committed rows that the pipeline's slots have yet to send.
 
-    A slot with a plug-in other than pgoutput is treated as empty. Needs REPLICATION. Raises SlotInUse if
-    another client is reading a slot, and psycopg.Error for any other failure.
+    A slot with a plug-in other than pgoutput is treated as empty. Requires the REPLICATION attribute. Raises
+    SlotInUse if another client is reading a slot, and psycopg.Error for any other failure.
     """
     shape, table = outbox_shape.read(conn, definition.outbox), definition.outbox.table
     conn.execute(statements.get("cutover_flush_log"))  # a commit can be visible before a slot can read it

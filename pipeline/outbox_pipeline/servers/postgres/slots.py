@@ -169,9 +169,9 @@ def drop(conn: Connection, name: str) -> None:
     A connector task holds its slot for a short time after being stopped. Raises Failed if the slot is still
     in use after time_limits.SLOT_RELEASE.
 
-    A task whose slot is lost queries it every two seconds, even after Connect reports the task as stopped.
-    Once that slot is dropped, Debezium 2.7 creates or acquires a new slot with the same name before it exits.
-    This function therefore waits for such a task to exit, and then drops the new slot too.
+    If a slot is lost, its task polls the slot every two seconds, even after Connect reports the task as
+    stopped. Once that slot is dropped, Debezium 2.7 creates or acquires a new slot with the same name before
+    the task exits. This function therefore waits for such a task to exit, and then drops the new slot too.
     """
     waiting_pids = []
     if is_lost(conn, name):
@@ -252,8 +252,8 @@ def _open_replication_session(definition: Definition) -> Connection:
 def set_failover(definition: Definition) -> None:
     """Make an existing slot a failover slot (PostgreSQL 17 and later). The slot must not be in use.
 
-    No SQL function does this, so it opens a replication connection as the admin role.
-    Raises Failed with the server's reason.
+    There is no SQL function for this change, so a replication connection is opened as the admin role. Raises
+    Failed if the server rejects the change.
     """
     name = definition.postgres.slot
     with _open_replication_session(definition) as conn:

@@ -1,4 +1,4 @@
-"""Read tables from a consistent snapshot, even though they may be rewritten concurrently.
+"""Read tables from a consistent snapshot, even if the tables are rewritten concurrently.
 
 After REPACK (CONCURRENTLY), TRUNCATE or a rewriting ALTER TABLE, a table looks empty to an older snapshot
 (PostgreSQL docs, "Concurrency Control", Caveats). VACUUM FULL and CLUSTER move its rows. Holding a lock on

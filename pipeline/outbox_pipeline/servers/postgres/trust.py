@@ -6,7 +6,7 @@ therefore used only if they, and everything they call, are owned by a trusted ro
 
 The trusted roles are superusers, the database owner, the owner of the table's schema, the session's own role,
 and any role whose privileges the session inherits. `GuardedConnection` applies the check to every statement.
-Call it directly only to fail early, or to skip an untrusted table.
+Call this module's functions directly only to fail early, or to skip an untrusted table.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class TrustPolicy:
     """Which roles a session trusts. `owner` is an additional trusted role, from `outbox.owner`.
 
     `named_by_operator` is False if the database and table come from a connector's configuration. The author
-    of that configuration may own both. In that case, the database and schema owners may own plain tables, but
-    any code of theirs that would run when a table is read is untrusted.
+    of that configuration could own both, so the database and schema owners are then only partly trusted.
+    Their tables can be used, unless reading a table would run their code.
     """
 
     owner: str = ""

@@ -2,11 +2,12 @@
 
 For example, a lost slot may have held events that were written with `keep=False` and so have no row. After
 the repair, the servers show no trace of that loss. The gap therefore stays open until an operator writes it
-off, or until an audit has compared every event. Such an audit is possible only if rows were kept at the time.
-A gap found by an audit stores the ids of its events, and is also closed once those events are found in Kafka.
+off, or until an audit has compared every event. Such an audit is possible only if the outbox kept its rows at
+the time of the loss. A gap found by an audit stores the ids of its events, and is also closed once those
+events are found in Kafka.
 
-Records that expired before a consumer group read them also form a gap. Only a write-off can close it. Reading
-gaps needs SELECT on the table, recording them needs INSERT, and closing them needs UPDATE.
+Records that expired before a consumer group read them also form a gap. Only a write-off can close such a gap.
+Reading, recording and closing gaps require SELECT, INSERT and UPDATE on the table, respectively.
 """
 
 from __future__ import annotations
@@ -145,8 +146,7 @@ def exists(conn: Connection, definition: Definition) -> bool:
 def usable(conn: Connection, definition: Definition) -> bool:
     """Return whether the gap table exists and is safe to use. Runs two queries.
 
-    A table controlled by an untrusted role is unsafe: that role could add a trigger, for example, which would
-    run with this session's privileges.
+    The table is unsafe if an untrusted role controls it; see `trust`.
     """
     table = name_of(definition.outbox.table).as_string(conn)
     return exists(conn, definition) and not trust.find_untrusted(conn, [table])
@@ -179,8 +179,8 @@ def record(conn: Connection, shard: Definition, gap: Gap, event_ids: list[str] |
     are added to that gap. The gap then gets a new id, so that a process with an outdated copy cannot close
     it.
 
-    A gap of expired records includes the earlier gaps for the same group and topic, and so closes them.
-    Raises psycopg errors, and Failed if the table stays locked.
+    A gap for expired records supersedes and closes the earlier gaps for the same consumer group and topic.
+    Raises Failed if the table stays locked. Other psycopg errors propagate.
     """
     if not usable(conn, shard):
         return None
@@ -217,13 +217,13 @@ def await_checkable(conn: Connection, definition: Definition, seconds: float) ->
 
 
 def close(conn: Connection, definition: Definition, gaps: Iterable[Gap], by: str) -> None:
-    """Close the given gaps, recording `by` as the reason. Raises psycopg.Error."""
+    """Close the given gaps, recording `by` as the reason. psycopg errors propagate."""
     if ids := [gap.id for gap in gaps]:
         _execute(conn, definition, "gap_close", ids=ids, by=by)
 
 
 def mark_repaired(conn: Connection, definition: Definition) -> None:
-    """Close the gaps of unfinished recoveries and clear the gaps' offsets. Gaps for losses stay open."""
+    """Close the gaps that mark an unfinished recovery. Other gaps stay open, with their offsets cleared."""
     for shard in definition.shards:
         unfinished = (gap for gap in read_open_gaps(conn, shard) if gap.code == RECOVERY_UNFINISHED)
         close(conn, shard, unfinished, "repaired")

@@ -20,7 +20,7 @@ def path_of(environ: Mapping[str, str], prefix: str, key: str) -> Path:
 
 
 def write(path: Path, text: str) -> None:
-    """Replace a file atomically, creating its folder with mode 0700 if needed. Raises OSError."""
+    """Replace a file atomically, creating its folder with mode 0700 if needed. May raise OSError."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=path.name)
     try:

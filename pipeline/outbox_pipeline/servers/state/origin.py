@@ -1,8 +1,8 @@
 """Record which database a pipeline was set up on, so that a copy of that database can be detected.
 
-The identity is stored as a comment on the table `<outbox>_checkpoint`. A dump or TEMPLATE copies the comment
-unchanged into a database with a different identity. Any role can read the comment without running untrusted
-code, and only the table's owner can change it.
+The database's identity is stored as a comment on the table `<outbox>_checkpoint`. A dump or CREATE DATABASE
+... TEMPLATE copies the comment unchanged into a database with a different identity. Any role can read the
+comment without running untrusted code, and only the table's owner can change it.
 
 A standby, a promoted standby and a physical backup have the identity of their source, so a failover changes
 nothing. `initdb` and `pg_upgrade` give a server a new identity (PostgreSQL docs: pg_control_system).
@@ -105,7 +105,7 @@ def forget(conn: Connection, definition: Definition) -> None:
 
 
 def _write(conn: Connection, definition: Definition, comment: str | None) -> None:
-    """Set the checkpoint table's comment, or remove it with None, if the table exists. Raises TableBusy."""
+    """Set the checkpoint table's comment, if the table exists. A comment of None removes it."""
     table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
     statement = statements.compose("identity_write", table=table, comment=comment)
     with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName):

@@ -33,7 +33,7 @@ class Publisher(StrEnum):
 
 
 class Why(StrEnum):
-    """Why a publisher was stored. The column `why` holds this code, optionally followed by `:detail`."""
+    """The reason for recording a publisher. It is stored in the column `why`, as `code` or `code:detail`."""
 
     SWITCH_TO_RELAY = "switch_to_relay"  # during the switch, and after it
     SWITCH_TO_CDC = "switch_to_cdc"
@@ -71,7 +71,7 @@ def read_reason(conn: Connection, definition: Definition) -> tuple[Why, str]:
 
 
 def read_time_of_switch_to_relay(conn: Connection, definition: Definition) -> float | None:
-    """Return the epoch time of the switch to the relay, or None if the last change was not such a switch."""
+    """Return the epoch time of the last publisher change if it was a switch to the relay, otherwise None."""
     row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
     if row is None or parse_why(str(row[1]))[0] is not Why.SWITCH_TO_RELAY:
         return None
@@ -203,8 +203,8 @@ def check_still_relay(conn: Connection, definition: Definition) -> None:
 def refuse_connector_while_relayed(conn: Connection, definition: Definition) -> None:
     """Raise Refused if a relay publishes the outbox. Call this before starting a connector.
 
-    If the connector's replication slot exists, the connector is the publisher and nothing is raised.
-    If the database still names the relay as the publisher in that case, the entry is corrected.
+    If the connector's replication slot exists, nothing is raised, and a stored entry that still lists the
+    relay as the publisher is corrected.
     """
     if slot := slots.find_any(conn, definition):
         store_connector(conn, definition, Why.SLOT_SEEN, slot.name)

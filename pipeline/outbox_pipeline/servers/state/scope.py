@@ -48,7 +48,7 @@ class ScopePart:
 
 
 def parse(text: str) -> tuple[ScopePart, ...]:
-    """Return the parts of a scope. Raises UsageError."""
+    """Split a scope into its parts. Raises UsageError if the text is not a valid scope."""
     parts = []
     for word in text.split(","):
         match = _PART.fullmatch(word)
@@ -62,6 +62,6 @@ def parse(text: str) -> tuple[ScopePart, ...]:
 def write_off_command(parts: Iterable[ScopePart | str], reason: str) -> str:
     """Return the command that writes off exactly these losses.
 
-    `reason` is stored as the operator's own statement, so it must not claim anything that needs checking.
+    `reason` will be attributed to the operator, so it must not contain unverified claims.
     """
     return shell.command("outboxctl write-off --scope {} --reason {}", ",".join(map(str, parts)), reason)
