@@ -51,7 +51,7 @@ _SENTENCES: Final = {
     ReasonCode.OTHER: "{detail}",
     ReasonCode.TOPIC_DELETED: "topic {topic} was deleted",
     ReasonCode.TOPIC_DELETED_WITHOUT_ROWS: (
-        "topic {topic} was deleted or replaced after their rows had been removed from the outbox (the "
+        "topic {topic} was deleted or replaced after the events had been removed from the outbox (the "
         "count is an upper bound)"
     ),
     ReasonCode.TOPIC_RENAMED: (
@@ -68,20 +68,20 @@ _SENTENCES: Final = {
         "the events predate the oldest record in their partition, but are within the retention period"
     ),
     ReasonCode.REMOVED_AFTER_DELIVERY: (
-        "Kafka deleted their records early, for example after retention.ms was lowered. According to the "
-        "checkpoint, the events were delivered"
+        "Kafka deleted the events' records early, for example after retention.ms was lowered. According to "
+        "the checkpoint, the events were delivered"
     ),
     ReasonCode.KEY_DELETED: (
-        "their keys were deleted from the compacted topic before the events could be checked"
+        "the events' keys were deleted from the compacted topic before delivery could be checked"
     ),
     ReasonCode.OLDER_RECORD: (
         "the records with the same ids may be older than the events. Either an id was reused or a clock is "
         "wrong"
     ),
     ReasonCode.OTHER_TOPIC: "{detail}",
-    ReasonCode.ROW_DELETED: "their rows were deleted before their records were found in Kafka",
+    ReasonCode.ROW_DELETED: "the events' rows were deleted before their records were found in Kafka",
     ReasonCode.SHARED_POSITION: (
-        "their rows have the same positions as other rows. Run outboxctl audit to check these events"
+        "the events' rows have the same positions as other rows. Run outboxctl audit to check these events"
     ),
     ReasonCode.NO_ORDER: "topic {topic} is compacted, and the order of the outbox rows is unknown",
     ReasonCode.COMPACTED: "topic {topic} is compacted",

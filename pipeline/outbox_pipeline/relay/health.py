@@ -145,7 +145,7 @@ class MonitoredRelay:
             (
                 "seconds_since_loop",
                 health.seconds_since_loop,
-                "Seconds since the slowest worker began an iteration",
+                "Seconds since the slowest worker last started a loop iteration",
             ),
         ):
             yield _gauge(self._pipeline, name, number, text)

@@ -353,7 +353,7 @@ def _other_settings(
         KIND,
         name,
         f"is set up with {stripes} stripes, not {options.stripes}",
-        "leave out --stripes: changing the number would let two workers read one aggregate",
+        "omit --stripes: changing the number would let two workers publish the same aggregate",
     )
 
 

@@ -131,7 +131,7 @@ class RelayWorker:
                 self.report.database, self.report.stripes = False, 0
                 session.close()
             failures = self._back_off(
-                failures, f"{problem}; the relay reconnects, and may repeat some events"
+                failures, f"{problem}; the relay will reconnect and may repeat some events"
             )
 
         if self._left_behind:

@@ -117,7 +117,7 @@ class KafkaDestination(Destination):
         ]
         if compacted:
             cause = (
-                f"compaction is enabled for {some_of(compacted)}. A frozen worker or broker can repeat an "
+                f"compaction is enabled for {some_of(compacted)}. A frozen worker or broker can resend an "
                 "older value after a newer one, and a compacted topic then keeps the older value"
             )
             advice = "compare a version number in the payload when reading, or use cleanup.policy=delete"

@@ -354,7 +354,7 @@ def _insync_findings(states: Sequence[TopicState]) -> Iterator[Finding]:
         "not in the definition, use kafka-configs.sh"
     )
     if any(topic.replication_factor == 2 for topic in strict):  # a lower value would risk acknowledged events
-        step = f"{_ADD_REPLICAS} until there are three, with min.insync.replicas=2"
+        step = f"{_ADD_REPLICAS} until there are three, and set min.insync.replicas=2"
     yield Finding("min_insync_all_replicas", Severity.WARNING, cause, NextStep(step), _SOURCE)
 
 

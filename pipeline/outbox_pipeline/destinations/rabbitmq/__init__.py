@@ -84,7 +84,7 @@ class RabbitMQDestination(Destination):
         }
 
     def names(self) -> DestinationNames:
-        behind = "RabbitMQ does not confirm events as fast as they are written"
+        behind = "events are being written faster than RabbitMQ confirms them"
         step = (
             "check the relay's log for a full queue (nack) or other errors; if there are none, add a worker"
         )

@@ -279,7 +279,7 @@ def _resolve_settings(
         raise DefinitionError(
             "libpq cannot parse the connection string",
             where=given_as.conninfo,
-            remedy="write host=… port=… user=… or postgresql://user@host:port/database",
+            remedy="use the form host=… port=… user=… or postgresql://user@host:port/database",
         ) from None
 
     settings = {name: str(value) for name, value in parsed.items() if value is not None}

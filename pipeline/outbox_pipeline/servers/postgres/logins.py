@@ -175,7 +175,7 @@ def _named_login(name: str, given: str) -> Login:
     if not any(settings.get(key) for key in ("host", "hostaddr", "service")):
         raise UsageError(
             f"{name} is not a connection string with a host or service",
-            remedy="write host=… port=… user=…, service=… or postgresql://user@host:port",
+            remedy="use the form host=… port=… user=…, service=… or postgresql://user@host:port",
         )
     return Login(Secret(given), LoginSource.FOR_SERVER)
 

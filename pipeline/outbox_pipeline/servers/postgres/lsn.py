@@ -22,7 +22,7 @@ def parse(text: str) -> int:
     if match is None:
         raise UsageError(
             f"{text!r} is not a position in the write-ahead log",
-            remedy="write it as PostgreSQL does, for example 0/16B3748",
+            remedy="use PostgreSQL's LSN format, for example 0/16B3748",
         )
     return int(match[1], 16) << 32 | int(match[2], 16)
 

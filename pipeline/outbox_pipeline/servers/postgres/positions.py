@@ -393,7 +393,7 @@ def _behind(stored: int, slot: Slot) -> Iterator[Finding]:
     only a comparison of rows can detect that case.
     """
     if stored == UNFINISHED_OFFSET:
-        cause = "a recovery has not finished, and the connector cannot start until it has"
+        cause = "a recovery has not finished, and the connector cannot start until it is complete"
         yield Finding(PositionCode.OFFSET_BEHIND_SLOT, Severity.CRITICAL, cause, RECOVERY)
     elif slot.restart_lsn is not None and slot.restart_lsn > stored:
         yield Finding(

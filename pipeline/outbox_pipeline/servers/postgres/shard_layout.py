@@ -121,7 +121,7 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
     live = active[0] if active else count
     if len(active) > 1:
         cause = f"there are slots or publications for both {active[0]} and {active[1]} shards"
-        step = NextStep("find out who created the set that is not in use", ("outboxctl slots",))
+        step = NextStep("find out who created the unused slots or publications", ("outboxctl slots",))
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
 
     if layout.having(ShardPhase.DRAINING, ShardPhase.DRAINED):
@@ -132,7 +132,7 @@ def judge(layout: ShardLayout, count: int) -> Finding | None:
         return Finding(SHARDS_DIFFER, Severity.CRITICAL, cause, step)
 
     if prepared := layout.counts(ShardPhase.PREPARED):
-        cause = f"a reshard to {prepared[0]} is running or was interrupted; its new slots keep WAL"
+        cause = f"a reshard to {prepared[0]} is running or was interrupted; the new slots retain WAL"
         step = NextStep(
             f"if it was interrupted, run it again to finish it; a reshard to {live} would cancel it",
             (shell.command("outboxctl reshard {}", prepared[0]),),

@@ -203,7 +203,7 @@ def _drop_when_released(conn: Connection, name: str) -> None:
             raise Failed(
                 f"is still in use by {reader} (pid {live.active_pid})",
                 where=f"slot {name}",
-                remedy="stop that consumer, then run this again",
+                remedy="stop that client, then run this command again",
             )
         time.sleep(POLL_SECONDS)
 
@@ -379,8 +379,8 @@ def _plan_active(sender: Sender, finding: Finding, definition: Definition) -> Ob
         KIND,
         name,
         f"is in use by {user}{application}, pid {sender.pid}, not by {definition.postgres.connector.user}",
-        f"{finding.next_step}; if it is the connector, set postgres.connector.user "
-        "to its role, and otherwise choose another postgres.slot",
+        f"{finding.next_step}; if that client is the connector, set postgres.connector.user "
+        "to its role. Otherwise, choose another postgres.slot",
         changes=[FieldChange("active for", user, definition.postgres.connector.user)],
     )
 

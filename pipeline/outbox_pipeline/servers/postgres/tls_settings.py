@@ -56,7 +56,7 @@ def parse(login: Secret) -> dict[str, str]:
         raise DefinitionError(
             "libpq cannot parse the connection string",
             where="postgres.admin or $OUTBOX_PG_ADMIN",
-            remedy="write host=… port=… user=… or postgresql://user@host:port/database",
+            remedy="use the form host=… port=… user=… or postgresql://user@host:port/database",
         ) from None
 
 

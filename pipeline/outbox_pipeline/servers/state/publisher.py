@@ -196,7 +196,7 @@ def check_still_relay(conn: Connection, definition: Definition) -> None:
         raise Refused(
             f"pipeline {definition.pipeline} is being switched to the connector",
             where=f"table {definition.outbox.table}",
-            remedy="finish it: run outboxctl switch again, with --to cdc or --to relay",
+            remedy="to finish the switch, run outboxctl switch again with --to cdc or --to relay",
         )
 
 
