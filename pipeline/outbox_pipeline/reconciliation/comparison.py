@@ -215,7 +215,7 @@ def _begin_run(
     old: OldRows | None,
     on_progress: OnProgress | None,
 ) -> ComparisonRun:
-    """Create a run for the selected rows. With `old`, newer rows are omitted unless they matter."""
+    """Select the rows to compare. If `old` is set, omit newer rows unless they can affect the result."""
     if old and rows.state.ids_indexed and rows.detect_renumbering(share_positions=False) is rows:
         run = ComparisonRun(definition, rows.only(old), routing, stored, on_progress)
         if not run.depends_on_others(rows, old):
@@ -479,7 +479,6 @@ class ComparisonRun:
         return replace(mark, ends={name: ends for name, ends in mark.ends.items() if name in needed})
 
     def _read_recent_first(self, round_: Round, mark: Mark) -> None:
-        """Read the records written since the oldest row. Read earlier records only if necessary."""
         if self._earliest is None or not MARGIN_SECONDS < self._earliest < mark.at:
             return
 

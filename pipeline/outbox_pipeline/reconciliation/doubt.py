@@ -39,7 +39,6 @@ def _read_older_rows(rows: Rows, positions: PositionSet, before: float) -> Posit
 
 
 def _find_sign_of_reused_positions(checkpoint: Checkpoint, rows: Rows) -> str | None:
-    """Return evidence that compared positions have been reused, or None. May query the table."""
     state = rows.state
     known = checkpoint.last_known
     if not known:

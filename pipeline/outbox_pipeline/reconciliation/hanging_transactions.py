@@ -192,7 +192,6 @@ def _read_origin(definition: Definition, record: Message) -> _Origin:
 
 
 def _is_connect_offset(record: Message) -> bool:
-    """Return whether a record holds a Kafka Connect offset, which is keyed by a JSON array."""
     return bool(_CONNECT_OFFSETS.search(record.topic() or "")) and (record.key() or b"").startswith(b'["')
 
 

@@ -69,8 +69,6 @@ class Blocker:
 
 
 class _SaveResult(Enum):
-    """The result of an attempt to store the checkpoint."""
-
     STORED = auto()
     CONFLICT = auto()  # another process has stored a checkpoint first
     IN_MEMORY = auto()  # the table cannot be written
@@ -527,7 +525,6 @@ class Reconciler:
         self._started_over = f"another session holds a lock on table {table}", rows.state.at
 
     def _stores(self, state: ServerState) -> bool:
-        """Return whether storing is enabled and the checkpoint table is usable and writable."""
         return self._store and self._table_usable and "checkpoint" in state.writable
 
     def _save(self, rows: Rows) -> _SaveResult:
@@ -614,7 +611,6 @@ def _before_recovery(definition: Definition, shape: OutboxShape, rewrite: str) -
 
 
 def _needs_another_round(checkpoint: Checkpoint) -> bool:
-    """Return whether the last round restarted the comparison or discovered a new topic."""
     if not checkpoint.marks:
         return True
     return checkpoint.target is not None and not checkpoint.topics.keys() <= checkpoint.marks[-1].ends.keys()

@@ -586,7 +586,6 @@ class Round:
             self.checkpoint.holes |= dead - reused
 
     def _note_newly_superseded(self) -> None:
-        """Check whether records found in this round supersede missing rows in compacted topics."""
         missing = [
             group for group in self.checkpoint.groups if group.outcome is Outcome.MISSING and group.positions
         ]

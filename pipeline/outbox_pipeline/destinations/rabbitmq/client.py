@@ -108,7 +108,6 @@ def _closed_channel(cause: exceptions.ChannelClosedByBroker, broker: RabbitMQ) -
 
 
 def _root_cause(error: BaseException) -> BaseException:
-    """Return the innermost exception. pika nests exceptions in four different ways."""
     wrapped = (*getattr(error, "exceptions", ()), getattr(error, "exception", None), *error.args)
     inner = next((one for one in (*wrapped, error.__cause__) if isinstance(one, BaseException)), None)
     return error if inner is None else _root_cause(inner)

@@ -300,7 +300,6 @@ class Reader:
             raise unreachable(self.servers, [*self._reasons, error.args[0]]) from error
 
     def _raise_if_denied(self, error: KafkaError | None, topic: str | None) -> None:
-        """Raise AccessDenied if `error` says that the topic may not be read. Ignore any other error."""
         # A denied group is ignored: librdkafka reports it, but can read without the group.
         if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
             raise missing_acl("READ", f"topic {topic}", self.servers)

@@ -204,7 +204,6 @@ def _refuse_pooler(conn: Connection, settings: Mapping[str, str], given_as: Sett
 
 @contextmanager
 def _close_on_failure(conn: Connection) -> Iterator[None]:
-    """Close the session on an OutboxError or psycopg.Error, and convert the latter to an OutboxError."""
     try:
         yield
     except (psycopg.Error, OutboxError) as error:

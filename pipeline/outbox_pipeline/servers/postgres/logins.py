@@ -161,7 +161,7 @@ def for_server(view: View, environ: Mapping[str, str]) -> Login | None:
 
 
 def of_operator(environ: Mapping[str, str], definition: Definition | None) -> list[Secret]:
-    """Return the default login and then the per-server logins. Raises UsageError if one has no host."""
+    """Return the operator's default and per-server logins. An invalid per-server login raises UsageError."""
     names = sorted(name for name in environ if _OF_A_SERVER.fullmatch(name) and environ[name])
     given = (_named_login(name, environ[name]).conninfo for name in names)
     return [from_environment(environ, definition), *(_with_tls_of(definition, login) for login in given)]

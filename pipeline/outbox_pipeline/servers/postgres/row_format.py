@@ -75,8 +75,6 @@ class RowFormat:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _CustomFormat(RowFormat):
-    """The row format of an outbox with custom columns or a custom record format."""
-
     router: RouterRecords
 
     def record(self, row: Row) -> Record:
