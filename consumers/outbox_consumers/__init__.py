@@ -6,7 +6,7 @@ Choose one of three entry points:
 - `claim` only detects duplicates. Use it in your own transaction, with your own Kafka client.
 - `DurableInbox` stores events as jobs in PostgreSQL, for handlers that run for a long time.
 
-The errors that they raise deliberately are all subclasses of `OutboxError`.
+The library's own errors are all subclasses of `OutboxError`.
 """
 
 from importlib import import_module

@@ -107,7 +107,7 @@ class Consumer:
     Until then its partition is blocked, while other partitions continue. A handler raises `Reject` to make
     the event a dead letter at once, and `Skip` to finish it without an error.
 
-    Events are deduplicated by `name`: an event that was handled once is a duplicate for every consumer of
+    Events are deduplicated by `name`: an event that was handled once is a duplicate for every consumer with
     that name, even in another consumer group. Run at most one process per partition.
 
     The name therefore identifies the consumer. If a consumer with another name has already handled the same
@@ -127,8 +127,8 @@ class Consumer:
       from several threads. If it raises an exception, the database is treated as unreachable.
     - `sessions` runs handlers in your ORM's transaction. Pass `sessionmaker(engine)`,
       `async_sessionmaker(engine)`, a scoped session such as Flask-SQLAlchemy's `db.session`, or
-      `django.db.connection`. A handler then receives a new session, or that connection, and `dsn` can be left
-      out. The consumer opens one psycopg connection in addition to the ORM's connections.
+      `django.db.connection`. A handler then receives a new session or Django's connection, and `dsn` can be
+      left out. The consumer opens one psycopg connection in addition to the ORM's connections.
     - Set `pooler` if `dsn` points to a transaction pooler, such as PgBouncer with pool_mode=transaction. The
       consumer then keeps no state in the session. As a result, it cannot identify an event that crashes its
       process, because that needs a session-level lock.
@@ -160,7 +160,8 @@ class Consumer:
       its own scope. "shop" puts all topics in one scope, and `{"orders": "shop", "payments": "shop"}` puts
       only those two topics in one scope.
 
-    `timeouts` limits handlers, waits for locks, idle transactions and offset commits. See `Timeouts`.
+    `timeouts` sets the time limits for handlers, lock waits, idle transactions and offset commits. See
+    `Timeouts`.
     """
 
     def __init__(
@@ -240,10 +241,10 @@ class Consumer:
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type.
 
-        `event_type` is a name, or a dataclass, pydantic model or msgspec struct of that name. With such a
-        class, given here or in the annotation `Event[OrderPlaced]`, `event.data` is an instance of it. If the
-        payload does not match the class, the handler is not called. The event becomes a dead letter, and its
-        error identifies the invalid field.
+        `event_type` is a name, or a dataclass, pydantic model or msgspec struct with that name. If a class is
+        given here or in an annotation such as `Event[OrderPlaced]`, `event.data` is an instance of that
+        class. If the payload does not match the class, the handler is not called. The event becomes a dead
+        letter, and its error identifies the invalid field.
 
         Each event is handled in a separate transaction, which starts with the handler's first statement and
         also records the event in the inbox. The handler runs in a fresh copy of the `contextvars` context in
@@ -283,9 +284,10 @@ class Consumer:
     ) -> Callable[[B], B]:
         """Register a function `(conn, events)` that gets up to `max_size` events of a type in one call.
 
-        The events share one transaction, and its locks. That is many times faster if the function writes them
-        with one statement. If it raises an exception, even `Skip`, its writes are rolled back and it is
-        called with one event at a time. `on_failure` and `version` have the same meaning as in `handler`.
+        The events share one transaction and its locks. Batching is many times faster if the function writes
+        all events with one statement. If the function raises any exception, including `Skip`, its writes are
+        rolled back and the events are retried one at a time. `on_failure` and `version` have the same meaning
+        as in `handler`.
         """
         name = type_name(event_type)
 
@@ -327,10 +329,10 @@ class Consumer:
     def distinct_from(self, *names: str) -> None:
         """Declare other consumers of this inbox that intentionally handle the same events.
 
-        Without this declaration, a consumer raises RenamedConsumer when it first starts with an event type
-        and a topic that another one has handled.
-
-        Do not use it for handlers that were moved from the other consumer: they would apply old events again.
+        Without this declaration, a consumer raises RenamedConsumer at startup if it is about to handle an
+        event type and topic for the first time, and another consumer has already handled them. Do not use
+        this method for handlers that were moved from the other consumer, because they would apply old events
+        again.
         """
         if not all(isinstance(name, str) for name in names):
             raise UsageError(
@@ -411,7 +413,7 @@ class Consumer:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
 
     def _embedded(self) -> Embedded:
-        """Check the consumer, and return a run for the current event loop. Nothing is started yet."""
+        """Validate the consumer, and prepare it to run in the current event loop without starting it."""
         self._check()
         return Embedded(self.name, [HostedPart(self._consume, self._state)], self._stop, FINISH_SECONDS)
 

@@ -171,7 +171,7 @@ class SwallowedDatabaseError(CommitNotConfirmed):
 
 
 class TransactionEndedByHandler(CommitNotConfirmed):
-    """A handler committed or rolled back, or tried to. Only the consumer may end the transaction."""
+    """A handler attempted to commit or roll back. Only the consumer may end the transaction."""
 
 
 class Reject(Exception):
@@ -189,6 +189,6 @@ class Skip(Exception):
     """Raised by a handler to finish an event early. The handler's writes so far are committed.
 
     If the handler has caught a database error that aborted the transaction, its writes are rolled back
-    instead. The event is treated as handled in both cases. If a batch handler raises it for several events,
-    their writes are rolled back and the handler is called with one event at a time.
+    instead. The event is treated as handled in both cases. If a batch handler raises Skip in a call with
+    several events, its writes are rolled back and the events are retried one at a time.
     """

@@ -1,7 +1,7 @@
 """The event object passed to handlers. Its fields are decoded lazily.
 
-Building the UUID, parsing the JSON and copying the headers of every event in advance costs a bulk consumer
-a third of its throughput (measured), so an event keeps the Kafka record and decodes it on demand.
+An event keeps its Kafka record and decodes it on demand. In a measurement, decoding the id, payload and
+headers of every event in advance reduced a bulk consumer's throughput by a third.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Event(Generic[Data]):
         partition: int = 0,
         offset: int = 0,
     ) -> None:
-        """Build an event for a unit test. `aggregate_id` is the writer's name for `key`."""
+        """Build an event for a unit test. `aggregate_id` is an alias of `key`, as in the writer's API."""
         type, data = type_and_data(type, data)
         packed = id.bytes if id and id.int else position_id(topic, partition, offset)
         record: Headers = [
@@ -382,7 +382,7 @@ class Event(Generic[Data]):
         return message.topic() or "", message.partition() or 0, message.offset() or 0
 
     def _header(self, name: str, expected_at: int) -> bytes | None:
-        """Return a header's value, or None. `expected_at` is its usual index, which only saves a search."""
+        """Return a header's value, or None. The index `expected_at` is tried first, to avoid a search."""
         return header_value(self.record_headers, name, expected_at)
 
     def _text(self, name: str, expected_at: int) -> str | None:

@@ -69,7 +69,7 @@ USUAL: Final = IdentityRules()
 def identity_of(
     text: bytes | None, scope: str, headers: Headers, position: tuple[str, int, int], id_rules: IdentityRules
 ) -> tuple[bytes, bytes]:
-    """Return a record's inbox id, and the raw id `text` if it is not a UUID or placeholder. Never raises.
+    """Return a record's inbox id, along with `text` unless that is a UUID or a placeholder. Never raises.
 
     The first rule that applies gives the id:
 

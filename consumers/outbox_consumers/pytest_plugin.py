@@ -4,7 +4,8 @@ outbox_dsn          your test database's connection string; override it, or set 
 outbox_connection   a connection with the inbox tables; rolled back at the end
 outbox_event        makes events with new ids: `outbox_event("OrderPlaced", {"total": 5}, key="42")`
 
-Every suite in the environment imports this module, so each fixture imports what it needs when it is used.
+pytest loads this module for every test suite in the environment, so the fixtures import their dependencies
+lazily.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Determine the state of each event at a consumer, for `audit`, `inbox status` and `trace`.
+"""Determine each event's state for a consumer. Used by `audit`, `inbox status` and `trace`.
 
 The state of a claimed event is read from the inbox's tables (`read_entries`, `count_entries`). The state of
 any other event depends on its type, and on whether the consumer's group has read past its record (`decide`).
@@ -30,7 +30,7 @@ MAX_LISTED: Final = 10_000  # ids of each state
 
 
 class EventState(StrEnum):
-    """The state of an event at a consumer. Reports list the states in this order."""
+    """An event's state for one consumer. Reports list the states in this order."""
 
     APPLIED = "applied"  # its handler's transaction has committed, also after Skip
     PASSED_OVER = "passed_over"  # on purpose
@@ -53,7 +53,7 @@ class EventState(StrEnum):
 
 
 class StateReason(StrEnum):
-    """The reason for an event's state. If its records give several reasons, the first one listed wins."""
+    """The reason for an event's state. If several reasons apply, the first one listed takes precedence."""
 
     # Read from the tables. The statement `account_read` returns these values.
     DEAD_LETTER = "dead_letter"
@@ -109,7 +109,7 @@ _PRECEDENCE: Final = {reason: rank for rank, reason in enumerate(StateReason)}
 
 
 class InboxEntry(NamedTuple):
-    """The stored state of one event at one consumer. This is a tuple because an audit creates millions."""
+    """An event's stored state for one consumer. This is a tuple because an audit creates millions."""
 
     consumer: str
     reason: StateReason
@@ -194,7 +194,7 @@ def decide_for_unclaimed(
 
 
 def most_serious(reasons: Iterable[StateReason]) -> StateReason:
-    """Return the most serious reason, given an event's reasons from several consumers."""
+    """Return the most serious of the reasons that several consumers have for an event's state."""
     return min(reasons, key=lambda reason: (-reason.state.exit_code, _PRECEDENCE[reason]))
 
 
@@ -223,10 +223,10 @@ def _decide_unclaimed(delivery: Delivery, progress: ConsumerProgress, *, id_reus
 
 
 def _decide_expired(delivery: Delivery, progress: ConsumerProgress) -> StateReason:
-    """Determine the state of an event that is neither in the inbox nor in Kafka any longer.
+    """Determine the state of an event that is not in the inbox and is no longer in Kafka.
 
     The event is not necessarily missing. Its record may have expired before the group started, or its id may
-    have been pruned, which cannot be detected unless the id is a UUIDv7.
+    have been pruned. Pruning can be detected only for a UUIDv7.
     """
     starts = {passed.start for (topic, _), passed in progress.passed.items() if topic == delivery.topic}
     if starts == {0} and UUID(bytes=delivery.inbox_ids[0]).version == 7:
@@ -255,7 +255,7 @@ class Account:
         entries: Sequence[InboxEntry],
         unclaimed: Mapping[str, StateReason],
     ) -> None:
-        """Count an event under the given reason. `unclaimed` is from `decide_for_unclaimed`."""
+        """Count an event under the given reason. `unclaimed` is the result of `decide_for_unclaimed`."""
         self.counts[reason] += 1
         if entries:
             self.claimed_topics.add(deliveries[0].topic)
@@ -285,7 +285,7 @@ class Account:
 
 @dataclass(frozen=True, slots=True)
 class EntryCount:
-    """The number of a consumer's entries with the same reason, and the age of the oldest entry."""
+    """The count and maximum age of a consumer's inbox entries that have the same StateReason."""
 
     consumer: str
     reason: StateReason
@@ -296,7 +296,7 @@ class EntryCount:
 def read_entries(
     conn: psycopg.Connection[Any], table: str, consumers: Sequence[str], ids: Iterable[bytes]
 ) -> dict[bytes, list[InboxEntry]]:
-    """Read the entries for these inbox ids in one snapshot. If `consumers` is empty, all are included."""
+    """Read the entries for these inbox ids in one snapshot. An empty `consumers` selects all consumers."""
     values = {
         "consumers": list(consumers) or None,
         "ids": PackedIds.of(list(ids)),

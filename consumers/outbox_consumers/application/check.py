@@ -90,11 +90,11 @@ class Rehearsal:
 def rehearse(
     app: Application, conn: psycopg.Connection[Any] | None, last: int, in_pipeline: Callable[[str], bool]
 ) -> Rehearsal:
-    """Predict what `app` would do with its dead letters, and with the `last` records of each of its topics.
+    """Predict how `app` would handle its dead letters and the latest `last` records of each topic.
 
     `conn` is a connection to the inbox's database, or None if the inbox does not exist yet. A record that has
     become a dead letter is checked only as a dead letter. Records of discarded events are skipped. Raises
-    UsageError for an application without user-defined handlers, and the errors of `open_topics`.
+    UsageError if the application has no user-defined handlers. Errors from `open_topics` propagate.
 
     If a handled type does not occur in these records, the function also searches the last records of the
     other topics for which `in_pipeline` is true.
@@ -119,7 +119,7 @@ def rehearse(
 
 
 def examine_name(app: Application, conn: psycopg.Connection[Any], reference: str) -> str | None:
-    """Run the startup check of the consumer's name. Raises RenamedConsumer, or returns a warning or None."""
+    """Check the consumer's name as at startup, and return any warning. See `ConsumerName.examine`."""
     receiver = receiver_of(app)
     if receiver is None:
         return None

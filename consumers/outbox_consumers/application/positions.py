@@ -1,7 +1,7 @@
-"""Find the offsets at which a consumer resumes after taking over the events of another consumer name.
+"""Find the offsets at which a consumer resumes after it takes over another consumer's events.
 
-A group has one offset in each partition, so it continues at the lower of the two names' offsets. Events that
-are read a second time are skipped as duplicates.
+A group has only one offset per partition, so it resumes at the lower of the two consumers' offsets. Events
+that are read a second time are skipped as duplicates.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ def find_positions(
     *,
     from_start: bool,
 ) -> dict[Partition, int]:
-    """Return the offsets to resume from, so that none of the former name's pending `events` is missed.
+    """Return the offsets to resume from, so that the former consumer's pending `events` are not missed.
 
-    With `from_start`, the former name's offsets are not trusted, because it may have skipped such events.
+    If `from_start` is true, the former consumer's offsets are ignored, because it may have skipped some of
+    these events.
     """
     with open_topics(receiver) as topics:
         readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
@@ -74,8 +75,8 @@ def find_unread_ids(
 ) -> list[UUID]:
     """Return the ids of the events that the consumer has yet to apply, omitting those in `excluded`.
 
-    The former name may have applied the same events with a different handler, so its claims must not make the
-    consumer skip them.
+    The former consumer may have applied the same events with a different handler, so its claims must not
+    cause this consumer to skip them.
     """
     batches = _read_events(receiver, read_lowest_positions(receiver, own))
     events = (event for batch in batches for event in batch if not _is_one_of(event, excluded))
@@ -91,8 +92,8 @@ def earliest_starts(groups: Sequence[StoredGroup]) -> dict[str, Any]:
 def read_lowest_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> dict[Partition, int]:
     """Return the offsets at which `groups` would resume reading the consumer's topics.
 
-    Topics that the groups have never read are omitted. All groups belong to one name. If one of them has the
-    consumer's group id, the others are obsolete and are ignored.
+    Topics that the groups have never read are omitted. The groups must all belong to the same consumer name.
+    If one group has the consumer's group id, the other groups are obsolete and are ignored.
     """
     current = [group for group in groups if group.group_id == group_of(receiver)]
     positions: dict[Partition, int] = {}

@@ -1,8 +1,7 @@
 """Rename or merge consumers, by moving the inbox rows and offsets of a former name to a new name.
 
-The inbox's tables change in one transaction, and the consumer's group gets its offsets just before the
-commit. After an interruption, everything therefore still belongs to the former name, and the renaming can be
-repeated.
+The inbox's tables are updated in one transaction, and the group's offsets are set just before the commit. An
+interrupted rename therefore leaves all rows under the former name, and can be repeated.
 
 If both names have claimed an event, the state under the former name is kept, unless the new name has applied
 the event.
@@ -84,9 +83,9 @@ class RenamePlan:
 def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan:
     """Plan the rename of `former_name` to `app`, without changing anything.
 
-    The plan is empty if the rename is already done. Raises Failed if `former_name` is not in the inbox,
-    Refused if `app` could not run its jobs, and InboxUnusable unless the session's role may write the rows of
-    both names.
+    The plan is empty if the rename is already done. Raises Failed if `former_name` is not in the inbox, and
+    Refused if it has jobs that `app` cannot run. Raises InboxUnusable if the database role cannot write the
+    rows of both consumers.
     """
     groups = read_all_groups(app, conn, former_name)
     former = [group for group in groups if group.consumer == former_name]
@@ -181,7 +180,7 @@ def unknown_name(app: Application, former_name: str, groups: Sequence[StoredGrou
 
 
 def name_parameters(app: Application, former_name: str) -> dict[str, object]:
-    """Return the two names as the parameters of a statement."""
+    """Return the former and the new consumer name as SQL statement parameters."""
     return {
         "old": former_name,
         "old_parked": former_name + sql.PARKED_SUFFIX,
@@ -278,7 +277,7 @@ def forget_skipped_types(
     groups: Sequence[StoredGroup],
     applied: Collection[TopicAndType],
 ) -> None:
-    """Stop reporting a type as unknown for a group if `applied` covers that type in all of its topics."""
+    """Stop reporting an event type as unknown if `applied` includes it for all of a group's topics."""
     for group in groups:
         types = {kind for _, kind in applied if all((topic, kind) in applied for topic in group.starts)}
         values = {"consumer": group.consumer, "types": [stored_name(kind.encode()) for kind in types]}
@@ -335,7 +334,7 @@ def _has_workers(app: Application, conn: psycopg.Connection[Any]) -> bool:
 
 
 def _find_replaced_group(receiver: Consumer, readers: Sequence[StoredGroup]) -> StoredGroup | None:
-    """Return the former name's group for the consumer's topics, or None if the group id stays the same."""
+    """Return the former group that read the consumer's topics, or None if the group id is unchanged."""
     group_ids = [group.group_id for group in readers]
     if not readers or group_of(receiver) in group_ids:
         return None
@@ -371,7 +370,7 @@ def _is_level(
     former: Sequence[StoredGroup],
     common: Collection[TopicAndType],
 ) -> bool:
-    """Return whether both names have the same offsets for the `common` events, and no unfinished rows."""
+    """Return whether both consumers have equal offsets and no unfinished work for the `common` events."""
     for name in (receiver.name, former[0].consumer):
         rows = count_rows(receiver, conn, name, select_rows(conn, common, own))
         if rows.dead_letters or rows.parked or rows.jobs:
@@ -387,7 +386,7 @@ def _is_level(
 def _prepare_merge(
     receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
 ) -> None:
-    """Remove each name's records of the events that the other name is responsible for."""
+    """Delete each consumer's data about the events that the other consumer is responsible for."""
     kept = {pair for group in own for pair in group.current_events}
     forget_skipped_types(receiver, conn, own, plan.taken_over)
     forget_skipped_types(receiver, conn, plan.former_groups, kept)
@@ -404,7 +403,7 @@ def _prepare_merge(
 def _move_groups(
     app: Application, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
 ) -> None:
-    """Move the rows of `<inbox>_group`, which must be locked, and record the former names in them."""
+    """Move the `<inbox>_group` rows to the new name and record the former names. They must be locked."""
     all_names = {plan.former_name, app.name}
     for group in (*plan.former_groups, *own):
         all_names.update(group.former_names)

@@ -1,4 +1,4 @@
-"""Move a consumer group back to a time, and optionally remove one type's event ids from the inbox.
+"""Rewind a consumer group to a point in time, and optionally delete one type's event ids from the inbox.
 
 `plan_rewind` reads the records from that time on and looks their ids up in the inbox, because the inbox does
 not store event types. `rewind` makes the change. It can be repeated after any interruption.
@@ -51,7 +51,7 @@ class OffsetMove:
 
 @dataclass(frozen=True, slots=True)
 class RewindPlan:
-    """The offset changes of a rewind, and their effect on the events that have a handler."""
+    """The offset changes that a rewind will make, and the events that they affect."""
 
     moment: datetime
     moves: Sequence[OffsetMove]
@@ -258,7 +258,7 @@ class _EventTally:
 
     @property
     def waiting(self) -> int:
-        """The number of events that have the type to be forgotten, but remain parked or queued."""
+        """The number of events of the selected type that remain parked or queued, and so keep their ids."""
         return len(self._waiting_of_type.difference(self.to_read_again.values()))
 
     def add(self, events: Sequence[Event]) -> None:
@@ -323,7 +323,7 @@ class _EventTally:
     def _may_be_renewed(self, event: Event) -> bool:
         """Return whether an event with a non-UUIDv7 id occurred before the rewind's target time.
 
-        Duplicates update `received_at` of such an id, so only the event's own time is reliable.
+        The event's own timestamp is used, because a duplicate delivery updates `received_at` for such an id.
         """
         if event.id.version == 7 or event.occurred_at is None:
             return False

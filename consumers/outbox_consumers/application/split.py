@@ -2,8 +2,8 @@
 
 The inbox does not store the type of an applied event, so the receiving consumer gets a copy of all ids. The
 copy omits events that the receiving consumer still has to apply with its existing handlers. Dead letters,
-parked events and jobs move to the name that handles them. As in a renaming, the tables change in one
-transaction, and the group gets its offsets just before the commit. An interrupted split can be repeated.
+parked events and jobs move to the consumer that handles them. As in a rename, the tables are updated in one
+transaction, and the group's offsets are set just before the commit. An interrupted split can be repeated.
 
 The two consumers cannot simply share one name, because parked events, jobs and unknown types are stored by
 name.

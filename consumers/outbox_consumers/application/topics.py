@@ -14,7 +14,7 @@ from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES
 
 
 def open_topics(consumer: Consumer) -> AbstractContextManager[ConsumerTopics]:
-    """Connect with the consumer's Kafka settings. Raises Unreachable, AccessDenied or MissingTopic."""
+    """Connect with the consumer's Kafka settings. May raise Unreachable, AccessDenied or MissingTopic."""
     return open_consumer_topics(consumer._settings, consumer.topics)
 
 

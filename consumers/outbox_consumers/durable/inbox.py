@@ -249,13 +249,13 @@ class DurableInbox(JobApplication):
         """Add a job to the queue in the caller's transaction.
 
         Returns True if the job was added, or False if a job with this `id` was added before. Workers see the
-        job once the caller commits. See `Job` for the arguments. `put(conn, SendMail(...))` takes an
-        instance of a dataclass, pydantic model or msgspec struct for both `type` and `data`.
+        job once the caller commits. See `Job` for the arguments. `put(conn, SendMail(...))` passes an
+        instance of a dataclass, pydantic model or msgspec struct, which supplies both `type` and `data`.
 
         `conn` is a connection or session on the inbox's database, as for `claim`. This method never commits
         the caller's transaction, and raises UsageError if no transaction is open. With `allow_autocommit`, it
-        opens a separate transaction instead. If the call raises an exception, the `id` remains unused. A
-        stale `id` raises Stopped unless the policy `stale` is "process" or "skip".
+        opens a separate transaction instead of raising the error. If the call raises an exception, the `id`
+        remains unused. A stale `id` raises Stopped unless the policy `stale` is "process" or "skip".
         """
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
         transaction = join_transaction(conn, "put()", allow_autocommit=allow_autocommit, expect_commit=True)

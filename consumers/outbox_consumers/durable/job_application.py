@@ -246,9 +246,9 @@ class JobApplication(ABC):
     def _read_id_window(self, requested: timedelta | None = None) -> timedelta | None:
         """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-        The minimum follows from the retention of the Kafka topics, because an id must outlive its
-        record. Pass `requested` to request a longer time. Raises RefusedWindow if `requested` is below the
-        minimum. If the application reads no topics, the minimum is a day and the default is forever.
+        The minimum is determined by the retention of the Kafka topics, because an id must outlive its record.
+        Pass `requested` to keep ids longer. Raises RefusedWindow if `requested` is below the minimum. If the
+        application reads no topics, the minimum is a day and the default is forever.
         """
         return self._maintenance.read_window(requested)
 
@@ -272,13 +272,13 @@ class JobApplication(ABC):
     def _new_worker(self, name: str, kill: bool) -> RegisteredWorker:
         """Create a worker.
 
-        `kill=True` lets the worker end its process when a handler hangs. Pass it only for a worker that has a
-        process to itself.
+        With `kill=True`, the process exits when a handler hangs. Use this only for a worker that runs in a
+        dedicated process.
         """
 
     @abstractmethod
     def _check(self) -> None:
-        """Check that workers can start. Raises an error if not, such as InboxUnusable for a missing table."""
+        """Raise an error if workers cannot start, such as InboxUnusable for a missing table."""
 
     @property
     def _maintenance(self) -> InboxMaintenance:

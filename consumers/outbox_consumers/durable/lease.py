@@ -72,7 +72,7 @@ class JobsInProgress:
         return (job.position, job.token) in self._waiting
 
     def try_take(self, job: LeasedJob) -> bool:
-        """Make the caller the owner of a waiting job. Returns False if it has been released."""
+        """Take ownership of a waiting job. Returns False if the job has been released."""
         with self._lock:
             return self._waiting.pop((job.position, job.token), None) is not None
 

@@ -38,9 +38,9 @@ PURGE_AT_ONCE: Final = 1000
 class JobQueue(KeyQueues):
     """The jobs of one consumer.
 
-    No statement is prepared: PostgreSQL could plan one while the table is empty, and keep using that plan
-    after the table has grown to a million rows. Only `finish_statement`, which runs for each job, has cached
-    plans: it calls a function that makes the planner use indexes.
+    Prepared statements are not used, because PostgreSQL could build a plan while the table is empty, and keep
+    using that plan after the table has grown to a million rows. Only `finish_statement`, which runs for each
+    job, has cached plans. It calls a function that makes the planner use indexes.
     """
 
     def __init__(
@@ -59,9 +59,9 @@ class JobQueue(KeyQueues):
     def take(self, conn: psycopg.Connection[Any], worker: int, limit: int) -> list[LeasedJob]:
         """Lease and return up to `limit` jobs, highest priority first.
 
-        An unregistered worker gets no jobs. First, new jobs are sorted into their queues and due jobs are
-        made ready. This method runs all of that in one transaction, which it begins and commits, so `conn`
-        must be in autocommit mode. Without new jobs, that takes two round trips.
+        An unregistered worker gets no jobs. Before leasing, this method sorts new jobs into their queues and
+        marks due jobs as ready. It begins and commits its own transaction, so `conn` must be in autocommit
+        mode. It takes two round trips if there are no new jobs.
         """
         cursor = execute_together(conn, ["BEGIN", self._read_new_statement(conn)])
         cursor.nextset()
@@ -89,9 +89,9 @@ class JobQueue(KeyQueues):
         return len(ended)
 
     def finish_statement(self, worker: int, job: LeasedJob) -> str:
-        """Return a statement that marks a job as done. It has no parameters, and fails if the job was lost.
+        """Return a statement that marks a job as done.
 
-        Use `is_lost_job` to recognise that failure.
+        The statement has no parameters. It fails if the worker no longer holds the job (see `is_lost_job`).
         """
         return self._finish_one % (self._finish_one_values | _fence(worker, job))
 

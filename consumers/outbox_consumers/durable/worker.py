@@ -7,7 +7,7 @@
                               ROLLBACK, then schedule a retry or mark as dead
 
 The statement that marks a job as done runs in the handler's transaction, and fails unless this worker still
-holds the job. A worker that has lost its lease therefore commits nothing, however late it resumes.
+holds the job. A worker that has lost its lease therefore commits nothing, even if it resumes much later.
 
 The worker's thread takes jobs and records failures on a dedicated connection. An executor runs up to
 `concurrency` attempts at once. Only the first job in each key's queue can be taken, so all leased jobs can
@@ -181,7 +181,6 @@ class JobWorker(RegisteredWorker):
 
     @property
     def _held(self) -> int:
-        """The number of leased jobs whose attempts have not been collected."""
         return len(self._submitted) + len(self._unsubmitted)
 
     def _jobs_to_take(self) -> int:
@@ -226,7 +225,7 @@ class JobWorker(RegisteredWorker):
             self._start(self._unsubmitted.popleft())
 
     def _suspect_runs(self) -> bool:
-        """Return whether the only running job is one that a worker held when it died."""
+        """Return whether a job that is suspected of crashing a worker is running alone."""
         return len(self._submitted) == 1 and any(attempt.job.suspect for attempt in self._submitted.values())
 
     def _start(self, job: LeasedJob) -> None:
@@ -271,7 +270,7 @@ class JobWorker(RegisteredWorker):
             self._jobs.end(attempt, self._now())
 
     def _collect(self, timeout: float) -> None:
-        """Record the outcomes of the attempts that have ended. Raises errors that are fatal to the worker."""
+        """Record the outcomes of finished attempts. Errors that are fatal to the worker are re-raised."""
         fatal: BaseException | None = None
         for call in self._executor.collect(timeout):
             attempt = self._submitted.pop(call)

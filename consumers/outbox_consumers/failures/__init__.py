@@ -1,8 +1,8 @@
 """Handling of failed events: retries, parking and dead letters.
 
 When a handler fails, the module `classification` determines the kind of error: specific to the event,
-transient, a database outage, or fatal. Its function `decide` then chooses one of four outcomes, from
-that kind, the handler's `on_failure` setting and the number of attempts so far:
+transient, a database outage, or fatal. Its function `decide` then chooses one of four outcomes, based on the
+kind of error, the handler's `on_failure` setting and the number of attempts so far:
 
 - Retry: the event stays in memory and its partition waits. See `loop.schedule`.
 - Park: the event moves to a table, and only events with its key wait. See `parked`.

@@ -41,7 +41,7 @@ def find(
 
 
 def cursor_after(entry: dict[str, Any], before: ListCursor) -> ListCursor:
-    """Return the pagination cursor that follows `entry`. `before` is the cursor that preceded it."""
+    """Return the pagination cursor that follows `entry`. `before` is the previous cursor."""
     if entry["kind"] == EVENT:
         return replace(before, letter=entry["position"])
     if entry["kind"] == PARKED:

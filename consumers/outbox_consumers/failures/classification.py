@@ -49,10 +49,10 @@ def classify_or_raise(error: Exception, *, connected: bool) -> Failure:
 
 
 def classify_attempt_or_raise(error: Exception) -> Failure:
-    """Classify the error of an attempt. A lost connection arrives here as NoConnection.
+    """Classify the error of an attempt. A lost connection must be passed as NoConnection.
 
-    If the server ended the transaction for being idle, the handler was too slow. That must not be classified
-    as an outage, which would be retried forever.
+    An idle-in-transaction timeout means that the handler was too slow. It must not be classified as an
+    outage, because the event would then be retried forever.
     """
     if isinstance(error, IdleInTransactionSessionTimeout):
         return Failure(FailureKind.EVENT, error)
@@ -87,8 +87,8 @@ class FailurePolicy:
     def of_parked_event(cls, on_failure: OnFailure, retry: RetryStrategy) -> FailurePolicy:
         """Return the failure policy for a parked event: retry it, or make it a dead letter.
 
-        A dead letter lets later events with its key proceed. With "stop", that is allowed only if the retry
-        strategy sets `max_attempts`.
+        Once the event is a dead letter, later events with the same key proceed. With on_failure="stop", the
+        event therefore becomes a dead letter only if the retry strategy sets `max_attempts`.
         """
         limit = retry.max_attempts if on_failure == "stop" else cls.of_event(on_failure, retry).max_attempts
         return cls("dead_letter", limit, retry)
@@ -108,8 +108,8 @@ def decide(
 ) -> Decision:
     """Decide what to do after a failed attempt. `chance` is a random number in [0, 1).
 
-    An outage or a transient error is not the event's fault, and uses up none of its attempts. If transient
-    errors keep recurring, an event that may be parked stops blocking its partition.
+    Outages and transient errors do not count towards the event's attempts. With on_failure="park", repeated
+    transient errors cause the event to be parked, so that it stops blocking its partition.
     """
     if kind is FailureKind.OUTAGE:
         return Decision(Disposition.RETRY, history, TRANSIENT.delay(1, chance))

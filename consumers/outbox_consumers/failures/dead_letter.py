@@ -51,9 +51,8 @@ _EXACT_TYPE: Final = "outbox_exact_type"
 class FailureHistory:
     """The failures of an event so far.
 
-    `attempts` counts the failures that use up the event's allowed attempts.
-    `transient_failures` counts temporary database errors, which do not.
-    `since` is the time of the first failure of either kind.
+    `attempts` is the number of failures that count towards `max_attempts`. Temporary database errors are
+    counted separately, in `transient_failures`. `since` is the time of the first failure of either kind.
     """
 
     attempts: int = 0
@@ -264,7 +263,7 @@ def describe(error: BaseException) -> str:
 
 
 def stored_error(error: BaseException) -> str:
-    """Return the text for the column `error`: the line of `describe`, then the traceback if there is one."""
+    """Return the value of the `error` column: a one-line description, followed by any traceback."""
     trace = stored_traceback(error)
     return describe(error) if trace is None else f"{describe(error)}\n{trace}"
 
@@ -305,8 +304,8 @@ def _bytes(value: object) -> bytes | None:
 class ListCursor:
     """A pagination cursor for the combined list of dead letters and dead jobs.
 
-    Dead jobs are sorted by when they died, so the last one is identified by both that time
-    (`job_microseconds`) and its row id (`job`). For parked events, `job` is the row id plus RETRY_SHIFT,
+    Dead jobs are sorted by the time of their last failure, so the cursor holds both that time
+    (`job_microseconds`) and the row id (`job`). For parked events, `job` is the row id plus RETRY_SHIFT,
     which is never negative.
     """
 
@@ -350,8 +349,9 @@ def find(
 ) -> list[dict[str, Any]]:
     """Return the matching rows of one kind, oldest first.
 
-    If `whole` is true, the rows include payloads, headers and tracebacks. Dead jobs are ordered by when they
-    died, the others by position. If `whole` is false, long keys and types are truncated.
+    If `whole` is true, the rows include payloads, headers and tracebacks. Dead jobs are ordered by the time
+    of their last failure. Other rows are ordered by position. If `whole` is false, long keys and types are
+    truncated.
     """
     after = {EVENT: wanted.after.letter, JOB: wanted.after.job, PARKED: wanted.after.job - RETRY_SHIFT}
     values = asdict(wanted) | {
@@ -381,9 +381,10 @@ def retry(
 ) -> int:
     """Queue dead letters for another attempt, and return how many were queued. Does not commit.
 
-    The dead letters are deleted, and their events are parked before the later events of their aggregates. The
+    The dead letters are deleted, and their events are parked ahead of any later events with the same key. The
     consumer handles them in order, and counts their attempts from zero. `rate` limits how many events become
-    due per second; 0 means no limit. With `kind` JOB, dead jobs are retried in their original order.
+    due per second; 0 means no limit. If `kind` is JOB, dead jobs are retried instead, in their original
+    order.
 
     The event ids stay in the inbox, so a redelivery from Kafka is still skipped as a duplicate.
     """

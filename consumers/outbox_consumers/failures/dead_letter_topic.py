@@ -30,7 +30,7 @@ _ATTEMPTS: Final = "retry_topic-attempts"
 
 
 class DeadLetterTopic:
-    """Sends the dead letters of one consumer to its topic. Connects when the first one is sent."""
+    """Sends a consumer's dead letters to its dead letter topic. Connects on first use."""
 
     def __init__(self, connection: Mapping[str, Any], topic: str, group: str) -> None:
         self._connection = connection
@@ -58,10 +58,10 @@ class DeadLetterTopic:
             raise self._not_delivered(problem)
 
     def _deliver(self, value: bytes | None, key: bytes | None, headers: Headers) -> KafkaError | None:
-        """Send one record and wait for the result. Returns None if Kafka has stored it, else Kafka's error.
+        """Send one record and wait for the result. Returns Kafka's error, or None on success.
 
-        Raises NotDelivered if no result comes in time, or if the producer itself fails. A record that the
-        producer finds too large is returned as an error too.
+        Raises NotDelivered if the request times out or the producer fails. If the producer rejects the record
+        as too large, that error is returned instead of raised.
         """
         results: list[KafkaError | None] = []
 

@@ -47,7 +47,7 @@ LONGEST_ATTEMPT_SECONDS: Final = 3600.0  # assumed if handlers have no time limi
 
 @dataclass(frozen=True, slots=True)
 class ParkedEvent:
-    """A parked event that was taken for an attempt.
+    """A parked event that has been leased for an attempt.
 
     `crashes` is the number of consecutive earlier attempts that never finished.
     """
@@ -59,7 +59,7 @@ class ParkedEvent:
 
     @property
     def letter(self) -> int | None:
-        """The position that the event had as a dead letter, if it was retried."""
+        """The event's former position in the dead letter table, if it is a retried dead letter."""
         return self.position + RETRY_SHIFT if self.position < 0 else None
 
 
@@ -86,8 +86,8 @@ class Parked:
     def find_waiting(self, statements: Statements, events: Sequence[Event]) -> list[Event]:
         """Return the events that have to be parked because their key has parked events.
 
-        Events that the `stale` policy rejects are never included. They must become dead letters, and a parked
-        event would later reach its handler.
+        Events that the `stale` policy rejects are never included. They must become dead letters, whereas
+        parking them would eventually pass them to their handler.
         """
         queues = [None if event._route is REJECT_STALE else queue_of(event) for event in events]
         held = {queue for (queue,) in self._run(statements, "parked_find_queues", queues=list(set(queues)))}
@@ -103,8 +103,8 @@ class Parked:
     ) -> None:
         """Insert an event into the job table, to be due in `delay` seconds.
 
-        The caller must claim the event and commit. Without an `error`, the event has not failed itself, but
-        waits behind another event of its key.
+        The caller must claim the event and commit. If `error` is None, the event has not failed, and is only
+        waiting for an earlier event with the same key.
         """
         text = stored_error(error) if error else "waits behind a failed event of the same key"
         values = row(self._name, event, history, text, transaction) | {
@@ -117,13 +117,13 @@ class Parked:
     def take(self, conn: psycopg.Connection[Any]) -> ParkedEvent | None:
         """Return the oldest event that is due and first in its queue, or None if there is none.
 
-        The attempt is counted in the table. Commit before making it, so that the count survives a crash.
-        Finish the attempt with `remove_steps`, `postpone` or `give_back`. Until then, the event is leased.
-        The lease is lost if the session of `conn` ends, or if the handler's time limit passes without a call
-        to `renew`.
+        The attempt is counted in the table. Commit before calling the handler, so that the count survives a
+        crash. Finish the attempt with `remove_steps`, `postpone` or `give_back`. Until then, the event is
+        leased. The lease is lost if the session of `conn` ends, or if the handler's time limit passes without
+        a call to `renew`.
 
-        First, events whose lease has ended are made ready again, and newly parked ones are sorted into their
-        queues. The locks for that are held until the caller commits, even if None is returned.
+        This method first releases events with a lost lease, and sorts newly parked events into their queues.
+        The locks that it takes are held until the caller commits, even if None is returned.
         """
         cursor_of(conn).execute(self._sql["parked_take_back"], {"consumer": self._name}, prepare=False)
         self._queues.sort_new(conn)
@@ -184,9 +184,9 @@ class Parked:
     def postpone(
         self, transaction: Statements, parked: ParkedEvent, attempts: int, error: str, delay: float
     ) -> None:
-        """Schedule a taken event for a retry in `delay` seconds. Later events of its key keep waiting.
+        """Schedule a taken event for a retry in `delay` seconds. Later events with its key keep waiting.
 
-        This resets its count of crashes. It does nothing if the event has been taken again.
+        This resets the event's crash count. Does nothing if the event has since been leased again.
         """
         text = storable(error, transaction)
         self._run(
@@ -194,7 +194,7 @@ class Parked:
         )
 
     def give_back(self, transaction: Statements, parked: ParkedEvent) -> None:
-        """End an attempt that has no result, so that it does not count as a crash.
+        """Release an event after an interrupted attempt, so that the attempt does not count as a crash.
 
         The event is due again after GIVEN_BACK_SECONDS.
         """
@@ -217,7 +217,7 @@ def _fence(parked: ParkedEvent) -> dict[str, int]:
 
 
 def retry(conn: psycopg.Connection[Any], entries: Sequence[dict[str, Any]], table: str) -> None:
-    """Make the parked events in `entries` due now. They keep their order per key. Does not commit.
+    """Schedule the parked events in `entries` for an immediate retry, in order per key. Does not commit.
 
     Events that are being handled or are locked are skipped.
     """

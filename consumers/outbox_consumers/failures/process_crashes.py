@@ -2,16 +2,16 @@
 
 1. Each running process registers itself in a table and holds an advisory lock.
 2. A starting process looks for registrations whose lock is free. These belong to processes that crashed.
-3. If it finds one, it handles its first events in single attempts. It counts each attempt in the database
-   beforehand, so that the count survives another crash.
+3. If it finds such a registration, it handles its first events without batching. It counts each attempt in
+   the database beforehand, so that the count survives another crash.
 4. An event that has caused MAX_CRASHES crashes becomes a dead letter.
 
 Attempts are counted in the database only after a crash, because this costs a commit per event. The attempts
 of parked events are always counted, in their own rows (see `parked`).
 
-If a handler hangs, the liveness probe fails and the process is killed. Afterwards that looks like a crash, so
-the count of a stalled attempt is deleted in advance (see `Dispatcher.excuse_stalled`), unless the event's
-policy ends in a dead letter.
+If a handler hangs, the liveness probe fails and the process is killed. This would look like a crash, so the
+count of a stalled attempt is deleted in advance (see `Dispatcher.excuse_stalled`). The count is kept if the
+failure policy would eventually make the event a dead letter.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class CrashedTooOften(Exception):
 
 
 def crashed_too_often(crashes: int) -> CrashedTooOften | None:
-    """Return the dead letter's error if an event has caused too many crashes, and otherwise None."""
+    """Return the error to store with the dead letter if an event has caused too many crashes, or None."""
     if crashes < MAX_CRASHES:
         return None
     return CrashedTooOften(f"the process crashed {crashes} times while it handled this event")
@@ -47,8 +47,8 @@ class ProcessCrashes:
     """Detects that a consumer process has crashed, and helps to find the event that caused it.
 
     After a crash, the next events are not batched, and each attempt is counted in the database. `suspects` is
-    the number of events still to be handled that way. They may run concurrently, except that an event whose
-    count has survived a crash runs alone.
+    the number of events still to be handled that way. These events may run concurrently, but an event that
+    was running during an earlier crash runs alone.
 
     Set `disabled` when using a transaction pooler, because detection needs a session-level advisory lock.
     """
@@ -79,9 +79,9 @@ class ProcessCrashes:
             self._uncleared.clear()
 
     def find_crashed(self, conn: psycopg.Connection[Any]) -> None:
-        """Delete the registrations of crashed processes. If there are any, set `suspects` to a batch's size.
+        """Delete the registrations of crashed processes. If any exist, set `suspects` to the batch size.
 
-        The attempt counts that they have left for committed events are deleted too.
+        Leftover attempt counts of committed events are deleted too.
         """
         if self._disabled:
             return
@@ -121,7 +121,7 @@ class ProcessCrashes:
         return event.id in self._uncleared
 
     def excuse(self, conn: psycopg.Connection[Any], event: Event) -> None:
-        """Delete the count of a running event, including its earlier crashes. Any thread may call this."""
+        """Delete a running event's attempt count, including earlier crashes. Thread-safe."""
         self._run(conn, "clear_attempts", ids=[event.id])
 
     def _run(self, conn: psycopg.Connection[Any], name: str, **values: object) -> psycopg.Cursor[Any]:

@@ -3,9 +3,9 @@
     fresh context --> handler --> verify its transaction --> record that the event is done --> COMMIT
                       '--------------------------- inside the middleware ---------------------------'
 
-The handler's first statement begins the transaction. Recording that the event is done (for a consumer, its
-claim in the inbox) fails if another process has already done so, and the handler's writes are then rolled
-back.
+The handler's first statement begins the transaction. A consumer records that the event is done by claiming it
+in the inbox. That step fails if another process has already recorded the event, and the handler's writes are
+then rolled back.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _Arguments:
 
 
 class Attempts:
-    """Makes attempts, each with its own transaction and a copy of the creator's context variables.
+    """Runs each attempt in a separate transaction, with a copy of the creator's context variables.
 
     `schemas` maps table names to schemas, so that our statements work even if a handler changes search_path.
     """
@@ -71,12 +71,12 @@ class Attempts:
     async def make(
         self, call: Call, route: Route, events: Sequence[Event], mark_done: OwnWork | None
     ) -> None:
-        """Call a handler with one event, or a batch handler with several. Returns once that is committed.
+        """Call a handler with one event, or a batch handler with several events, and commit.
 
         `mark_done` runs after the handler, to record that the event is done. If the handler is
         asynchronous and `call` is not, this blocks while the attempt runs in the event loop.
 
-        Errors are raised after a rollback. A lost connection raises NoConnection, and the commit may then
+        Errors are raised after a rollback. A lost connection raises NoConnection, even though the commit may
         have succeeded. Exceeding the time limit raises HandlerInterrupted, or LockNotAvailable if the handler
         was waiting for a lock. A cancelled call raises HandlerCancelled.
         """
@@ -145,9 +145,9 @@ class Attempts:
     ) -> bool:
         """Call the handler, mark the event as done, and commit. Any error rolls the transaction back.
 
-        Returns whether the event was skipped: by its handler, or already by a middleware.
-        A skipped event is marked as done too, and what its handler wrote is committed unless the transaction
-        has failed. `settings` are PostgreSQL settings that a middleware has requested for this transaction.
+        Returns whether the handler or a middleware skipped the event. A skipped event is marked as done too,
+        and its handler's writes are committed unless the transaction has failed. `settings` are PostgreSQL
+        settings that a middleware has requested for this transaction.
         """
         call = arguments.call
         transaction = running.transaction = self._new_transaction(call.asynchronous)
@@ -185,7 +185,7 @@ class Attempts:
 
 
 async def _enter_middleware(stack: MiddlewareStack, arguments: _Arguments) -> bool:
-    """Enter the middleware. Returns False if one of them raised Skip, so the handler must not run."""
+    """Enter each middleware. Returns False if a middleware raised Skip, so the handler must not run."""
     try:
         await stack.enter(arguments.route.middleware)
     except Skip:

@@ -1,15 +1,18 @@
 """The `conn` argument of a handler: a psycopg connection that cannot commit or roll back.
 
-Each attempt has a new object, which sends its statements over the libpq connection (`pgconn`) of a pooled
-one. psycopg passes all its I/O through the method `wait`. That is where the object borrows the connection and
-begins the transaction, and where it rejects statements from a task that has outlived the handler.
+Each attempt gets a new connection object, which borrows the libpq connection (`pgconn`) of a pooled
+connection. psycopg passes all its I/O through the method `wait`. That is where the object borrows the
+connection and begins the transaction, and where it rejects statements from a task that has outlived the
+handler.
 
 A handler can bypass `wait` by using `pgconn` itself, so reading that attribute begins the transaction too.
-psycopg also reads it where it sends nothing, for example to make a cursor. Those calls set `_NOT_SENDING`.
+psycopg also reads `pgconn` in calls that send nothing, for example to create a cursor. Those calls set
+`_NOT_SENDING`.
 
-If the first statement of a synchronous handler has parameters, BEGIN and the guard are sent in the same round
-trip, in psycopg's pipeline mode. That mode is not used for asynchronous handlers: a task can be cancelled
-between any two statements of a pipeline, and the handler's other tasks would add theirs to it.
+If the first statement of a synchronous handler has parameters, BEGIN and the guard cursor's declaration are
+sent in the same round trip, in psycopg's pipeline mode. Asynchronous handlers do not use that mode, because a
+task can be cancelled between any two statements, and the handler's other tasks would add their statements to
+the pipeline.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ class ConnectionOwner(Protocol):
         """Return the pooled connection if it has been borrowed, or else None."""
 
     def template(self) -> psycopg.Connection[Any]:
-        """Return a connection to read settings from, preferably the transaction's. It is not reserved."""
+        """Return a connection for reading settings, without reserving it. Prefers this transaction's."""
 
     async def borrow(self) -> None:
         """Wait until no other transaction uses the pooled connection."""
@@ -96,7 +99,7 @@ class ConnectionOwner(Protocol):
         """Record that a task was cancelled while it was waiting for a statement."""
 
     def require_running(self) -> None:
-        """Raise if the handler has returned."""
+        """Raise an error if the handler has already returned."""
 
     def ended_by_handler(self) -> Exception:
         """Record in `refusal` that the handler tried to end the transaction, and return that error."""
@@ -217,9 +220,9 @@ class _GuardedConnection(SharingConnection):
     def _has_synced(self) -> bool:
         """Return whether psycopg is about to end a pipeline whose results have all arrived.
 
-        It would send Sync and then Flush. That Flush stops the server's idle_in_transaction_session_timeout
-        until the next statement (seen on PostgreSQL 18). So `pipeline` fetches the results with a plain Sync,
-        and `wait` skips the rest.
+        psycopg would send Sync and then Flush. The Flush message suspends the server's
+        idle_in_transaction_session_timeout until the next statement (seen on PostgreSQL 18). To avoid this,
+        `pipeline` fetches the results with a plain Sync, and `wait` skips psycopg's final messages.
         """
         return _SYNCED.get() and self.libpq.transaction_status != pq.TransactionStatus.ACTIVE
 
@@ -262,7 +265,7 @@ def _needs_own_pipeline(conn: _GuardedConnection) -> bool:
 
 
 def _decoded(query: Any) -> Any:
-    """Return a statement that is given in bytes as text. OpenTelemetry's SQL commenter corrupts bytes."""
+    """Decode a statement given as bytes, because OpenTelemetry's SQL commenter corrupts bytes."""
     return query.decode() if isinstance(query, bytes) else query
 
 
@@ -347,8 +350,8 @@ def _traced_async_cursor(traced: Any) -> type:
 class _TaskLock(asyncio.Lock):
     """A lock that a task may acquire again inside `reentrant`.
 
-    Outside that block, even the task that holds the lock must wait, for example until a `stream` that it has
-    abandoned is closed.
+    Outside that block, the lock is not reentrant. For example, a task that has abandoned a `stream` must wait
+    until the stream is closed.
     """
 
     _holder: object = None
@@ -385,7 +388,7 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
         self._opening = False  # `opening_pipeline` is running
 
     def _borrow(self) -> Any:
-        """Return the pooled connection. If the handler has several threads, only the first borrows it."""
+        """Return the pooled connection. It is borrowed only once, even by a multithreaded handler."""
         if (held := self.owner.held_connection()) is not None:
             return held
         with self.lock:
@@ -450,7 +453,7 @@ class HandlerConnection(_GuardedConnection, psycopg.Connection[Any]):
             return super().cursor(*arguments, **options)
 
     def wait(self, *arguments: Any, **options: Any) -> Any:
-        """Do psycopg's I/O, after borrowing a connection and beginning the transaction if necessary."""
+        """Perform psycopg's I/O, after borrowing a connection and beginning the transaction if necessary."""
         if self._has_synced():
             return None
         if self._opening:
@@ -481,7 +484,7 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
         self.isolation_level = value
 
     async def borrow(self) -> None:
-        """Borrow a pooled connection. If reading `pgconn` has already chosen one, wait for it."""
+        """Borrow a pooled connection. If an access to `pgconn` selected one earlier, wait for that one."""
         self.owner.require_running()
         await self.owner.borrow()
 
@@ -608,7 +611,7 @@ async def _read_results(
 
 
 def _send_pipeline(pgconn: pq.abc.PGconn, statements: Script) -> None:
-    """Send statements in pipeline mode, the only way to combine several if one of them has parameters."""
+    """Send statements in pipeline mode, which is required to combine statements that have parameters."""
     pgconn.enter_pipeline_mode()
     for statement in statements:
         bound = BoundStatement(statement) if isinstance(statement, str) else statement

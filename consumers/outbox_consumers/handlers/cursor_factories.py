@@ -1,4 +1,4 @@
-"""Find the cursor class with which a tool such as OpenTelemetry traces psycopg's statements.
+"""Find the cursor class that a tool such as OpenTelemetry uses to trace psycopg's statements.
 
 Such a tool wraps `connect` and passes a `cursor_factory`. A handler's connection is not made by `connect`.
 """

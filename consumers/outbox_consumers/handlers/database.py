@@ -60,7 +60,7 @@ class ComputedDsn(Secret):
 def secret_of(dsn: Dsn) -> Secret:
     """Wrap the argument `dsn`, without calling it. None becomes the empty connection string.
 
-    Raises UsageError for anything else that is neither text nor a synchronous function.
+    Raises UsageError unless `dsn` is None, a string or a synchronous function.
     """
     if isinstance(dsn, Secret):
         return dsn
@@ -158,8 +158,9 @@ class BookkeepingConnection:
     def connection(self) -> psycopg.Connection[Any]:
         """Return the open connection; connect if there is none or it is broken.
 
-        Raises psycopg.OperationalError while the server cannot be reached. Each new connection passes the
-        checks of `connect`, which may raise as in `open`, and is then given to `on_connect`.
+        Raises psycopg.OperationalError while the server cannot be reached. Each new connection is checked by
+        `connect`, which can raise the errors listed for `open`. The connection is then passed to
+        `on_connect`.
         """
         if self._conn is None or self._conn.closed:
             self._conn = self._connect()
@@ -191,7 +192,7 @@ class BookkeepingConnection:
         return Status.UNKNOWN if self._conn is None else Status(self._conn.pgconn.transaction_status)
 
     def commit(self) -> None:
-        """Commit. Raises CommitNotConfirmed unless the server confirms it."""
+        """Commit the transaction. Raises CommitNotConfirmed unless the server confirms the commit."""
         status = self.status()
         if status == Status.IDLE:
             raise CommitNotConfirmed("cannot commit: no transaction is open")
@@ -202,8 +203,8 @@ class BookkeepingConnection:
     def rollback(self) -> None:
         """Roll back the open transaction, or close the connection if the rollback fails. Never raises.
 
-        A failed transaction is ended with psycopg's `rollback` method, which also forgets the prepared
-        statements: a stale one may be the cause.
+        A failed transaction is ended with psycopg's `rollback` method, which also discards prepared
+        statements, in case a stale statement caused the failure.
         """
         status = self.status()
         if status == Status.IDLE or self._conn is None:
@@ -231,7 +232,7 @@ class BookkeepingConnection:
 
 
 def require_commit(tag: str | None) -> None:
-    """Raise CommitNotConfirmed unless `tag`, the server's answer to COMMIT, confirms it.
+    """Raise CommitNotConfirmed unless the command tag `tag` shows that COMMIT succeeded.
 
     PostgreSQL turns the COMMIT of a failed transaction into a ROLLBACK, and psycopg does not report that.
     """

@@ -76,7 +76,10 @@ class Call:
         return self._cancelled or (self.task is not None and self.task.cancelling() > 0)
 
     def cancel(self) -> None:
-        """Withdraw the call, and cancel its handler if that is asynchronous. Any thread may call this."""
+        """Cancel the call. A handler that is already running is cancelled only if it is asynchronous.
+
+        This method is thread-safe.
+        """
         if self._cancelled:
             return
         self.withdrawn = self._cancelled = True
@@ -88,11 +91,11 @@ class Call:
 class Executor:
     """Runs calls in submission order. A single thread must submit the calls and collect the results.
 
-    Tasks run in `loop`, or else in an event loop that is started on a thread when it is first needed. With a
-    `concurrency` of 1, a synchronous call runs inside `submit` if all earlier ones have been collected. Once
-    `cancelling()` is true, all calls are cancelled, but a synchronous handler that has started keeps running.
-    Each thread calls `on_thread_end` before it exits. If a call fails with ThreadHasNoConnection, its thread
-    pauses, and the other threads take the next calls.
+    Tasks run in `loop`. If no loop is given, an event loop is started on a thread when first needed. With a
+    `concurrency` of 1, a synchronous call runs inside `submit` if the results of all earlier calls have been
+    collected. Once `cancelling()` is true, all calls are cancelled, but a synchronous handler that has
+    started keeps running. Each thread calls `on_thread_end` before it exits. If a call fails with
+    ThreadHasNoConnection, its thread pauses, and the other threads take the next calls.
     """
 
     def __init__(
@@ -136,7 +139,7 @@ class Executor:
     def collect(self, timeout: float) -> list[Call]:
         """Return the calls that have ended, waiting up to `timeout` seconds for the first.
 
-        If `cancelling()` is true, it first cancels all calls.
+        If `cancelling()` is true, all calls are cancelled first.
         """
         if self._must_cancel():
             for call in self.calls:
@@ -151,7 +154,7 @@ class Executor:
         return ended
 
     def run_in_loop(self, function: CallFunction, caller: Call | None = None) -> None:
-        """Run `function` as a task, block until it has ended, and raise its error.
+        """Run `function` as a task, and block until it finishes. Any exception is re-raised.
 
         Cancelling `caller` also cancels the task. Internal work passes no `caller`, and is never cancelled.
         """

@@ -100,8 +100,9 @@ class MiddlewareStack:
     async def leave(self, error: BaseException | None, *, skipped: bool = False) -> BaseException | None:
         """Resume each entered middleware with the outcome, in reverse order, and return the attempt's error.
 
-        The result is `error`, or a Reject that a middleware raises if the event can still be rejected. Other
-        errors from middleware are only logged. A KeyboardInterrupt is returned even after a commit.
+        The result is normally `error`. If a middleware raises Reject and the event can still be rejected,
+        that Reject is returned instead. Other errors from middleware are only logged. A KeyboardInterrupt is
+        returned even after a commit.
         """
         interrupt = None
         for middleware, running in reversed(self._entered):

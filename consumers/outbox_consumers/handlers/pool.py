@@ -1,9 +1,8 @@
 """A connection pool for handlers. A handler borrows a connection from its first statement to its commit.
 
-This is not psycopg_pool, which has one class of pool for threads and another for the tasks of one event loop.
-A consumer can have handlers of both kinds, and `pool_size` limits them together. A task may also need to
-choose its connection before it can wait for it (see `choose`), and psycopg_pool cannot hand out a specific
-connection.
+psycopg_pool is not used, because it has separate pool classes for threads and for asyncio tasks. A consumer
+can have handlers of both kinds, and `pool_size` limits them together. A task may also need to choose its
+connection before it can wait for it (see `choose`), and psycopg_pool cannot hand out a specific connection.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ class Pool:
             return next((conn for conn in self._open if conn in self._idle), self._open[0])
 
     def request(self, wanted: Connection | None = None) -> Future[Connection]:
-        """Request any connection, or the `wanted` one. Always pass the result to `give_back` afterwards."""
+        """Request a connection (`wanted`, if given). Always pass the result to `give_back` afterwards."""
         request = _Request(Future(), wanted)
         with self._lock:
             self._requests.append(request)

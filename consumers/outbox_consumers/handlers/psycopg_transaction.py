@@ -170,7 +170,7 @@ class PsycopgTransaction(HandlerTransaction):
             raise self.refusal from error
 
     async def borrow(self) -> None:
-        """Wait until no other transaction uses the connection. Raises NoConnection if there is none."""
+        """Wait for exclusive use of a pooled connection. Raises NoConnection if the pool cannot connect."""
         while not self._borrowed:
             request = self._request = self._request or self._pool.request(self._pooled)
             if not request.done():
@@ -186,10 +186,10 @@ class PsycopgTransaction(HandlerTransaction):
                 raise used_afterwards("connection")
 
     async def begin(self, level: psycopg.IsolationLevel | None = None) -> None:
-        """Borrow the connection, and begin and guard the transaction in one round trip.
+        """Borrow the connection, then begin the transaction and declare its guard cursor in one round trip.
 
-        It is called before every statement, and sends only what is still missing. Raises if the handler has
-        ended the transaction.
+        This is called before every statement, and skips the steps that are already done. Raises an error if
+        the handler has ended the transaction.
         """
         await self.borrow()
         if statements := self.take_opening(level):
@@ -208,7 +208,7 @@ class PsycopgTransaction(HandlerTransaction):
             run_blocking(send(self.pooled().pgconn, statements, asynchronous=False))
 
     def take_opening(self, level: psycopg.IsolationLevel | None) -> list[str]:
-        """Return the statements that are still needed to begin and guard the transaction.
+        """Return the statements that are still needed to begin the transaction and declare its guard cursor.
 
         They are treated as sent, so the caller must send them. Call it after `borrow`.
         """
@@ -232,7 +232,8 @@ class PsycopgTransaction(HandlerTransaction):
     def inspect(self, statement: str) -> None:
         """Fail the attempt if the handler's next statement would end the transaction or make it read only.
 
-        For any other statement, record whether it is SET or LOCK. `begin` may let those run before the guard.
+        For any other statement, record whether it is SET or LOCK. `begin` may allow SET and LOCK to run
+        before the guard cursor is declared.
         """
         kind = kind_of(statement)
         if kind is StatementKind.REFUSED:
@@ -268,7 +269,7 @@ class PsycopgTransaction(HandlerTransaction):
     # -- The call
 
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
-        """Call the handler with a new connection object, which refuses statements once it has returned."""
+        """Call the handler with a new connection object, which is unusable after the handler returns."""
         if self._pool.empty:  # so that no handler is called during an outage, and a task has one to choose
             await self.borrow()
             self._give_back()
@@ -358,7 +359,7 @@ class PsycopgTransaction(HandlerTransaction):
     async def _close_under_task(self, conn: HandlerConnection | AsyncHandlerConnection) -> None:
         """Cancel a task's statement so that the server releases its locks, then close the connection.
 
-        The request is repeated, because the server ignores one that arrives before the statement has begun.
+        The cancel request is repeated, because the server ignores it if the statement has not started yet.
         The task must stop waiting on the socket before it is closed. Otherwise the event loop would mistake
         the next socket with the same file descriptor for this one, and would not watch it.
         """
@@ -427,7 +428,7 @@ class PsycopgTransaction(HandlerTransaction):
     async def _roll_back(self) -> None:
         """Roll back, and close the connection if that fails.
 
-        psycopg's `rollback` also forgets the prepared statements: a stale one may be the cause.
+        psycopg's `rollback` also discards prepared statements, in case a stale statement caused the failure.
         """
         try:
             if self._status() in (Status.INTRANS, Status.INERROR):

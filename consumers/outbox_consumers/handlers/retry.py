@@ -44,8 +44,8 @@ class RetryStrategy:
     `max_wait` by that much.
 
     If `max_attempts` is None, the strategy sets no limit, but a handler with on_failure="dead_letter" or
-    "stop" gets 5 attempts, and a job 10. With on_failure="block", `max_attempts` is ignored. A transient
-    database error does not count as an attempt, and is retried on a separate schedule.
+    "stop" gets 5 attempts, and a job gets 10 attempts. With on_failure="block", `max_attempts` is ignored. A
+    transient database error does not count as an attempt, and is retried on a separate schedule.
     """
 
     max_attempts: int | None = None

@@ -95,7 +95,7 @@ class Routes:
     - `untyped` handles a record that has no event type.
     - `stale` handles an event that is too old to be checked for duplicates.
 
-    Events whose type is in `ignored` are skipped, whatever `fallback` is.
+    Events whose type is in `ignored` are skipped, regardless of `fallback`.
 
     Two flags change these rules:
 
@@ -181,7 +181,7 @@ class Routes:
             route.middleware = (*self._tracing, *self._middleware)
 
     def upcast(self, declared: str | type, from_version: int) -> Callable[[U], U]:
-        """Return a decorator that registers the conversion of a payload from `from_version` to the next."""
+        """Return a decorator that registers a payload conversion from `from_version` to the next version."""
         event_type = type_name(declared)
 
         def register(function: U) -> U:

@@ -1,4 +1,4 @@
-"""The groups of settings that most consumers leave at their defaults."""
+"""Advanced consumer settings: policies, timeouts and the dead letter limit."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ class Policies:
     - `unknown` applies to a type that has no handler and is not ignored: "skip" (with one warning for each
       type), "dead_letter" or "fail", which stops a consumer at that event.
     - `untyped` applies to a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
-      stops if no record so far has had a type, because the name of the type header is probably wrong. Once a
-      record has had a type, or if `unknown` is not "skip", `unknown` applies instead.
+      stops if no record so far has had a type, because the name of the type header is probably wrong. The
+      `unknown` policy applies instead if it is not "skip", or once a record with a type has been read.
     - `stale` applies to an event so old that the inbox no longer remembers its id: "dead_letter", "process"
       or "skip".
     - `expired` applies when Kafka has deleted records that the group has not read: "stop" or "continue".
@@ -70,7 +70,7 @@ class Timeouts:
     - `lock` limits the wait for another transaction's claim or row. The wait does not count as a failed
       attempt, even if the `handler` timeout expires first.
     - `idle` limits how long a transaction may stay open without a statement, as in a frozen process. It does
-      not apply to the handlers of jobs.
+      not apply to job handlers.
     - `commit` applies only with group.protocol=consumer. If Kafka accepts no offset commit for that long, the
       consumer pauses fetching. Set it to the group's session timeout on the broker (45 by default).
     """
@@ -89,7 +89,7 @@ class Timeouts:
 
 
 def stall_limit(timeouts: Timeouts, longest: float = 300.0) -> float:
-    """Return after how many seconds without progress a process is stalled, at most the handler timeout."""
+    """Return the stall threshold in seconds: `longest`, or the handler timeout if that is shorter."""
     return min(longest, timeouts.handler or longest)
 
 

@@ -4,7 +4,7 @@ The transaction begins with its first statement, whether the consumer or the han
 (see `statements`) prevents the handler from committing. Closing that cursor verifies that the transaction is
 still the same and has not failed.
 
-Methods that do I/O are coroutines. In the transaction of a synchronous handler they block and never suspend.
+Methods that do I/O are coroutines. For a synchronous handler, they block instead of suspending.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class Stopwatch:
     def paused(self) -> Iterator[None]:
         """Stop the clock during the block.
 
-        Several tasks of a handler may wait for the same thing. The pause ends when the first of them resumes.
+        If several tasks pause the clock at once, it restarts when the first task leaves its block.
         """
         self.paused_at = self.paused_at or time.monotonic()
         try:
@@ -151,7 +151,7 @@ class HandlerTransaction(ABC):
     async def execute(self, statement: str | bytes, values: Values, *, prepare: bool = False) -> Rows:
         """Execute one of the consumer's statements and return its rows. `prepare` allows plan caching.
 
-        Before the first such statement after the handler, the `closing` statements run the deferred triggers
+        The first call after the handler also executes the `closing` statements, which run deferred triggers
         and restore the role.
         """
         if self.begun and not self._role_restored:
@@ -180,9 +180,9 @@ class HandlerTransaction(ABC):
             await self.execute(statement, values, prepare=True)
 
     async def commit(self) -> None:
-        """Commit durably. Raises unless the server has confirmed it.
+        """Commit durably. Raises an error unless the server confirms the commit.
 
-        If there was no statement and none is queued, nothing is sent. An ORM's callbacks run in either case.
+        Nothing is sent if no statement has been executed or queued. An ORM's callbacks run in either case.
         """
         if self.begun or self._with_commit:
             await self._commit([CLOSE_GUARD, *self._settings.closing, *self._with_commit])
@@ -281,7 +281,7 @@ class HandlerTransaction(ABC):
 
     @abstractmethod
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
-        """Pass the handler's first argument to `_invoke`."""
+        """Call `_invoke` with the connection or session that the handler receives."""
 
     @abstractmethod
     def _unexpected_awaitable(self) -> BaseException:

@@ -74,7 +74,7 @@ class RunningAttempt:
     _disconnected_at: float = -math.inf
 
     def begin_commit(self) -> None:
-        """Exempt the attempt from the time limit. Raises if it has already timed out."""
+        """Exempt the attempt from the time limit. Raises an error if it has already timed out."""
         with _COMMIT_OR_TIME_OUT:
             self.require_in_time()
             self.stopwatch.began_at = time.monotonic()
@@ -149,9 +149,9 @@ class RunningAttempt:
                 self.task.get_loop().call_soon_threadsafe(self.task.cancel)
 
     def _cancel_statement(self, database: Database) -> None:
-        """Cancel the statement that the handler waits for.
+        """Cancel the statement that the handler is waiting for.
 
-        libpq's older function for this, PQcancel, is never used: it has no time-out and keeps the GIL.
+        libpq's older function for this, PQcancel, is not used, because it has no time-out and holds the GIL.
         """
         conn = self._connection()
         if isinstance(conn, psycopg.Connection) and psycopg.capabilities.has_cancel_safe():
@@ -174,7 +174,7 @@ class RunningAttempt:
         return None if transaction is None else transaction.held_connection()
 
     def _execute_on_server(self, database: Database, name: str) -> bool:
-        """Execute a statement about the attempt's session, if any. Returns whether the result was true.
+        """Run the named query against the attempt's backend PID, if any, and return its boolean result.
 
         Behind a pooler the session cannot be identified. Nothing is then cancelled or terminated, and any
         session in the database that is waiting for a lock may be mistaken for the attempt's session.
@@ -206,8 +206,8 @@ class Watchdog:
     """Watches the attempts in `running`. Any thread may read `stall`.
 
     A stall is reported after `stall_limit` seconds without progress. `handler_limit` is the time limit of an
-    attempt. With `leased`, the attempts are jobs, and each may take as long as its own limit allows. An
-    attempt hangs if it is still running `grace` seconds after it was cancelled.
+    attempt. If `leased` is true, the attempts belong to jobs, and each has its own time limit. An attempt
+    hangs if it is still running `grace` seconds after it was cancelled.
 
     When an attempt stalls, `on_stall` is called with its event on a separate thread.
     """
@@ -266,7 +266,7 @@ class Watchdog:
             self.stall = Stall()
 
     def check(self, backlog: Backlog, database: Database, now: float) -> None:
-        """Act on the attempts that are overdue, update `stall`, and log it."""
+        """Interrupt overdue attempts, update `stall`, and log any stall."""
         attempts = sorted(self.running.copy(), key=lambda attempt: -attempt.stopwatch.seconds(now))
         if not backlog.waiting or backlog.progress != self._progress:
             self._progress = backlog.progress

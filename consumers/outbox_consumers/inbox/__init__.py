@@ -1,5 +1,5 @@
 """The inbox: claiming event ids, creating the tables, and expiring old ids.
 
-`schema` lists the tables. A new table with rows that belong to a consumer also needs a statement in
-`sql/names.sql` for renaming, and one in the guides on uninstalling and on erasing personal data.
+`schema` lists the tables. If you add a table that holds per-consumer rows, add a statement for renaming to
+`sql/names.sql`. Also update the guides on uninstalling and on erasing personal data.
 """

@@ -1,8 +1,8 @@
 """Claim events with one statement that inserts their ids into the inbox and returns the new ids.
 
 The primary key (event_id, consumer) is the lock. If two transactions claim the same event, the second one
-waits for the first. If the first commits, the second gets nothing; if it rolls back, the second gets the
-event (PostgreSQL docs, INSERT, in READ COMMITTED).
+waits for the first. If the first transaction commits, the second inserts nothing. If the first rolls back,
+the second claims the event (PostgreSQL docs, INSERT, in READ COMMITTED).
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ OnStale: TypeAlias = Literal["stop", "process", "skip"]
 
 
 def cursor_of(conn: psycopg.Connection[Any]) -> psycopg.Cursor[tuple[Any, ...]]:
-    """Open a cursor with tuple rows, whatever row or cursor factory the connection has."""
+    """Open a cursor that returns tuples, regardless of the connection's row and cursor factories."""
     cursor = psycopg.Cursor(conn, row_factory=tuple_row)
     cursor.adapters.register_dumper(PackedIds, PackedIdsDumper)
     return cursor
@@ -98,14 +98,16 @@ def claim(
     Keep the `consumer` name stable. Under a different name, every id is treated as new, and `claim` cannot
     detect the change. Do not derive the name from something that may be renamed, such as a module or a host.
 
-    Do not use the name of a `Consumer` that hands the events to you, because its ids are duplicates here. If
-    an id is skipped under the name of a `Consumer` with handlers, each process logs one warning.
+    If a `Consumer` passes the events to your code, use a different name, because that consumer has already
+    claimed their ids. Each process logs one warning if it skips an id under the name of a `Consumer` with
+    handlers.
 
     `conn` is a psycopg 3, psycopg2 or Django connection, or a SQLAlchemy Session or Connection. A Session is
     flushed first.
 
     `ids` is one id or an iterable of ids. An id is a UUID, a str, or the bytes of that str, as in a Kafka
-    header; all three mean the same event. The result holds each new id once, in the form first given.
+    header; all three mean the same event. Each new id is returned once, in the form in which it first
+    appeared in `ids`.
 
     An id that is not a UUID, such as "42", may occur in several sources. Pass a name for the source as
     `scope` to keep them apart. `Consumer` uses the topic name. Without a scope, the id is stored as a UUIDv5
@@ -299,7 +301,7 @@ def _insert_ids(
 
 
 def give_back_statement(consumer: str, table: str, ids: Iterable[UUID]) -> tuple[bytes, dict[str, object]]:
-    """Return the statement that releases claims, and its values."""
+    """Return the statement that releases claims, and its parameters."""
     return _statement("give_back", consumer, table, [event_id.bytes for event_id in ids])
 
 
@@ -310,8 +312,8 @@ def _statement(name: str, consumer: str, table: str, ids: Sequence[bytes]) -> tu
 def _possibly_stale(ids: Iterable[bytes]) -> list[bytes]:
     """Return the ids that are old enough to be stale. All ids are kept for at least MARGIN.
 
-    The retention window is read only for these ids, and only after they are claimed. If maintenance has
-    deleted one of the ids, the new window is already committed at that point.
+    Only these ids are checked against the retention window. The window is read after the claim, so it
+    reflects any maintenance run that has deleted one of the ids.
     """
     limit = first_id(datetime.now(UTC) - MARGIN / 2).bytes
     return [packed_id for packed_id in ids if packed_id < limit and is_stale(packed_id, limit)]
@@ -418,7 +420,10 @@ class Inbox:
         return {row[0] for row in statements.execute(self._sql["seen_events"], self._search_values(ids))}
 
     def look_up(self, statements: OwnStatements, events: Sequence[Event]) -> tuple[set[bytes], bool]:
-        """Return the result of `find_handled`, and whether any key has parked events, in one round trip."""
+        """Return the ids that are already in the inbox, and whether the consumer has any parked events.
+
+        This takes one round trip.
+        """
         values = self._search_values([event._packed_id for event in events])
         values["parked"] = self._consumer + sql.PARKED_SUFFIX
         found = {row[0] for row in statements.read_by_indexes(self._sql["look_up"], values)}
@@ -453,7 +458,8 @@ class Inbox:
     def claim(self, transaction: Statements, events: Sequence[Event]) -> Sequence[Event]:
         """Claim events, and return those that are not duplicates.
 
-        It waits for any open transaction that has claimed one of them. Stale events count as new.
+        This waits for any open transaction that has claimed one of the events. Stale events are treated as
+        new.
         """
         return run(transaction, self.claim_steps(events))
 
@@ -470,7 +476,7 @@ class Inbox:
         return self._sql["claim_one"].decode() % values
 
     def claim_all_statement(self, events: Sequence[Event]) -> tuple[bytes, Values]:
-        """Return a statement that claims events and fails if one is a duplicate, and its values."""
+        """Return a statement that claims the events, and its parameters. It fails on any duplicate."""
         return self._sql["claim_new"], self._values(events)
 
     def _values(self, events: Sequence[Event]) -> dict[str, object]:

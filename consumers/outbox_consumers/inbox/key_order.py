@@ -1,4 +1,4 @@
-"""Keep the rows of the job table, jobs and parked events, in order per key.
+"""Keep jobs and parked events with the same key in order in the job table.
 
 Each key has a queue. Workers can take only the first job of a queue, called its head. Two operations maintain
 the queues:
@@ -11,8 +11,9 @@ the queues:
 
 If both happen at once, promotion could miss a job that is just being set to `waiting`. That job would wait
 forever. Sorting prevents this by locking the head first. If another worker has the head locked, sorting does
-not wait: the job stays `new` and is sorted later. A handler above READ COMMITTED would still miss the job
-in its older snapshot, so sorting also updates a leased head that gets its first waiting job.
+not wait: the job stays `new` and is sorted later. At an isolation level above READ COMMITTED, the handler's
+older snapshot would still miss the job. Sorting therefore also updates a leased head's row when the first job
+is queued behind it.
 
 Only one worker sorts at a time, and a unique index guarantees that no queue has two heads. The statements are
 kept simple, so that their query plans do not depend on table statistics.
@@ -165,7 +166,7 @@ class KeyQueues:
         return [self._bound(conn, name, positions=jobs) for name, jobs in changes.items() if jobs]
 
     def _bound(self, conn: psycopg.Connection[Any], name: str, **values: object) -> str:
-        """Return a statement with its values in the text, so that it can be sent together with others."""
+        """Return a statement with its parameters inlined, so that it can be sent with other statements."""
         return psycopg.ClientCursor(conn).mogrify(self._sql[name], {"consumer": self._consumer, **values})
 
     def _run(self, cursor: psycopg.Cursor[Any], name: str, **values: object) -> psycopg.Cursor[Any]:

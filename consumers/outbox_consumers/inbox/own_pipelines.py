@@ -1,8 +1,9 @@
-"""Remember which connections are in a pipeline (libpq's pipeline mode) that this library has started.
+"""Track the connections that this library has put into libpq's pipeline mode.
 
-In pipeline mode, libpq reports a statement as active as soon as it is queued. A handler may queue one and
-then do something else for a long time, so such a connection is not necessarily waiting for the server. Our
-own pipelines are sent at once, and the check for silent connections has to tell them apart.
+In pipeline mode, libpq reports a statement as active as soon as it is queued. A handler may queue a statement
+and then do something else for a long time, so such a connection is not necessarily waiting for the server.
+This library sends its pipelines immediately, so the check for unresponsive connections must distinguish them
+from a handler's pipelines.
 """
 
 from __future__ import annotations

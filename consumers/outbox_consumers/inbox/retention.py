@@ -5,7 +5,8 @@ consumer's rows. From a plain inbox, expired rows are deleted in batches.
 
 An inbox with daily partitions is partitioned by ranges of the event id. A UUIDv7 starts with a timestamp, so
 each day is one range, and an expired day can be removed with DROP instead of DELETE. Other ids, such as
-random UUIDs, normally land in the default partition, as do the rows of a dropped day that have not expired.
+random UUIDs, are normally stored in the default partition. Unexpired rows from a dropped partition are moved
+there too.
 """
 
 from __future__ import annotations
@@ -76,8 +77,8 @@ def day_of(identifier: UUID) -> date:
 def is_stale(packed_id: bytes, window: bytes) -> bool:
     """Return whether an id is a UUIDv7 older than `window`, the oldest id that is certain to be kept.
 
-    Other ids contain no time. A hash may have the version bits of a UUIDv7 by chance, so its variant bits
-    (RFC 9562) and its time must be possible too.
+    Other ids contain no timestamp. A hash may have the version bits of a UUIDv7 by chance, so the variant
+    bits (RFC 9562) and the timestamp are checked too.
     """
     return _FIRST_UUID7 <= packed_id < window and packed_id[6] >> 4 == 7 and packed_id[8] >> 6 == 0b10
 
@@ -85,9 +86,9 @@ def is_stale(packed_id: bytes, window: bytes) -> bool:
 def window_of(retentions: Mapping[str, timedelta | None], requested: timedelta | None) -> timedelta | None:
     """Return how long the inbox must keep event ids, or None if it must keep them forever.
 
-    `retentions` says how long each topic may hold a record. The minimum is the longest of these plus MARGIN.
-    If a topic's records never expire, ids must be kept forever. `requested` can extend the period. Raises
-    RefusedWindow if `requested` is below the minimum.
+    `retentions` gives the retention period of each topic. Ids are kept for at least the longest period plus
+    MARGIN. If a topic's records never expire, ids must be kept forever. `requested` can extend the period.
+    Raises RefusedWindow if `requested` is below the minimum.
     """
     endless = sorted(topic for topic, retention in retentions.items() if retention is None)
     if endless:
@@ -116,7 +117,7 @@ def window_of(retentions: Mapping[str, timedelta | None], requested: timedelta |
 def plan(
     partitions: Sequence[Partition], now: datetime, window: timedelta | None, consumers: Sequence[str]
 ) -> RetentionPlan:
-    """Decide which partitions to create, and which have expired for `consumers`. A plain inbox gets none."""
+    """Decide which partitions to create, and which have expired for `consumers`. A plain inbox has none."""
     create: tuple[date, ...] = ()
     if partitions:
         existing_days = {partition.day for partition in partitions}
@@ -130,7 +131,7 @@ def plan(
 
 
 def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
-    """Return a plan that prunes, rather than drops, partitions with over MOST_MOVED unexpired rows."""
+    """Return a plan that does not drop any partition with more than MOST_MOVED unexpired rows."""
     drop = []
     for partition in todo.drop:
         kept = _read_kept(conn, table, partition, todo, MOST_MOVED + 1)
@@ -197,9 +198,9 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
 
     The inbox is searched at most once for each consumer. The rows of dropped partitions are not counted.
 
-    Creating and dropping a partition take a short lock on the inbox, for which consumers have to wait. Raises
-    TableBusy if a step has tried for a minute to get its locks. It is then safe to run the maintenance again.
-    The role must own an inbox that has partitions, and `conn` must be in autocommit mode.
+    Creating or dropping a partition briefly locks the inbox, which blocks consumers. Raises TableBusy if a
+    step has tried for a minute to get its locks. It is then safe to run the maintenance again. If the inbox
+    is partitioned, the role must own it. `conn` must be in autocommit mode.
     """
     locked = [sql.table(table)]
     for day in todo.create:
@@ -219,7 +220,8 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
 def renew_claims(conn: psycopg.Connection[Any], table: str, consumer: str) -> None:
     """Keep the ids of dead letters and unfinished jobs from expiring. Must precede `drop_day` and `prune`.
 
-    This sets their time of receipt to now, unless it is less than 12 hours ago. Parked events count as jobs.
+    This sets their `received_at` to the current time, unless it is less than 12 hours old. Parked events
+    count as jobs.
     """
     conn.execute(sql.of(table)["renew_claims"].decode(), {"consumer": consumer})
 
@@ -246,8 +248,8 @@ def drop_day(conn: psycopg.Connection[Any], table: str, partition: Partition, to
 
     Runs in the caller's transaction. While the partition is read, only claims of that day's ids wait. From
     then until the transaction ends, the whole inbox is locked in ACCESS EXCLUSIVE mode. The journal records
-    that ids up to that day are stale for the plan's consumers. Does nothing if another session has dropped
-    the day.
+    that ids up to that day are stale for the plan's consumers. Does nothing if another session has already
+    dropped the partition.
     """
     assert partition.day is not None
     name = _identifier(table, partition)
@@ -287,16 +289,16 @@ def prune(
 ) -> int:
     """Delete a consumer's ids that were received earlier than `before`, and return their number.
 
-    Ids that were received together are stored close together, even in reused space. This function therefore
-    finds expired ids in the sample, and deletes all expired ids in the same ranges of RANGE_BLOCKS blocks.
-    The more blocks of a range contain expired ids, the more likely the range is to be found. Ranges that the
-    sample misses are left for a later run.
+    Ids that were received at about the same time are stored in nearby blocks, even when table space is
+    reused. This function therefore finds expired ids in the sample, and deletes all expired ids in the same
+    ranges of RANGE_BLOCKS blocks. The more blocks of a range contain expired ids, the more likely the range
+    is to be found. Ranges that the sample misses are left for a later run.
 
     `run_step` must call its argument in a separate transaction. A consumer's privileges are sufficient.
     UUIDv7 ids from the day of `before` or later are kept, so that their daily partition can be dropped
     instead.
 
-    The journal records the newest expired UUIDv7, so that it and all older ones count as stale.
+    The newest expired UUIDv7 is recorded in the journal, so that all ids up to it are treated as stale.
     """
     first = _ids_of(before.date())[0]
     behind = _ids_of(datetime.now(UTC).date())[1]

@@ -1,7 +1,8 @@
 """Sample a large table, so that routine queries do not have to read all of it.
 
-The inbox has no index on `received_at`. A B-tree adds about half to the cost of a batch of claims. BRIN adds
-about a fifth once space is reused, and by then every range of blocks matches an old time.
+The inbox has no index on `received_at`. A B-tree index would make a batch of claims about 50% more expensive.
+Once table space is reused, a BRIN index would add about 20%, and a search for old rows would match every
+block range.
 """
 
 from __future__ import annotations

@@ -50,9 +50,9 @@ def steps(
 ) -> tuple[Step, ...]:
     """Return the idempotent steps that create the inbox, in order.
 
-    `roles` are granted the rights that a consumer needs. The inbox is a plain table, because `pg_restore
-    --clean` fails on the primary key of a partition. With `daily_from`, it has daily partitions, which begin
-    around that day.
+    `roles` are granted the rights that a consumer needs. The inbox is a plain table, because
+    `pg_restore --clean` fails on the primary key of a partition. If `daily_from` is given, the inbox has
+    daily partitions instead, starting around that day.
     """
     return (
         *_inbox_steps(table, daily_from),
@@ -158,7 +158,7 @@ def relation(table: str, step: Step) -> Identifier:
 
 
 def find_existing(conn: psycopg.Connection[Any], table: str, todo: Sequence[Step]) -> set[Step]:
-    """Return the steps whose table, partition, index or view exists already."""
+    """Return the steps whose table, partition, index or view already exists."""
     names = {relation(table, step).as_string(None): step for step in todo if step.kind in RELATIONS}
     rows = cursor_of(conn).execute(sql.get("find_tables"), {"tables": list(names)})
     return {names[name] for (name,) in rows}

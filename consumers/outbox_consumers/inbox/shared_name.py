@@ -1,7 +1,8 @@
 """Warn if `claim` is called with the name of a `Consumer`, and skips an id as a duplicate.
 
-A task that gets its events from a handler would skip all of them under that name. This is not an error,
-because the name is also shared while an application moves from its own loop to `Consumer`.
+If a handler passes its events to a task that claims them under the same name, the task skips every event.
+This is only a warning, because an application also shares the name while it migrates from its own loop to
+`Consumer`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Keep a consumer that was renamed, split or merged from applying old events again.
 
-The inbox records events by name, so an event that one name has applied is new to every other name. Therefore
-a consumer does not start to handle an event type from a topic that another name in the same inbox has
-handled, until the user has declared how the two are related. The table `<inbox>_group` records what each name
-has handled. `ConsumerName.examine` runs at startup and in `outboxctl check`.
+The inbox records events per consumer name, so a consumer with a new name would treat old events as new. If
+another consumer of the inbox has handled the same event type and topic, the user must therefore declare how
+the two are related before this consumer can start. The table `<inbox>_group` records what each consumer has
+handled. `ConsumerName.examine` runs at startup and in `outboxctl check`.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class StoredGroup:
 
     @property
     def current_events(self) -> set[TopicAndType]:
-        """The topics and types that the group handled when it last started, minus those split off since."""
+        """The topics and types that the group handled at its last start, excluding any split off later."""
         pairs = product(filter(self.is_reader_of, self.starts), self.handlers)
         return {pair for pair in pairs if not self._has_split_off(*pair)}
 
@@ -80,14 +80,14 @@ class StoredGroup:
         return self._ever_handled.includes(topic, event_type) and not self._has_split_off(topic, event_type)
 
     def shared_with(self, handled: HandledEvents) -> set[TopicAndType]:
-        """Return the part of `handled` that the group has handled at some time and has not split off."""
+        """Return the topics and types in `handled` that this group has ever handled and not split off."""
         return {pair for pair in handled.shared_with(self._ever_handled) if not self._has_split_off(*pair)}
 
     def settled_types(self, others: Sequence[StoredGroup]) -> set[str]:
-        """Return the event types for which this consumer and `others` need no further declaration.
+        """Return the event types for which the relationship between this consumer and `others` is known.
 
-        A type qualifies if both have handled the type from the same topic, or if the handler was moved from
-        this name to the other.
+        A type qualifies if both consumers have handled it from the same topic, or if its handler was moved
+        from this consumer to the other.
         """
         common = {pair for other in others for pair in other.shared_with(self._ever_handled)}
         given = {pair[1] for other in others for pair in self.split_off.get(other.consumer, ())}
@@ -173,7 +173,7 @@ class ConsumerName:
     reference: Callable[[], str | None]  # returns MODULE:APP
 
     def handled_in(self, topics: Iterable[str]) -> HandledEvents:
-        """Return `handled`, with the names of the existing topics that its regular expressions match."""
+        """Return a copy of `handled` that also lists the existing topics that match its patterns."""
         return replace(self.handled, topics=self.handled.topics.union(topics))
 
     def admit(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> str | None:
@@ -192,7 +192,8 @@ class ConsumerName:
     def examine(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> str | None:
         """Raise RenamedConsumer if the consumer must not start. Returns a warning or None; writes nothing.
 
-        `topics` are the existing topics that it reads. Raises InboxUnusable if a table lacks a column.
+        `topics` lists the existing topics that the consumer reads. Raises InboxUnusable if a table lacks a
+        column.
         """
         groups = self._read_groups(conn)
         self.refuse_outdated_code(conn)
@@ -215,10 +216,10 @@ class ConsumerName:
     def find_overlaps(
         self, groups: Sequence[StoredGroup], topics: Collection[str]
     ) -> dict[str, set[TopicAndType]]:
-        """Return the events that are new to this consumer but were handled by others, keyed by their names.
+        """Return the events that are new to this consumer but were handled by others, keyed by consumer name.
 
-        Types in `settled_types` are left out. The inbox does not store which types a topic contains, so they
-        would otherwise be reported again for every added topic.
+        Types in `settled_types` are left out. The inbox does not store which types a topic contains, so these
+        types would otherwise be reported again for every added topic.
         """
         handled, own = self.handled_in(topics), self._own(groups)
         overlaps: dict[str, set[TopicAndType]] = {}
@@ -230,7 +231,7 @@ class ConsumerName:
         return overlaps
 
     def refuse_outdated_code(self, conn: psycopg.Connection[Any]) -> None:
-        """Raise RenamedConsumer if `outboxctl inbox rename` has given this code's events to another name."""
+        """Raise RenamedConsumer if `outboxctl inbox rename` has moved these events to another consumer."""
         values = {
             "consumer": self.name,
             "merged": self.name + MERGED_SUFFIX,
@@ -278,7 +279,7 @@ class ConsumerName:
         return [group for group in groups if group.consumer == self.name]
 
     def _require_awaited_handlers(self, own: Iterable[StoredGroup]) -> None:
-        """Raise RenamedConsumer if this code lacks the handlers that a merge or a move has added."""
+        """Raise RenamedConsumer if the consumer has no handler for events that it has taken over."""
         for group in own:
             given_away = {event_type for part in group.split_off.values() for _, event_type in part}
             missing = group.awaited_types - given_away - self.handled.types
@@ -330,9 +331,9 @@ class ConsumerName:
     def _is_declared_by(self, other: StoredGroup, groups: Sequence[StoredGroup]) -> bool:
         """Return whether another consumer's stored `distinct_from` covers the new events of this consumer.
 
-        The declaration covers the first events that the two have in common, because either may start first.
-        It does not cover later events, because the other consumer's code may since have been merged into this
-        one.
+        The declaration covers the first events that the two consumers share, because either consumer may
+        start first. It does not cover events added later, because the other consumer's code may since have
+        been merged into this one.
         """
         if self.name not in other.distinct_from:
             return False
@@ -389,13 +390,16 @@ def first_handled(pairs: Iterable[TopicAndType], groups: Sequence[StoredGroup]) 
 
 
 def common_events(some: Iterable[StoredGroup], others: Sequence[StoredGroup]) -> set[TopicAndType]:
-    """Return the topics and types that groups on both sides handled at their last start."""
+    """Return the topics and types that both sets of groups handled at their last start."""
     theirs = {pair for group in others for pair in group.current_events}
     return {pair for group in some for pair in group.current_events if pair in theirs}
 
 
 def closest_names(overlaps: Mapping[str, set[TopicAndType]]) -> list[str]:
-    """Return the likely former names, omitting any whose overlap is a strict subset of another overlap."""
+    """Return the likely former names of a consumer.
+
+    A name is omitted if its shared events are a strict subset of another name's shared events.
+    """
     return sorted(
         name for name, shared in overlaps.items() if not any(shared < more for more in overlaps.values())
     )

@@ -85,7 +85,7 @@ class ConsumerTopics:
         return later
 
     def read(self, wanted: Mapping[Partition, range]) -> Iterator[list[Message]]:
-        """Yield the committed records at these offsets in batches. Raises an error if any cannot be read."""
+        """Yield the committed records at these offsets in batches. Raises an error if a read fails."""
         ends = {partition: offsets.stop for partition, offsets in wanted.items() if offsets}
         self.client.assign([TopicPartition(*partition, wanted[partition].start) for partition in ends])
         last_error = KafkaError(KafkaError._TIMED_OUT)
@@ -169,7 +169,7 @@ class ConsumerTopics:
 
 @contextmanager
 def open_consumer_topics(settings: Mapping[str, Any], wanted: Sequence[str]) -> Iterator[ConsumerTopics]:
-    """Connect with a consumer's Kafka settings. Raises Unreachable, AccessDenied or MissingTopic."""
+    """Connect with a consumer's Kafka settings. May raise Unreachable, AccessDenied or MissingTopic."""
     listing = TopicListing(settings, REQUEST_SECONDS)
     existing = listing.read_names(wanted)
     missing = [name for name in wanted if not name.startswith("^") and name not in existing]

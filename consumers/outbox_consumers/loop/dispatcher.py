@@ -5,9 +5,9 @@
                                                               v
                                                    retry, park, dead letter or stop
 
-Each event has its own attempt, except that a batch handler gets several events in one. If a batch fails, its
-events are retried one by one. A call is the unit of work for the executor: one attempt, or the attempts of
-consecutive events of a queue. All methods but `_make_attempts`, `_claim`, `has_unstarted_calls` and
+Each attempt handles one event, or several events for a batch handler. If a batch fails, its events are
+retried one by one. The executor's unit of work is a call, which makes one attempt or several attempts for
+consecutive events in a queue. All methods but `_make_attempts`, `_claim`, `has_unstarted_calls` and
 `excuse_stalled` run on the loop's thread.
 """
 
@@ -204,7 +204,7 @@ class Dispatcher:
 
     @property
     def wants_events(self) -> bool:
-        """Whether the executor has spare capacity beyond the queues that are already ready."""
+        """Whether the executor would still have spare capacity after starting all ready queues."""
         if self.outage.waiting():
             return False
         return self.schedule.ready + len(self._executor.calls) < self._max_calls
@@ -226,9 +226,9 @@ class Dispatcher:
     def excuse_stalled(self, event: Event) -> None:
         """Prevent a restart during a stalled attempt from being counted as a crash caused by the event.
 
-        The crash is still counted if the event's policy ends in a dead letter, because an event with a
-        handler that never returns could not become a dead letter otherwise. Any thread may call this. It
-        connects to the database.
+        The crash is still counted if the failure policy would eventually make the event a dead letter.
+        Otherwise, an event whose handler never returns could never become a dead letter. This method is
+        thread-safe, and connects to the database.
         """
         taken = next((taken for taken in self._unparker.taken.copy() if taken.event is event), None)
         if taken is None and not self._crashes.is_counting(event):
@@ -288,9 +288,9 @@ class Dispatcher:
         self._next_parked_update = time.monotonic() + min(pause, LEASE_MARGIN_SECONDS)
 
     def _start_parked(self) -> bool:
-        """Start parked events that are due. Returns True if they need the next free handler.
+        """Start parked events that are due. Returns True if the next free executor slot is reserved for them.
 
-        Parked events get up to half of the handlers. If scheduled events are also ready, the two kinds
+        Parked events use up to half of the slots. If scheduled events are also ready, the two kinds
         alternate, and parked events start only during even-numbered seconds.
         """
         now = time.monotonic()
@@ -348,7 +348,7 @@ class Dispatcher:
         return None
 
     def _triage(self, queue: EventQueue) -> Lookup:
-        """Triage a queue's events; see `InboxTables.triage`. One query also serves the next ready queues."""
+        """Call `InboxTables.triage` for a queue's events, and for the next ready queues in the same query."""
         valid_from = max(self._lookups_valid_from, time.monotonic() - LOOKUP_SECONDS)
         if queue.lookup is not None and queue.lookup.at > valid_from:
             return queue.lookup
@@ -424,10 +424,11 @@ class Dispatcher:
         return _Work(events_by_queue, attempts=[batch])
 
     def _start_after_crash(self, queue: EventQueue) -> bool:
-        """Count an attempt in the database and begin it, to find the event that crashes the process.
+        """Record an attempt in the database and start it, to find the event that crashes the process.
 
-        An event that was running at an earlier crash runs alone. Returns False if it has to wait for the
-        running calls to end. After too many crashes, the event becomes a dead letter without another attempt.
+        An event that was running during an earlier crash runs alone. Returns False if the event must first
+        wait for other calls to finish. After too many crashes, the event becomes a dead letter without
+        another attempt.
         """
         event = queue.events[0]
         submitted = False
@@ -479,7 +480,7 @@ class Dispatcher:
     # -- Ending
 
     def collect_calls(self, timeout: float) -> None:
-        """Process the calls that finish within `timeout` seconds. Raises if the consumer must stop."""
+        """Process the calls that finish within `timeout` seconds. Fatal errors are re-raised."""
         if self._executor.calls:
             self._ended += self._executor.collect(0.0 if self._ended else timeout)
         elif self.outage.waiting():
@@ -492,8 +493,9 @@ class Dispatcher:
         """Wait up to `seconds` for the running handlers of `partitions`, then cancel them.
 
         If `partitions` is None, this applies to all partitions. After cancelling, it waits up to
-        CANCEL_SECONDS more. A synchronous handler cannot be cancelled, and may outlast that. Failures are
-        recorded only for parked events. Other failed events are left to the next owner of their partition.
+        CANCEL_SECONDS more. A synchronous handler cannot be cancelled, and may still be running afterwards.
+        Failures are recorded only for parked events. Other failed events are left to the next owner of their
+        partition.
         """
         calls = {*self._work, *self._unparking} if partitions is None else self._calls_of(partitions)
         for call in calls:
@@ -545,7 +547,7 @@ class Dispatcher:
     def _conclude_work(self, work: _Work, error: Exception | None) -> None:
         """Mark the committed events as finished, handle a failed attempt, and reschedule the queues.
 
-        Raises the attempt's error if it has to stop the consumer: Stopped or InboxUnusable.
+        If the attempt raised Stopped or InboxUnusable, that error is re-raised to stop the consumer.
         """
         committed = sum(len(events) for events in work.attempts[: work.committed_attempts])
         if committed:
@@ -660,7 +662,7 @@ class Dispatcher:
         return Retry(time.monotonic() + delay, history)
 
     def _back_off_or_raise(self, error: Exception) -> None:
-        """Back off after an error that no event caused. Re-raises the error if waiting cannot help.
+        """Back off after an error that is unrelated to any event, or re-raise it if it is not temporary.
 
         Any transient error, even a deadlock or a lock time-out, counts as an outage here.
         """

@@ -2,7 +2,7 @@
 
 The work runs on threads, but asynchronous handlers use the application's event loop. The application must be
 able to start and stop while Kafka or PostgreSQL is unavailable. A thread that cannot reach a server therefore
-keeps retrying in the background. Only a configuration error makes its start fail.
+keeps retrying in the background. Startup fails only on a configuration error.
 
 `Host` and `StopRequest` are also used without asyncio.
 """
@@ -100,7 +100,7 @@ class Embedded:
         self._started = [asyncio.Event() for _ in parts]
 
     async def run(self) -> None:
-        """Return when all threads have ended, or raise the first of their errors.
+        """Run the threads and wait for them to exit. If any thread failed, the first error is re-raised.
 
         If this task is cancelled, it cancels the handlers and still waits for the threads. A thread that is
         still running 30 seconds after the handlers were cancelled is abandoned, and no error is raised.
@@ -226,7 +226,7 @@ async def _wait_for_end(run: asyncio.Task[None]) -> None:
 
 
 def _start_thread(work: Callable[[], None]) -> asyncio.Future[BaseException | None]:
-    """Start a thread. Any error becomes the future's result, so asyncio does not warn if it is ignored."""
+    """Start a thread. The future returns any error as its result, to avoid asyncio warnings."""
 
     def run() -> BaseException | None:
         try:

@@ -91,7 +91,7 @@ class CommitWatch:
         self._waiting_since: float | None = None
 
     def stored(self) -> None:
-        """Note that an offset was stored. The wait for a commit counts from the first such call."""
+        """Note that an offset was stored. The commit timeout is measured from the first call."""
         if self._waiting_since is None:
             self._waiting_since = self._clock()
 
@@ -218,11 +218,11 @@ class GroupMember:
     def _finish_interrupted_rebalance(self, client: Consumer) -> None:
         """Start a rebalance if this static member's predecessor has left partitions without an owner.
 
-        A cooperative rebalance has two rounds (KIP-429). The first takes partitions from their owners, who
-        then start the second, in which these partitions are assigned. If such an owner exits between the
-        rounds and rejoins with the same group.instance.id, the broker repeats the assignment of the first
-        round and starts no rebalance (KIP-345). With group.protocol=consumer the broker drives the rounds
-        itself.
+        A cooperative rebalance has two rounds (KIP-429). The first round revokes partitions from their
+        owners. These members then trigger the second round, which reassigns the partitions. If such a member
+        exits between the rounds and rejoins with the same group.instance.id, the broker repeats the
+        assignment of the first round and starts no rebalance (KIP-345). With group.protocol=consumer the
+        broker drives the rounds itself.
         """
         topics = {*self._first_topics, *(topic for topic, _ in self._stored)}
         try:
@@ -252,12 +252,10 @@ class GroupMember:
     def fetch(self, limit: int, poll_seconds: float) -> list[Message]:
         """Return up to `limit` records, waiting up to `poll_seconds` for the first record.
 
-        After the first record, it adds only those that the client has already received, and does not wait for
-        more. Raises FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired
-        unread. Call it between transactions.
-
-        Besides polling, it checks topics and offsets in Kafka, and may join the group again. In a rebalance
-        it uses the database and waits for `before_revoking`.
+        After the first record, only records that the client has already received are added. Raises
+        FencedConsumer or Unreachable for permanent errors, and Stopped for records that expired unread. Call
+        this method between transactions. Besides polling, it checks topics and offsets in Kafka, and may
+        rejoin the group. During a rebalance, it uses the database and waits for `before_revoking`.
         """
         if self._fatal is not None:
             raise self._fatal
@@ -297,8 +295,8 @@ class GroupMember:
     def _check_topics_and_offsets(self, client: Consumer) -> None:
         """Rejoin the group if a topic was recreated, or if an offset no longer exists in Kafka.
 
-        For an offset that is gone, `Offsets.reset` commits the partition's first offset. If records have
-        expired unread, it raises Stopped instead, unless the policy is to continue.
+        If the offset no longer exists, `Offsets.reset` commits the partition's first offset. If records
+        expired before they were read, Stopped is raised instead, unless the `expired` policy is "continue".
         """
         self._next_check = time.monotonic() + CHECK_SECONDS
         try:
@@ -402,7 +400,7 @@ class GroupMember:
         self._paused_before |= self._paused
 
     def lag(self) -> dict[Partition, int]:
-        """Return how many records of each assigned partition are not fetched yet. Sends no request.
+        """Return the number of unfetched records in each assigned partition, without contacting Kafka.
 
         Uses the end offset reported by each partition's last fetch. Partitions that have not been fetched
         from yet are omitted.
@@ -495,8 +493,8 @@ class GroupMember:
     def _on_assign(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         """Decide where to begin reading the assigned partitions.
 
-        If that fails, the member joins the group again after a pause. Only an error from Kafka or a database
-        outage is retried in this way: any other error makes the next `fetch` raise Failed.
+        If that fails, the member joins the group again after a pause. Only Kafka errors and database outages
+        are retried in this way. Any other error makes the next `fetch` raise Failed.
         """
         # A partition that was paused when it was revoked is assigned paused (librdkafka), so it is resumed
         # once the client has finished assigning it.

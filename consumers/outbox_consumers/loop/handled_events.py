@@ -39,10 +39,10 @@ class HandledEvents:
             return False
 
     def shared_with(self, other: HandledEvents) -> set[TopicAndType]:
-        """Return the topics and event types that both handle.
+        """Return the topics and event types that are in both this set and `other`.
 
-        Two different regular expressions are considered to overlap only in topics that one side also lists by
-        name.
+        Two different regular expressions are considered to overlap only in topics that one of the sets also
+        lists by name.
         """
         topics = [
             name for name in self.topics | other.topics if self.has_topic(name) and other.has_topic(name)

@@ -34,9 +34,9 @@ class Lookup:
 class InboxTables:
     """The tables of one consumer. Each method commits what it writes, and leaves no transaction open.
 
-    `accepts_stale` decides whether to handle a *stale* event: one that is not in the inbox, but so old that
-    its id may have been removed from there. To *claim* an event is to add its id to the inbox, which waits
-    for any open transaction that has claimed the same id.
+    `accepts_stale` decides whether to handle a *stale* event, which is so old that its id may have been
+    removed from the inbox. *Claiming* an event adds its id to the inbox. A claim waits for any open
+    transaction that has claimed the same id.
     """
 
     bookkeeping: BookkeepingConnection
@@ -49,13 +49,13 @@ class InboxTables:
     accepts_stale: Callable[[Event], bool]
 
     def triage(self, events: Sequence[Event]) -> Lookup:
-        """Decide which events are skipped, and which have to wait behind a parked one.
+        """Decide which events are skipped, and which must wait for a parked event with the same key.
 
         Duplicates are skipped, and their ids are renewed (see `Inbox.renew`). For a stale event,
         `accepts_stale` decides whether it is skipped, handled or rejected.
 
-        After a rebalance the former owner may still be parking an event. If that event is seen as a
-        duplicate, its key is also seen as parked.
+        After a rebalance, the partition's former owner may still be parking an event. If this method finds
+        that event's id in the inbox, it also finds the parked event.
         """
         now = time.monotonic()
         statements = OwnStatements(self.bookkeeping.connection())

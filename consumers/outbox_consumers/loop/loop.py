@@ -73,8 +73,8 @@ class Loop:
     def run(self, stopping: Callable[[], bool]) -> None:
         """Handle records until `stopping` returns true.
 
-        Running handlers then get some time to finish (see `_finish`). Waiting events are dropped, and Kafka
-        delivers them again.
+        Running handlers then get a grace period to finish (see `_finish`). Waiting events are dropped, and
+        Kafka delivers them again.
         """
         self._member.before_revoking = self._finish
         try:
@@ -169,9 +169,10 @@ class Loop:
     def _poll(self, *, limit: int, wait: float) -> None:
         """Store the finished offsets, fetch records, and add their events to the schedule.
 
-        It fetches up to `limit` records, and waits up to `wait` seconds for the first. It also drops the
-        events of reassigned partitions, decodes held records again when due, and pauses full partitions.
-        In a rebalance, the fetch calls `_finish`, and so waits for the handlers of the revoked partitions.
+        This method fetches up to `limit` records, and waits up to `wait` seconds for the first record. It
+        also drops the events of reassigned partitions, retries records that could not be decoded, and pauses
+        partitions with too many unfinished events. In a rebalance, the fetch calls `_finish`, and so waits
+        for the handlers of the revoked partitions.
         """
         self._store_offsets()
         messages = self._member.fetch(limit, wait)
@@ -231,7 +232,7 @@ class Loop:
         return unfinished
 
     def _pause_full_partitions(self, unfinished: dict[Partition, int]) -> None:
-        """Pause partitions with too many unfinished events. They resume at half of that limit."""
+        """Pause partitions with too many unfinished events. Resume them at half of the limit."""
         full = set()
         for partition, size in unfinished.items():
             limit = self._resume_at_size if partition in self._paused else self._pause_above_size

@@ -5,8 +5,8 @@ hourly. Each step is a transaction with an advisory lock, so only one process wo
 pooler.
 
 Expired ids are found by sampling the inbox. They are deleted in small batches, which do not block handlers.
-If the inbox has daily partitions, these are created and dropped instead, provided that the role owns the
-inbox and gets its lock at once.
+If the inbox has daily partitions, maintenance creates and drops partitions instead. This requires that the
+role owns the inbox and can lock it immediately.
 """
 
 from __future__ import annotations
@@ -106,9 +106,10 @@ class InboxMaintenance:
             thread.join(STOP_SECONDS)
 
     def _repeat(self, database: Database, stopped: threading.Event) -> None:
-        """Maintain the inbox soon and then about hourly, until `stopped` is set. Failures are logged.
+        """Run maintenance shortly after startup and then about hourly, until `stopped` is set.
 
-        Returns immediately if ids are kept forever. That is the default for an application without topics.
+        Failures are logged. Returns immediately if ids are kept forever, which is the default for an
+        application without topics.
         """
         if self.id_retention == "forever" or not (self.topics or self.id_retention):
             return
@@ -160,8 +161,8 @@ class InboxMaintenance:
     def _remove_expired(self, steps: _Steps, todo: RetentionPlan, sample: BlockSample) -> None:
         """Renew the ids that are still needed, drop expired partitions, and delete the other expired ids.
 
-        If a lock for dropping a partition is not granted, its expired ids are deleted like the others.
-        Dropping one briefly locks the whole inbox, so that claims wait.
+        Dropping a partition briefly locks the whole inbox, which blocks claims. If the lock is not available,
+        the partition's expired ids are deleted instead.
         """
         conn = steps.conn
         table = steps.table
@@ -238,8 +239,8 @@ class InboxMaintenance:
     ) -> timedelta | None:
         """Return how long to keep ids, or None for forever. `kept` holds the retention of each topic.
 
-        The minimum is the longest retention plus MARGIN, a day. A shorter `requested` raises RefusedWindow,
-        whereas a shorter `id_retention` is extended.
+        The minimum is the longest retention plus MARGIN (one day). A shorter `requested` raises
+        RefusedWindow, whereas a shorter `id_retention` is extended.
         """
         if requested is not None:
             return retention.window_of(kept, requested)

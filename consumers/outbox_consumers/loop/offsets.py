@@ -65,7 +65,8 @@ class Offsets:
     def open(self, client: Consumer, listing: TopicListing, group: str, topics: Sequence[str]) -> None:
         """Read the group's start offsets from the database, and store them for any new topics.
 
-        The consumer's handlers are stored too. Raises RenamedConsumer before anything is stored.
+        The consumer's topics and event types are stored too. If the check of the consumer's name fails,
+        RenamedConsumer is raised and nothing is stored.
         """
         self._key = {"consumer": self.database.consumer, "cluster": listing.cluster_id, "group": group}
         known = self._query("read_group")
@@ -171,7 +172,7 @@ class Offsets:
         return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
 
     def store_loss(self, rewind_to: datetime) -> datetime:
-        """Store the time to rewind the group to, unless an earlier one exists. Returns the stored time."""
+        """Store the group's rewind time, unless an earlier one is already stored. Returns the stored time."""
         seconds = self._query("add_group_loss", starts=Jsonb(self._starts), rewind_to=rewind_to)
         return datetime.fromtimestamp(seconds, UTC)
 
@@ -204,7 +205,7 @@ def with_topic_id(
 
 
 def is_committed_in(current: TopicPartition, topic_id: str) -> bool:
-    """Return whether a committed offset exists and belongs to the current topic, not a deleted namesake."""
+    """Return whether a committed offset exists and does not predate a re-creation of the topic."""
     metadata = current.metadata or ""
     names_a_topic = metadata.startswith(_TOPIC_ID_PREFIX)  # other tools set an offset without it
     return current.offset >= 0 and (metadata == _TOPIC_ID_PREFIX + topic_id or not names_a_topic)
@@ -226,12 +227,12 @@ def read_offsets_at(
 
 
 def read_committed_offsets(client: Consumer, partitions: list[TopicPartition]) -> Sequence[TopicPartition]:
-    """Return the group's committed offsets. A missing offset is negative. Raises KafkaException."""
+    """Return the group's committed offsets. Missing offsets are negative. Kafka errors propagate."""
     return _require_success(client.committed(partitions, REQUEST_SECONDS))
 
 
 def commit(client: Consumer, offsets: list[TopicPartition]) -> None:
-    """Commit offsets and wait for the broker's response. Raises KafkaException."""
+    """Commit offsets and wait for the broker's response. Raises KafkaException on failure."""
     _require_success(client.commit(offsets=offsets, asynchronous=False))
 
 

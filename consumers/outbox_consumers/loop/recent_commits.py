@@ -4,10 +4,12 @@ That happens in a failover to a standby that lags, and when a backup is restored
 are still committed in Kafka, so Kafka would never deliver them again.
 
 The process remembers the ids of some events that it has committed, and looks them up in the inbox every few
-seconds. An id that disappears while connection and server stay the same was deleted on purpose, for example
-by `outboxctl inbox forget`. An id that is missing on a new connection or on another server was lost.
+seconds. If an id disappears while the connection and the server are unchanged, it was deleted intentionally,
+for example by `outboxctl inbox forget`. If it is missing on a new connection or on another server, its commit
+was lost.
 
-A loss is stored in the group's row, where all its processes find it, until `outboxctl rewind` clears it.
+A loss is stored in the group's row, where every process of the consumer can read it. `outboxctl rewind`
+clears the loss.
 """
 
 from __future__ import annotations
@@ -49,7 +51,10 @@ class CommitSpan:
 
 
 def thinned(spans: Sequence[CommitSpan], now: float) -> list[CommitSpan]:
-    """Merge recent spans so that each covers at most a quarter of its age. Fewer than 200 spans remain."""
+    """Merge adjacent spans to keep their number below 200.
+
+    The duration of a merged span is at most a quarter of its age.
+    """
     kept: list[CommitSpan] = []
     for span in _recent(spans, now):
         age = now - span.last
@@ -68,7 +73,7 @@ def _recent(spans: Sequence[CommitSpan], now: float) -> list[CommitSpan]:
 
 
 def find_loss(spans: Sequence[CommitSpan], missing: Set[bytes]) -> datetime | None:
-    """Return the time to rewind to after losing the `missing` ids, or None if they are in no span."""
+    """Return the rewind time that recovers the `missing` ids, or None if no span contains any of them."""
     last_intact = None
     for index, span in enumerate(spans):
         if span.event_id in missing:
@@ -111,7 +116,7 @@ class RecentCommits:
     def check_for_loss(self) -> bool:
         """Return whether commits were lost. Queries the database after a reconnect and every few seconds.
 
-        This includes a loss that another process has stored. A newly detected loss only sets `loss`, and the
+        Losses stored by other processes are reported too. A newly detected loss only sets `loss`, and the
         caller must call `store_loss`. Raises psycopg.Error if the database does not respond, and
         RenamedConsumer if the consumer was renamed or split meanwhile.
         """
@@ -122,7 +127,7 @@ class RecentCommits:
         return self.loss is not None
 
     def store_loss(self) -> None:
-        """Store the loss, and use another process's rewind time if it is earlier. Raises database errors."""
+        """Store the loss, keeping another process's rewind time if earlier. Database errors propagate."""
         if self._rewind_to is not None:
             self._note_loss(self._offsets.store_loss(self._rewind_to))
 

@@ -1,7 +1,7 @@
 """Decide which events may be handled next, and which offsets may be stored.
 
 - The events of one queue run one after another. There is one queue per partition, or one per key if `by_key`
-  is set. In that case, events without a key are not ordered.
+  is set. With `by_key`, events without a key are not ordered.
 - Among the ready queues, the one with the oldest first event runs first.
 - A partition is finished up to its oldest unfinished event. Later finished events are not tracked. If Kafka
   delivers them again, the inbox detects them as duplicates.
@@ -59,7 +59,7 @@ class Schedule:
 
     @property
     def ready(self) -> int:
-        """The number of queues that may be taken. A retry that is due counts only after the next `take`."""
+        """The number of queues that may be taken. Due retries are included only after the next `take`."""
         return len(self._ready)
 
     def ready_queues(self) -> Iterator[EventQueue]:
@@ -89,7 +89,7 @@ class Schedule:
         """Add the next records of a partition, and the events that were read from them.
 
         An event's `_index` is the index of its record in the batch. `first_index` is the index of
-        `records[0]`. Returns how many events were left out because an unfinished one has the same id.
+        `records[0]`. Returns the number of events that were dropped as duplicates of unfinished events.
         """
         progress = self._partitions.setdefault(partition, _Progress())
         new_events = []
@@ -155,7 +155,7 @@ class Schedule:
         self._partitions[queue.partition].size -= len(events)
 
     def put_back(self, queue: EventQueue, due: float = 0.0) -> None:
-        """Make a queue available again, either immediately or at the time `due`."""
+        """Make a queue available again, either immediately or at the time given by `due`."""
         if queue not in self:
             return
         if not queue.events:

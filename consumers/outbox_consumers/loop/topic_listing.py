@@ -37,7 +37,10 @@ class TopicListing:
     """
 
     def __init__(self, kafka: Mapping[str, Any], seconds: float) -> None:
-        """Create the admin client with a request time-out of `seconds`. Raises Failed or LoginFailed."""
+        """Create the admin client with a request time-out of `seconds`.
+
+        Raises Failed or LoginFailed if the client cannot be created.
+        """
         self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
         self.cluster_id = ""  # known after `read_names`
         self._seconds = seconds
@@ -79,7 +82,7 @@ class TopicListing:
         return known
 
     def describe(self, names: Collection[str], seconds: float) -> dict[str, tuple[str, int]]:
-        """Return the id and the number of partitions of each topic that exists. Raises KafkaException."""
+        """Return the id and the number of partitions of each existing topic. Kafka errors propagate."""
         if not names:
             return {}
 
@@ -97,9 +100,9 @@ class TopicListing:
         return by_name
 
     def find_unowned(self, group: str, topics: Collection[str], seconds: float) -> list[tuple[str, int]]:
-        """Return the partitions of `topics` that the group's last rebalance has assigned to no member.
+        """Return the partitions of `topics` that the group's last rebalance left unassigned.
 
-        The result is empty during a rebalance. Raises KafkaException.
+        The result is empty during a rebalance. Raises KafkaException if a request fails.
         """
         answer = self.admin.describe_consumer_groups([group], request_timeout=seconds)[group].result()
         if answer.state is not ConsumerGroupState.STABLE:
@@ -169,7 +172,7 @@ def refused_client(error: Exception, where: str) -> OutboxError:
 def read_retentions(listing: TopicListing, names: Collection[str]) -> dict[str, timedelta | None]:
     """Return how long each topic may hold a record, or None if forever (retention.ms=-1 or compaction only).
 
-    Raises Unreachable or AccessDenied.
+    Raises Unreachable or AccessDenied if the topics' settings cannot be read.
     """
     asked = [ConfigResource(ResourceType.TOPIC, name) for name in names]
     by_topic = {}

@@ -103,7 +103,8 @@ class Trial:
     ) -> Result:
         """Make an attempt for each event that a consumer would handle, and count the outcomes.
 
-        Parking is only simulated: it writes no row, and holds up the key's events only during this call.
+        Parking is only simulated. No row is written, and later events with the same key are held back only
+        during this call.
         """
         result = Result()
         parked = set[bytes | None]()
@@ -151,7 +152,7 @@ class Trial:
     async def _make_attempt(
         self, attempts: Attempts, call: Call, route: Route, event: Event
     ) -> Exception | None:
-        """Return the error of the attempt, if any. Raises if the test's transaction is lost.
+        """Return the error of the attempt, if any. Raises an error if the test's transaction is lost.
 
         After a success, the handler's writes and the event's claim stay in the test's transaction.
         """

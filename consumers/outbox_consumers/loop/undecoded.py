@@ -21,7 +21,10 @@ class HeldRecords:
 
 
 class UndecodedRecords:
-    """Records held in memory until they are read again. Their keys are unknown, so their partitions wait."""
+    """Holds records in memory until decoding is retried.
+
+    The keys of these records are unknown, so each record blocks its whole partition.
+    """
 
     def __init__(self) -> None:
         self._held: dict[Partition, HeldRecords] = {}
@@ -30,7 +33,7 @@ class UndecodedRecords:
         return {partition: len(held.messages) for partition, held in self._held.items()}
 
     def hold(self, message: Message, due: float, history: FailureHistory) -> None:
-        """Hold a record until `due`, and with it all later records of its partition."""
+        """Hold a record and all later records of its partition until `due`."""
         self._held[partition_of(message)] = HeldRecords([message], due, history)
 
     def hold_or_return(self, messages: list[Message]) -> list[Message]:

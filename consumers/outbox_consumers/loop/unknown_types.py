@@ -1,9 +1,9 @@
 """Record the event types that a consumer has skipped because they are neither handled nor ignored.
 
-Such an event leaves no row in the inbox, and Kafka does not deliver it again. So before its offset is stored,
-its type is written into the group's row, with the lowest timestamp of the skipped records. The entry remains
-after a restart, and after a handler is added. It is removed when the type is ignored, or when the group is
-rewound far enough.
+Such an event leaves no row in the inbox, and Kafka does not deliver it again. Before its offset is stored,
+its type is therefore saved in the group's row, with the earliest timestamp of the skipped records. The entry
+remains after a restart, and after a handler is added. It is removed when the type is ignored, or when the
+group is rewound far enough.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class UnknownTypes:
         return bool(self._unstored)
 
     def note(self, batch: RecordBatch) -> None:
-        """Remember skipped records that the stored entries do not cover yet. Does not query the database."""
+        """Track skipped records that the stored entries do not cover yet. Does not query the database."""
         for index, event_type in batch.unhandled:
             if event_type in self._routes.ignored:
                 continue
@@ -98,10 +98,10 @@ class UnknownTypes:
         return name
 
     def update(self) -> None:
-        """Store and commit the noted types, and remove the types that are now ignored.
+        """Store and commit the newly seen types, and remove the types that are now ignored.
 
         If there is nothing to store, this queries the database only every few seconds. The first call also
-        records which types are ignored. Raises psycopg.Error.
+        records which types are ignored. Database errors propagate.
         """
         if not self._unstored and time.monotonic() < self._next_read:
             return

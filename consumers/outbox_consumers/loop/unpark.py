@@ -33,7 +33,7 @@ log = logging.getLogger("outbox_consumers")
 
 @dataclass(frozen=True, slots=True)
 class TakenEvent:
-    """A parked event with its handler. `event` may have been decoded again from the stored one."""
+    """A parked event with its handler. `event` differs from `parked.event` if it was decoded again."""
 
     parked: ParkedEvent
     event: Event
@@ -61,8 +61,8 @@ class Unparker:
     def take(self) -> TakenEvent | None:
         """Return the next parked event that is due, if any. Pass it to `handle`, and then to `conclude`.
 
-        Its lease and the count of its attempt are committed first, so an event that is never concluded counts
-        as a crash. Events that must not be attempted are removed (see `_prepare_or_remove`).
+        The lease and the attempt count are committed first, so the attempt counts as a crash if `conclude` is
+        never called. Events that must not be attempted are removed (see `_prepare_or_remove`).
         """
         self._give_back()
         while True:
@@ -97,10 +97,10 @@ class Unparker:
         return None
 
     async def handle(self, taken: TakenEvent, call: Call) -> None:
-        """Make an attempt, which on success deletes the parked event's row and commits.
+        """Call the handler of a parked event. On success, delete the event's row and commit.
 
-        The row is deleted after the handler, in its transaction. Raises Superseded, after a rollback, if the
-        event was meanwhile discarded, taken by another process, or overtaken by an older one of its key.
+        The row is deleted in the handler's transaction. Raises Superseded, after a rollback, if the event was
+        meanwhile discarded, taken by another process, or overtaken by an older event with the same key.
         """
 
         async def remove(transaction: HandlerTransaction) -> None:
@@ -116,8 +116,8 @@ class Unparker:
     def conclude(self, taken: TakenEvent, error: BaseException | None) -> None:
         """Postpone an event whose attempt has failed, or make it a dead letter, and commit.
 
-        After a cancellation, Superseded or an outage, the event is given back instead, and the attempt does
-        not count. Outages and errors that must stop the consumer are re-raised.
+        After a cancellation, Superseded or an outage, the event is released instead, and the attempt does not
+        count. Outages and errors that must stop the consumer are re-raised.
         """
         self.taken = [other for other in self.taken if other is not taken]
         if error is None:
@@ -171,10 +171,10 @@ class Unparker:
         )  # fmt: skip
 
     def _add_dead_letter(self, parked: ParkedEvent, history: FailureHistory, error: Exception) -> None:
-        """Move a taken event to the dead letters, and commit. If it cannot be removed, it is given back.
+        """Turn a leased event into a dead letter, and commit. If its row cannot be deleted, release it.
 
         The commit waits for the copy to reach the dead letter topic, if there is one. Raises NotDelivered if
-        it does not, and TooManyDeadLetters at the limit.
+        the copy fails, and TooManyDeadLetters if the dead letter limit is exceeded.
         """
         with self._bookkeeping.transaction() as transaction:
             if not run(transaction, self._parked.remove_steps(parked)):
@@ -184,7 +184,7 @@ class Unparker:
         self._tables.dead_letters.note_added(parked.event, history, error)
 
     def _give_back(self) -> None:
-        """Release the events whose attempts had no result, so that they do not count as crashes.
+        """Release the events whose attempts were interrupted, so that the attempts do not count as crashes.
 
         After a database error, the error is raised and the remaining events are left for the next call.
         """

@@ -1,7 +1,7 @@
 """Counters of a consumer, and histograms of its latencies.
 
-Writer, publisher and consumer each use their own clock, and differences between these are not corrected. A
-negative latency counts as 0.
+The writer, the publisher and the consumer have separate clocks, and clock skew is not corrected. A negative
+latency is recorded as 0.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ class LatencyHistogram:
 class EventLatencies:
     """Latency histograms for a consumer's handled events. Only the consumer thread updates them.
 
-    Both latencies start at the event's `occurred_at`, which the writer sets before its commit. The first ends
-    at the Kafka record's timestamp, which Debezium or the relay sets. The second ends after the consumer's
-    commit.
+    Both latencies start at the event's `occurred_at`, which the writer sets before its commit. `to_kafka`
+    ends at the Kafka record's timestamp, which Debezium or the relay sets. `to_effect` ends after the
+    consumer's commit.
     """
 
     __slots__ = ("to_effect", "to_kafka")

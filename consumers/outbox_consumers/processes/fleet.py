@@ -117,7 +117,7 @@ class Fleet:
         self._places[place].reason, self._places[place].temporary = str(reason), bool(temporary)
 
     def handle_exit(self, ended: ProcessExit) -> bool:
-        """Return whether to restart a child that has exited. Raises fatal errors, as `run` describes."""
+        """Return whether to restart a child that has exited. Fatal errors are raised (see `run`)."""
         member = self._places[ended.place]
         if ended.stopping:
             if ended.code != 0:

@@ -42,7 +42,7 @@ _HELP = {
 
 @dataclass(frozen=True, slots=True)
 class Stall:
-    """The time for which the oldest unfinished event has made no progress, and the cause of any stall."""
+    """How long the oldest unfinished event has made no progress, and the cause of any stall."""
 
     seconds: float = 0.0
     problem: str | None = None
@@ -51,7 +51,7 @@ class Stall:
 
 @dataclass(frozen=True, slots=True)
 class ParkedCount:
-    """The number of parked events, and the monotonic time since which the oldest has been waiting."""
+    """The number of parked events, and the monotonic time at which the oldest event started waiting."""
 
     events: int = 0
     since: float = 0.0
@@ -124,7 +124,8 @@ class Health:
 def stored_count(name: str, text: str, consumer: str, count: int | None) -> Metric:
     """Return a gauge for a count that is read from the database.
 
-    It has no sample before the first count, because a 0 would clear its alert at every restart.
+    The gauge has no value until the count is first read, because reporting 0 would clear its alert on every
+    restart.
     """
     gauge = GaugeMetricFamily(name, text, labels=["consumer"])
     if count is not None:
@@ -142,10 +143,10 @@ class MonitoredConsumer:
         self._limit = limit
 
     def health(self) -> Health:
-        """Report the consumer as healthy if it polls, is not stalled, and Kafka and the database respond.
+        """Report the consumer as healthy if it is polling, is not stalled, and can reach both servers.
 
-        It must have polled within max.poll.interval.ms. After that time, Kafka reassigns the consumer's
-        partitions.
+        Kafka and the database must both respond, and the last poll must be within max.poll.interval.ms. After
+        that time, Kafka reassigns the consumer's partitions.
 
         This check does not cover a consumer that Kafka has removed permanently. Such a consumer exits,
         which closes its health port.

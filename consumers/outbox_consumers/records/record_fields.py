@@ -221,13 +221,14 @@ _BY_ROW: Final = ("c", "r")
 
 
 def change_id(key: Any, value: Any) -> str:
-    """Return the id of a Debezium change event, given its decoded key and value. Raises UnreadablePayload.
+    """Return the id of a Debezium change event, given its decoded key and value.
 
-    Measured on Debezium 3.7.1.Final (tests/integration/adopt/test_change_events.py):
+    Raises UnreadablePayload if the value is not a change event. The id relies on this behaviour, observed
+    with Debezium 3.7.1.Final (tests/integration/adopt/test_change_events.py):
 
     - `source.lsn` is the same when a change is delivered again. `source.sequence` is not.
     - One LSN can hold several changes: the rows of a snapshot, the rows that COPY writes to one page, the
-      delete and the insert that a changed primary key becomes, and the tables of one TRUNCATE.
+      delete and insert caused by a primary key change, and the tables of one TRUNCATE.
     - After a restore, an LSN is used again, by a transaction with another commit time.
     """
     source = _source(value)
@@ -238,7 +239,7 @@ def change_id(key: Any, value: Any) -> str:
 
 
 def change_type(value: Any) -> str:
-    """Return the changed table as `schema.table`. Raises UnreadablePayload."""
+    """Return the changed table as `schema.table`. Raises UnreadablePayload for a malformed event."""
     source = _source(value)
     return f"{source.get('schema')}.{source['table']}" if source.get("table") else "message"
 

@@ -59,7 +59,7 @@ class RecordLayout:
 
     - `header:NAME`: a record header.
     - `value` or `key`: the whole value or key of the record.
-    - `value:MEMBER` or `key:MEMBER`: a member of it. Write nested members as `a.b`, or as `/a/b` if a name
+    - `value:MEMBER` or `key:MEMBER`: a member of it. Use `a.b` for nested members, or `/a/b` if a name
       contains a dot.
     - `topic`: the topic name. `topic:PREFIX*SUFFIX` gives only the part that `*` matches.
     - `constant:TEXT`: a fixed text.
@@ -117,7 +117,7 @@ class RecordLayout:
         return replace(_NAMED[name], **changes) if changes else _NAMED[name]
 
     def holds_no_event(self, value: bytes | None) -> bool:
-        """Return whether a record with this value is the tombstone that follows a change event for a delete.
+        """Return whether a record with this value is the tombstone that Debezium sends after a delete event.
 
         Such a tombstone exists only for compaction. It contains nothing that distinguishes a redelivery from
         a later delete of the same key.

@@ -28,8 +28,8 @@ class Interest(Enum):
 class Subscription:
     """The topics and event types that a consumer handles, and its rules for reading records.
 
-    An empty `topics` matches every topic. Types are given as the bytes of a record. `other_types` applies to
-    types that are not in `types`, `ignored` or `unknown`. `untyped` applies to records without a type.
+    An empty `topics` matches every topic. Types are given as undecoded bytes. `other_types` applies to types
+    that are not in `types`, `ignored` or `unknown`. `untyped` applies to records without a type.
 
     Set `unscoped` for an application that calls `claim` without a scope. Set `has_all_topics` if `topics` and
     `types` are complete, rather than a subset selected for an audit.

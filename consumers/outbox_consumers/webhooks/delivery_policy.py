@@ -169,11 +169,11 @@ RESERVED: Final = 64  # for endpoints without a request in progress
 class RequestLimits:
     """Adaptive limits on the number of concurrent requests per endpoint.
 
-    An endpoint starts with a limit of one request. Each success adds one, up to `highest`. Each failure
-    halves the limit, so a hanging endpoint is soon down to one connection.
+    An endpoint starts with a limit of one request. Each success raises the limit by one, up to `highest`.
+    Each failure halves it, so an unresponsive endpoint is soon limited to one connection.
 
-    A worker runs at most TOTAL_LIMIT (512) requests in all. Two more rules keep hanging endpoints from using
-    them all up:
+    A worker runs at most TOTAL_LIMIT (512) requests in all. Two more rules keep unresponsive endpoints from
+    exhausting that limit:
 
     - The endpoints with requests in progress share half of TOTAL_LIMIT equally. If there are 8 of them, each
       gets at most 32 requests.

@@ -283,7 +283,7 @@ class DeliveryWorker(RegisteredWorker):
         return changed
 
     def _record(self, conn: psycopg.Connection[Any]) -> int:
-        """Log the attempts, and mark each job as done, dead or due for a retry.
+        """Record the attempts in the delivery log, and mark each job as done, dead or due for a retry.
 
         Returns the number of jobs updated, which excludes any job whose lease the worker has lost.
         """

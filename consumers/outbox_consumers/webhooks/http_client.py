@@ -203,7 +203,7 @@ def _load_tls_context(ca_file: str | None) -> ssl.SSLContext:
 
 
 class _Resolver(AbstractResolver):
-    """Resolves names with as many threads as needed, so that a slow name server delays no other endpoint."""
+    """Resolves host names on as many threads as needed, so a slow lookup does not delay other endpoints."""
 
     def __init__(self, resolve: Resolve) -> None:
         self._resolve = resolve

@@ -102,9 +102,9 @@ def check_handler(orm: Orm | None, function: Callable[..., object]) -> None:
 def handler_transactions(
     orm: Orm | None, own: BookkeepingConnection, pool: Pool, executor: Executor
 ) -> Iterator[NewTransaction]:
-    """Yield a factory for the handlers' transactions. They use the ORM if one is given, otherwise the pool.
+    """Yield a factory for the handlers' transactions, which use `orm`, or `pool` if `orm` is None.
 
-    The ORM is checked first, which runs a transaction on `own` and waits for an ORM connection. Raises
+    The ORM is checked first. The check runs a transaction on `own` and waits for an ORM connection. Raises
     UsageError if the ORM's database or isolation level is unsuitable for claims, and Unreachable if the ORM
     cannot connect.
 

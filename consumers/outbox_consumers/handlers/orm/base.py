@@ -120,16 +120,19 @@ class OrmTransaction(HandlerTransaction):
         await self._run_io(self._commit_in_orm)
 
     def _may_commit_first(self) -> bool:
-        """Return whether COMMIT may be sent before the ORM commits. Only psycopg avoids a second COMMIT."""
+        """Return whether COMMIT may be sent before the ORM commits.
+
+        This requires psycopg, because other drivers would send a second COMMIT.
+        """
         base = psycopg.AsyncConnection if self.asynchronous else psycopg.Connection
         if self._in_test or not isinstance(self._raw, base):
             return False
         return not (is_overridden(self._raw, base, "commit") or self._has_commit_hook())
 
     def _begin(self) -> None:
-        """Connect, and begin and guard the transaction if necessary. Raises if it cannot continue.
+        """Connect, begin the transaction and declare its guard cursor, if not already done.
 
-        Connecting may wait for the ORM's pool. The guard prevents the handler from committing.
+        Connecting may wait for the ORM's pool. Raises an error if the transaction cannot continue.
         """
         if self.refusal is not None:
             raise self.refusal
@@ -201,7 +204,7 @@ class OrmTransaction(HandlerTransaction):
 
     @abstractmethod
     def _commit_in_orm(self) -> None:
-        """Commit, and run the application's callbacks. Their errors go to `log_failed_callback`."""
+        """Commit, and run the application's callbacks, logging their errors with `log_failed_callback`."""
 
 
 def is_overridden(instance: object, base: type, method: str) -> bool:

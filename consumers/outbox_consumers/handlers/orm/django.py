@@ -156,7 +156,7 @@ class DjangoTransaction(OrmTransaction):
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
         """Call the handler. Set `refusal` if it leaves an atomic() block open or closes the connection.
 
-        `verify` raises the refusal afterwards, which fails the attempt.
+        `verify` later raises that error, and the attempt fails.
         """
         self._enter()
         connection = self.django_connection

@@ -1,8 +1,8 @@
 """Subclasses of the application's SQLAlchemy sessions, which work inside the transaction of an event.
 
 The session joins that transaction with `join_transaction_mode="rollback_only"` (SQLAlchemy docs, Joining a
-Session into an External Transaction). Its `commit` only flushes, so that listeners of `after_commit` wait for
-the real commit.
+Session into an External Transaction). Its `commit` only flushes, so that `after_commit` listeners are not
+called until the real commit.
 
 In the subclass's method resolution order, JoinedSession comes between the application's class and Session. A
 method that the application overrides therefore runs as usual, and its `super()` call reaches JoinedSession.
@@ -159,7 +159,7 @@ class JoinedSession(Session):
 
 @event.listens_for(JoinedSession, "after_begin")
 def _note_connection(session: JoinedSession, transaction: SessionTransaction, connection: Connection) -> None:
-    """Tell the session's owner that the session has begun to use a connection.
+    """Notify the session's owner that the session has started to use a connection.
 
     Raises UsageError if the session is still being constructed, and so has no owner yet.
     """
@@ -181,7 +181,7 @@ def _check_listeners(session: JoinedSession) -> None:
 
 
 def _refuse_bypassing_commit(session: JoinedSession) -> None:
-    """Refuse a commit that bypasses `JoinedSession.commit`, if there are listeners of `after_commit`.
+    """Reject a commit that bypasses `JoinedSession.commit`, if the session has `after_commit` listeners.
 
     SQLAlchemy's own commit leaves our transaction open too, but it calls those listeners at once.
     """

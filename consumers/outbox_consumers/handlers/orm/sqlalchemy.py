@@ -136,7 +136,7 @@ class SqlAlchemy:
 
     @contextmanager
     def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
-        """Yield a factory of transactions that are savepoints in `held`, a test's session or connection.
+        """Yield a factory that creates each transaction as a savepoint in the test's session or connection.
 
         For asynchronous sessions, call it inside `run_sync` of the test's session.
         """

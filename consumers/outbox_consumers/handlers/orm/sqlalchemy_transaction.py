@@ -117,7 +117,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return connection
 
     def note_connection(self, connection: Connection) -> None:
-        """Restrict a connection of another engine, such as a replica, to reads. It is never committed."""
+        """Allow only reads on a connection from another engine, such as a replica. It is never committed."""
         if connection is self._connection:
             return
         if connection.dialect.name == "postgresql":
@@ -229,7 +229,7 @@ class SqlalchemyTransaction(OrmTransaction):
         session = self._session
 
         def work() -> bool:
-            """Return whether the application's own `commit` is still to be called."""
+            """Return whether the application's `commit` override still needs to be called."""
             if skipped and (not session.is_active or self._is_aborted()):
                 session.rollback()
                 return False
@@ -277,7 +277,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 )
 
     def _is_aborted(self) -> bool:
-        """Return whether an error has aborted the transaction. With asyncpg, only a query shows that."""
+        """Return whether an error has aborted the transaction. With asyncpg, this requires a query."""
         try:
             if self.begun:
                 self._run_script(["SELECT"])
@@ -327,7 +327,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return connection.connection.driver_connection
 
     def _check_out(self) -> Connection:
-        """Wait for a connection of the engine, with the time limit paused. Raises NoConnection."""
+        """Get a connection from the engine, with the time limit paused. Raises NoConnection on failure."""
         try:
             with self.stopwatch.paused():
                 connection = self._connect_within_limit()
@@ -358,7 +358,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return self._adapter
 
     def _opening_statements(self) -> tuple[str, ...]:
-        """Combine the statements for asyncpg, which can send only one with the request that sends BEGIN."""
+        """Combine the opening statements for asyncpg, which can send only one statement along with BEGIN."""
         statements = super()._opening_statements()
         if self._connection.dialect.driver == "asyncpg" and self._settings.may_use_plpgsql:
             return (as_one_statement(statements),)
@@ -384,7 +384,7 @@ class SqlalchemyTransaction(OrmTransaction):
     def _commit_in_orm(self) -> None:
         """Commit, or release the savepoint in a test, and then call the listeners of `after_commit`.
 
-        `_commit` may have sent COMMIT already. The error of a listener is only logged.
+        `_commit` may have sent COMMIT already. An exception raised by a listener is only logged.
         """
         if self.begun:
             if self._in_test:
@@ -444,7 +444,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 connection.close()
 
     def _roll_back_savepoint(self, connection: Connection) -> None:
-        """Roll back the savepoints up to and including the attempt's. Raises OuterTransactionLost."""
+        """Roll back the attempt's savepoint and any nested ones. Raises OuterTransactionLost on failure."""
         try:
             while self._outermost is not None:
                 savepoint = connection.get_nested_transaction()
