@@ -187,7 +187,7 @@ class Consumer:
         pooler: bool = False,
     ) -> None:
         if not name or "\0" in name:
-            raise UsageError("a consumer needs a name", remedy='write Consumer("billing", ...)')
+            raise UsageError("a consumer needs a name", remedy='for example, Consumer("billing", ...)')
         if isinstance(topics, str) or not topics:
             raise UsageError("topics must be a list of topic names", where=f"Consumer({name!r})")
         if batch_size < 1:
@@ -337,7 +337,7 @@ class Consumer:
         if not all(isinstance(name, str) for name in names):
             raise UsageError(
                 "the arguments of distinct_from() must be consumer names",
-                remedy='write distinct_from("billing", "mail")',
+                remedy='for example, distinct_from("billing", "mail")',
             )
         self._distinct_from += names
 

@@ -49,7 +49,7 @@ class IdentityRules:
         if any(not isinstance(scope, str) or not scope or "\0" in scope for scope in scopes):
             raise UsageError(
                 f"id_scope={self.scope!r}: each scope must be a non-empty string",
-                remedy='write id_scope="shop", or id_scope={"orders": "shop"}',
+                remedy='use a value such as id_scope="shop" or id_scope={"orders": "shop"}',
             )
 
     def scope_of(self, topic: str, source: bytes | None = None) -> str:

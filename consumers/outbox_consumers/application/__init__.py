@@ -33,7 +33,7 @@ def load(reference: str) -> Application:
     """
     module_name, colon, attribute = reference.partition(":")
     if not colon or not module_name or not attribute:
-        raise UsageError(f"{reference!r} is not module:attribute", remedy="for example, write billing:app")
+        raise UsageError(f"{reference!r} is not module:attribute", remedy="use a name such as billing:app")
     module = _import_module(module_name)
     _enable_loggers()
     application = _attribute(module, attribute)
@@ -89,5 +89,5 @@ def _attribute(module: ModuleType, path: str) -> object:
 def _hint(module: ModuleType) -> str:
     names = sorted(name for name, value in vars(module).items() if isinstance(value, Application))
     if not names:
-        return f"{module.__name__} has no Consumer: write app = Consumer(...)"
+        return f"{module.__name__} has no Consumer: define one with app = Consumer(...)"
     return "the applications in it are " + ", ".join(f"{module.__name__}:{name}" for name in names)

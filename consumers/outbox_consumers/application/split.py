@@ -116,7 +116,7 @@ def _receiver_to_split(app: Application) -> Consumer:
     receiver = receiver_of(app)
     if receiver is None or receiver._sends_webhooks:
         raise UsageError(
-            f"{app!r} cannot be split off", remedy="name a Consumer, or a DurableInbox with topics"
+            f"{app!r} cannot be split off", remedy="specify a Consumer, or a DurableInbox with topics"
         )
     return receiver
 
@@ -127,7 +127,7 @@ def _refuse_unsuitable(receiver: Consumer, former: Sequence[StoredGroup]) -> Non
         raise UsageError(f"{former_name} sends webhooks and cannot be split", remedy="check --from")
     if group_of(receiver) in {group.group_id for group in former}:
         raise Refused(
-            f"both would be in group {group_of(receiver)}, and each would miss the other's partitions",
+            f"both consumers would be in group {group_of(receiver)} and would miss each other's partitions",
             remedy=f'give {receiver.name} another "group.id" in kafka={{...}}',
         )
 

@@ -120,7 +120,7 @@ class DurableInbox(JobApplication):
         timeouts: Timeouts | None = None,
     ) -> None:
         if not name or "\0" in name:
-            raise UsageError("a durable inbox needs a name", remedy='write DurableInbox("billing", ...)')
+            raise UsageError("a durable inbox needs a name", remedy='use DurableInbox("billing", ...)')
         if lease < 1 or grace < 0:
             raise UsageError(
                 f"lease={lease:g}, grace={grace:g}: "

@@ -337,7 +337,7 @@ def retention_seconds(retention: object) -> float:
     if not isinstance(retention, timedelta) or retention < timedelta(0):
         raise UsageError(
             f"retention={retention!r}: must be a timedelta that is not negative",
-            remedy="write retention=timedelta(days=3)",
+            remedy="use a value such as retention=timedelta(days=3)",
         )
     return retention.total_seconds()
 

@@ -60,7 +60,7 @@ class Job:
 
     def __post_init__(self) -> None:
         if not self.type or "\0" in self.type:
-            raise UsageError("a job needs a type", remedy='write put(conn, "SendInvoice", ...)')
+            raise UsageError("a job needs a type", remedy='for example, put(conn, "SendInvoice", ...)')
         if not isinstance(self.key, str):
             raise UsageError(f"key={self.key!r} is not a string", remedy="pass str(...)")
         if not isinstance(self.id, UUID | None):
@@ -80,7 +80,7 @@ class Job:
         if is_encoded(self.data):
             raise UsageError(
                 f"the data of job {self.type} is a string that holds JSON, which would be encoded twice",
-                remedy="pass the value itself, or the string as bytes",
+                remedy="pass the parsed value, or pass the JSON as bytes",
             )
 
         cause = current_cause()

@@ -337,7 +337,7 @@ def conninfo_of(dsn: Secret) -> dict[str, Any]:
     except psycopg.ProgrammingError:
         raise UsageError(
             "the dsn is not a valid libpq connection string",
-            remedy="write host=... dbname=... user=... or postgresql://user@host:port/database",
+            remedy="use the form host=... dbname=... user=... or postgresql://user@host:port/database",
         ) from None
 
 

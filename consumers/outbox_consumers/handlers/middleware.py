@@ -53,7 +53,7 @@ class Attempt:
         """
         if len(self.events) > 1:
             raise UsageError(
-                f"a middleware read attempt.event, but the attempt is a batch of {len(self.events)} events",
+                f"attempt.event is not available for a batch of {len(self.events)} events",
                 remedy="use attempt.events",
             )
         return self.events[0]
@@ -65,7 +65,7 @@ class Attempt:
         handler is called. Raises UsageError if called after `yield`.
         """
         if self.outcome is not None:
-            raise UsageError("set_local() was called after the attempt", remedy="call it before `yield`")
+            raise UsageError("set_local() was called after `yield`", remedy="call it before `yield`")
         self._settings[name] = value
 
 
@@ -125,7 +125,7 @@ class MiddlewareStack:
 def check_middleware(middleware: Middleware) -> None:
     """Raise UsageError unless this is a generator function with one parameter."""
     name = name_of(middleware)
-    remedy = "write a function (attempt) with one `yield`, and without @contextmanager"
+    remedy = "use a function with one parameter and one `yield`, without @contextmanager"
     if not (is_async_middleware(middleware) or _is_function_of_kind(middleware, inspect.isgeneratorfunction)):
         raise UsageError(f"middleware {name} is not a generator function", remedy=remedy)
     try:

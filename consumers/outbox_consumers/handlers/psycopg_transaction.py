@@ -75,7 +75,7 @@ def savepoints_in(conn: object) -> NewTransaction:
     if not isinstance(conn, psycopg.Connection):
         raise UsageError(
             "test() needs a psycopg connection, which is what the consumer's handlers receive",
-            remedy="use testing.connection(dsn), or give the consumer sessions=",
+            remedy="use testing.connection(dsn), or pass sessions= to the consumer",
         )
     if conn.info.transaction_status == Status.IDLE:
         if conn.autocommit:
@@ -343,7 +343,7 @@ class PsycopgTransaction(HandlerTransaction):
         if in_use or any(state != inspect.CORO_CLOSED for state in states):
             self.refusal = UsageError(
                 "an asynchronous handler returned without awaiting one of its statements",
-                remedy="write `await conn.execute(...)`, wait for every task that uses the connection, "
+                remedy="use `await conn.execute(...)`, wait for every task that uses the connection, "
                 "and do not put an async decorator on a synchronous handler",
             )
 

@@ -124,7 +124,7 @@ class Routes:
             if isinstance(declared, list | tuple | set):
                 raise UsageError(
                     "ignore() takes separate arguments, not a list",
-                    remedy='write ignore("OrderViewed", "CartViewed")',
+                    remedy='use ignore("OrderViewed", "CartViewed")',
                 )
 
             name = type_name(declared)
@@ -138,7 +138,7 @@ class Routes:
         Raises UsageError for a wrong signature or option, and for a second handler of an event type.
         """
         if not route.event_type:
-            raise UsageError("a handler needs an event type", remedy='write handler("OrderPlaced")')
+            raise UsageError("a handler needs an event type", remedy='use handler("OrderPlaced")')
         require_choice("on_failure", route.on_failure, OnFailure)
         if route.max_attempts < 1:
             raise UsageError(f"max_attempts={route.max_attempts}: must be at least 1")
@@ -221,11 +221,11 @@ def type_name(declared: object) -> str:
     if callable(declared) and not isinstance(declared, type):
         raise UsageError(
             f"the decorator of {getattr(declared, '__name__', 'a function')} is missing the event type",
-            remedy='write handler("OrderPlaced") or handler(OrderPlaced), with parentheses',
+            remedy='use handler("OrderPlaced") or handler(OrderPlaced), with parentheses',
         )
     raise UsageError(
         f"{getattr(declared, '__name__', type(declared).__name__)} is not an event type",
-        remedy='write handler("OrderPlaced"), or pass a dataclass, a pydantic model or a msgspec struct',
+        remedy='use handler("OrderPlaced"), or pass a dataclass, a pydantic model or a msgspec struct',
     )
 
 
@@ -283,12 +283,14 @@ def _check_can_surround(middleware: Middleware, route: Route) -> None:
     if is_async_middleware(middleware) and not route.asynchronous:
         raise UsageError(
             f"middleware {name_of(middleware)} is asynchronous, but the handler of {route.event_type} is not",
-            remedy="write the middleware with `def`, which works with both kinds of handlers",
+            remedy="define the middleware with `def`, which works with both kinds of handlers",
         )
 
 
 def _handled_and_ignored(event_type: str) -> UsageError:
-    return UsageError(f"{event_type} has a handler and is ignored", remedy="remove one of the two")
+    return UsageError(
+        f"{event_type} has a handler and is ignored", remedy="remove it from ignore(), or remove its handler"
+    )
 
 
 def _is_generator(function: object) -> bool:
@@ -331,5 +333,5 @@ def _check_signature(function: Callable[..., object], event_parameter: str) -> N
     except TypeError as error:
         raise UsageError(
             f"handler {name} cannot be called with two arguments: {error}",
-            remedy=f"write def {name}(conn, {event_parameter}): ...",
+            remedy=f"define it as def {name}(conn, {event_parameter}): ...",
         ) from None

@@ -84,7 +84,7 @@ class Timeouts:
         if self.handler is not None and not (isinstance(self.handler, int | float) and self.handler > 0):
             raise UsageError(
                 f"Timeouts(handler={self.handler!r}): must be a number of seconds above 0",
-                remedy="write handler=None for no limit",
+                remedy="use handler=None for no limit",
             )
 
 

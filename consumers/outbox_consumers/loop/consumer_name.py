@@ -307,7 +307,7 @@ class ConsumerName:
             )
         if any(self.name in group.split_off for group in theirs):
             cautions.append(
-                f"It skips the events that {other} had applied when `outboxctl inbox rename` copied its ids."
+                f"Events that {other} applied before `outboxctl inbox rename` copied its ids are skipped."
             )
         return " ".join([start, *cautions]) if cautions else None
 

@@ -78,7 +78,7 @@ class InboxMaintenance:
         if not is_span and self.id_retention not in (None, "forever"):
             raise UsageError(
                 f"id_retention={self.id_retention!r} is not valid",
-                remedy='write timedelta(days=30) or "forever"',
+                remedy='use a timedelta, such as timedelta(days=30), or "forever"',
             )
 
     def read_window(self, requested: timedelta | None = None) -> timedelta | None:

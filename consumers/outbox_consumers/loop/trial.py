@@ -75,7 +75,7 @@ class Trial:
         if self.orm is not None and self.orm.asynchronous:
             raise UsageError(
                 "the consumer's sessions are asynchronous",
-                remedy="write `await app.test_async(events, async_session)`",
+                remedy="use `await app.test_async(events, async_session)`",
             )
         with savepoints as new_transaction:
             return run_blocking(self._run(new_transaction, Call(), events))

@@ -158,7 +158,7 @@ def _location(name: str, given: object) -> FieldLocation:
         raise UsageError(
             f"{name}={given!r} is not a location for this field",
             where="RecordLayout",
-            remedy=f"write one of {', '.join(_SYNTAX[part] for part in _PARTS[name])}",
+            remedy=f"use one of {', '.join(_SYNTAX[part] for part in _PARTS[name])}",
         )
     members = argument[1:].split("/") if argument.startswith("/") else argument.split(".")
     return FieldLocation(part, argument, tuple(members) if argument else ())

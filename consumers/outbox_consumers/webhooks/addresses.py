@@ -59,7 +59,7 @@ def resolve_host(host: str) -> list[str]:
 def check_url(url: str, *, allow_http: bool) -> None:
     """Raise UsageError if the URL is not acceptable for an endpoint. The message omits the URL."""
     if not _is_http_url(url):
-        raise UsageError("the URL is malformed", remedy="write https://host/path")
+        raise UsageError("the URL is malformed", remedy="use the form https://host/path")
     parts = urlsplit(url)
     names = (unquote(name) for name in re.findall(r"([^&;=]+)=", parts.query))
     if "@" in parts.netloc or any(map(_CREDENTIAL.fullmatch, names)):

@@ -62,7 +62,7 @@ class DeliveryPolicy:
             for network in self.allow_networks:
                 ip_network(network)
         except ValueError as error:
-            raise UsageError(f"allow_networks: {error}", remedy='write ["10.1.0.0/16"]') from None
+            raise UsageError(f"allow_networks: {error}", remedy='for example, ["10.1.0.0/16"]') from None
 
 
 @dataclass(frozen=True, slots=True)

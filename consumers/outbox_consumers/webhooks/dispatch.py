@@ -87,7 +87,7 @@ class Webhooks(JobApplication):
         clock: Callable[[], float] = time.time,
     ) -> None:
         if not name or "\0" in name:
-            raise UsageError("webhooks need a name", remedy='write Webhooks("shop-webhooks", ...)')
+            raise UsageError("webhooks need a name", remedy='for example, Webhooks("shop-webhooks", ...)')
         if lease < 1:
             raise UsageError(f"lease={lease:g}: must be at least 1 second")
         self._policy = policy or DeliveryPolicy()

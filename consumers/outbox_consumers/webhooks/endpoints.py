@@ -200,7 +200,7 @@ class Endpoints:
         rows = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()
         if unknown := set(ids) - {row["event_id"] for row in rows}:
             raise UsageError(
-                f"event {min(unknown)} is still waiting, no longer kept, or was never queued for {name}",
+                f"event {min(unknown)} is still waiting, is no longer kept, or was never queued for {name}",
                 remedy="see " + shell.command("outboxctl webhooks deliveries {}", name),
             )
         return self._execute("webhook_retry_ended", positions=[row["position"] for row in rows]).rowcount
@@ -208,7 +208,7 @@ class Endpoints:
 
 def _check_events(events: Sequence[str]) -> None:
     if isinstance(events, str) or not events:
-        raise UsageError("events must be a list of event types", remedy='write ["OrderPlaced"], or ["*"]')
+        raise UsageError("events must be a list of event types", remedy='use ["OrderPlaced"] or ["*"]')
     for kind in events:
         if not kind or not kind.isprintable() or (kind != ALL_EVENTS and ("*" in kind or "," in kind)):
             raise UsageError(

@@ -126,7 +126,7 @@ class WebhookClient:
 
     async def _attempt(self, endpoint: Endpoint, event_id: str, body: bytes) -> AttemptResult:
         if len(body) > self._policy.max_bytes:
-            problem = f"the body has {len(body):,} bytes, max_bytes is {self._policy.max_bytes:,}"
+            problem = f"the body has {len(body):,} bytes, but max_bytes is {self._policy.max_bytes:,}"
             return AttemptResult(None, problem, too_large=True)
         begun = time.monotonic()
         try:

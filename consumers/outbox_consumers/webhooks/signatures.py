@@ -104,7 +104,7 @@ def check_reference(reference: str) -> None:
     The error message omits the value, in case it is the secret itself.
     """
     if not REFERENCE.fullmatch(reference) or not reference.isprintable() or f":{SECRET_PREFIX}" in reference:
-        raise UsageError("the secret must be given by reference", remedy=f"write {FORMS}, in single quotes")
+        raise UsageError("the secret must be given by reference", remedy=f"use {FORMS}, in single quotes")
 
 
 class SigningKeys:

@@ -99,11 +99,11 @@ class Django:
         if held is not None and getattr(held, "alias", None) != self.alias:
             raise UsageError(
                 f"test() was given something other than Django's connection {self.alias!r}",
-                remedy="write app.test(events)",
+                remedy="call app.test(events)",
             )
         if not _connection(self.alias).in_atomic_block:
             raise UsageError(
-                "test() needs an open transaction", remedy="use TestCase, or pytest-django's fixture db"
+                "test() needs an open transaction", remedy="use TestCase, or pytest-django's db fixture"
             )
         yield lambda asynchronous: DjangoTransaction(self.alias, IN_A_TEST, self.threads)
 
@@ -168,7 +168,7 @@ class DjangoTransaction(OrmTransaction):
         finally:
             while (block := connection.atomic_blocks[-1]) is not self._block:  # our commit would end this one
                 self.refusal = UsageError(
-                    "a handler returned inside an atomic() block", remedy="write `with transaction.atomic():`"
+                    "a handler returned inside an atomic() block", remedy="use `with transaction.atomic():`"
                 )
                 block.__exit__(Exception, None, None)
             if connection.closed_in_transaction:
@@ -282,5 +282,5 @@ def _connection(alias: str) -> Any:
 def _asynchronous_handler(name: str) -> UsageError:
     return UsageError(
         f"{name} is asynchronous, but Django has no transactions in asynchronous code",
-        remedy="write `def`, and set concurrency= to handle several events at once",
+        remedy="define the handler with `def`, and set concurrency= to handle several events at once",
     )

@@ -187,9 +187,9 @@ def _refuse_bypassing_commit(session: JoinedSession) -> None:
     """
     if not session.outbox_flushing and not session.in_nested_transaction() and session.dispatch.after_commit:
         session.outbox_owner.refusal = TransactionEndedByHandler(
-            "a handler commits with Session.commit(session) or get_transaction().commit(), which would call "
-            "the listeners of after_commit before its event is committed",
-            remedy="write session.commit(), or super().commit() in a subclass",
+            "a handler called Session.commit(session) or get_transaction().commit(), which would run "
+            "the after_commit listeners before the event is committed",
+            remedy="call session.commit(), or super().commit() in a subclass",
         )
         raise session.outbox_owner.refusal
 

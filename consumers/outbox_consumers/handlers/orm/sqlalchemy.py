@@ -39,7 +39,7 @@ class SqlAlchemy:
         if not hasattr(self._maker, "class_"):
             raise UsageError(
                 "the scoped session must be created from a sessionmaker, not from a plain function",
-                remedy="write scoped_session(sessionmaker(engine))",
+                remedy="use scoped_session(sessionmaker(engine))",
             )
         self.asynchronous = hasattr(self._maker.class_, "sync_session_class")
 
@@ -60,7 +60,7 @@ class SqlAlchemy:
         if not isinstance(engine, Engine):
             raise UsageError(
                 "the sessions are not bound to one engine",
-                remedy="write sessionmaker(engine), with the engine of the inbox's database",
+                remedy="use sessionmaker(engine), with an engine for the inbox's database",
             )
 
         if engine.dialect.name != "postgresql":
@@ -97,11 +97,11 @@ class SqlAlchemy:
         if self.asynchronous:
             return UsageError(
                 f"{name} is not asynchronous, but its session is",
-                remedy="write `async def`, or pass sessions=sessionmaker(engine)",
+                remedy="define the handler with `async def`, or pass sessions=sessionmaker(engine)",
             )
         return UsageError(
             f"{name} is asynchronous, but its session is not, and would block the event loop",
-            remedy="write `def`, or pass sessions=async_sessionmaker(engine)",
+            remedy="define the handler with `def`, or pass sessions=async_sessionmaker(engine)",
         )
 
     @contextmanager
@@ -144,7 +144,7 @@ class SqlAlchemy:
         if hasattr(held, "run_sync"):
             raise _wrong_test(self.asynchronous)
         if not isinstance(held, Session | Connection):
-            raise UsageError("test() needs the test's session", remedy="write app.test(events, session)")
+            raise UsageError("test() needs the test's session", remedy="call app.test(events, session)")
         if (held.get_bind() if isinstance(held, Session) else held).dialect.is_async != self.asynchronous:
             raise _wrong_test(self.asynchronous)
 
@@ -308,4 +308,4 @@ def _show_connect_args(dialect: object, record: object, arguments: object, optio
 def _wrong_test(asynchronous: bool) -> UsageError:
     call = "`await app.test_async(events, async_session)`" if asynchronous else "app.test(events, session)"
     kind = "asynchronous" if asynchronous else "not asynchronous"
-    return UsageError(f"the consumer's sessions are {kind}", remedy=f"write {call}")
+    return UsageError(f"the consumer's sessions are {kind}", remedy=f"use {call}")

@@ -273,7 +273,7 @@ class SqlalchemyTransaction(OrmTransaction):
             if forgotten or state == inspect.CORO_SUSPENDED:
                 raise UsageError(
                     "an asynchronous handler returned without awaiting one of its statements",
-                    remedy="write `await session.execute(...)`, and wait for the tasks that use the session",
+                    remedy="use `await session.execute(...)`, and wait for the tasks that use the session",
                 )
 
     def _is_aborted(self) -> bool:
@@ -316,7 +316,7 @@ class SqlalchemyTransaction(OrmTransaction):
             if self._adapter.autocommit:
                 raise UsageError(
                     "the engine has the isolation level AUTOCOMMIT, so a handler has no transaction",
-                    remedy='give the consumer engine.execution_options(isolation_level="READ COMMITTED")',
+                    remedy='bind the sessions to engine.execution_options(isolation_level="READ COMMITTED")',
                 )
 
         connection = self._connection
