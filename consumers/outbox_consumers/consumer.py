@@ -413,7 +413,6 @@ class Consumer:
             raise UsageError(f"{self!r} has no handlers", remedy='add one with @app.handler("OrderPlaced")')
 
     def _embedded(self) -> Embedded:
-        """Validate the consumer, and prepare it to run in the current event loop without starting it."""
         self._check()
         return Embedded(self.name, [HostedPart(self._consume, self._state)], self._stop, FINISH_SECONDS)
 

@@ -382,7 +382,6 @@ class Event(Generic[Data]):
         return message.topic() or "", message.partition() or 0, message.offset() or 0
 
     def _header(self, name: str, expected_at: int) -> bytes | None:
-        """Return a header's value, or None. The index `expected_at` is tried first, to avoid a search."""
         return header_value(self.record_headers, name, expected_at)
 
     def _text(self, name: str, expected_at: int) -> str | None:

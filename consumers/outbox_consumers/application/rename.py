@@ -349,7 +349,6 @@ def _find_replaced_group(receiver: Consumer, readers: Sequence[StoredGroup]) -> 
 def _find_doubt(
     name: ConsumerName, former_name: str, overlaps: Mapping[str, set[TopicAndType]], *, has_run: bool
 ) -> str:
-    """Return the reason to doubt that a consumer replaces `former_name`, or an empty string."""
     if former_name not in overlaps:
         if has_run:
             return f"both have already run, and {name.name} gains no new event type from {former_name}"

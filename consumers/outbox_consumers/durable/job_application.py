@@ -253,7 +253,6 @@ class JobApplication(ABC):
         return self._maintenance.read_window(requested)
 
     def _subscription(self) -> Subscription:
-        """Return the Kafka subscription of the application. Raises UsageError if it has no topics."""
         if self._receiver is None:
             raise UsageError(f"{self!r} has no topics", remedy="specify an application that reads from Kafka")
         return self._receiver._subscription()

@@ -225,7 +225,6 @@ class JobWorker(RegisteredWorker):
             self._start(self._unsubmitted.popleft())
 
     def _suspect_runs(self) -> bool:
-        """Return whether a job that is suspected of crashing a worker is running alone."""
         return len(self._submitted) == 1 and any(attempt.job.suspect for attempt in self._submitted.values())
 
     def _start(self, job: LeasedJob) -> None:
@@ -309,7 +308,6 @@ class JobWorker(RegisteredWorker):
             self._next_flush = min(self._next_flush, self._now() + GROUP_SECONDS)
 
     def _flush_handled(self) -> None:
-        """Mark finished jobs as done if their handlers wrote nothing to the database, then commit."""
         jobs = self._jobs.take_handled()
         self._next_flush = math.inf
         if not jobs:

@@ -238,7 +238,7 @@ class _GuardedConnection(SharingConnection):
 
 
 def _inspect(cursor: Any, query: Any) -> str:
-    """Return a statement's text. Raises if the statement would end the cursor's transaction."""
+    """Return a statement's text. Raises an error if the statement would end the transaction."""
     if isinstance(query, Composable):
         with _set(_NOT_SENDING):
             query = query.as_string(cursor)

@@ -210,7 +210,6 @@ class Executor:
         self._ended.put(call)
 
     def _work(self) -> None:
-        """Run queued calls in this thread until None is received. Pause after ThreadHasNoConnection."""
         try:
             while submitted := self._for_threads.get():
                 call, function = submitted

@@ -191,7 +191,6 @@ async def _finish(running: _Running, error: BaseException | None) -> None:
 
 
 async def _resume(running: _Running, error: BaseException | None) -> bool:
-    """Resume a generator, raising `error` at its `yield` if given. Return whether it yielded."""
     try:
         with unwrapping_groups():
             if isinstance(running, AsyncGenerator):

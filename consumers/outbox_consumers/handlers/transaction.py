@@ -276,7 +276,6 @@ class HandlerTransaction(ABC):
         )
 
     async def _commit_nothing(self) -> None:
-        """Finish a transaction that has sent no statement."""
         return
 
     @abstractmethod

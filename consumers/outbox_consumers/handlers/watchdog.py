@@ -266,7 +266,7 @@ class Watchdog:
             self.stall = Stall()
 
     def check(self, backlog: Backlog, database: Database, now: float) -> None:
-        """Interrupt overdue attempts, update `stall`, and log any stall."""
+        """Check the running attempts, update `stall`, and log any stall."""
         attempts = sorted(self.running.copy(), key=lambda attempt: -attempt.stopwatch.seconds(now))
         if not backlog.waiting or backlog.progress != self._progress:
             self._progress = backlog.progress

@@ -315,7 +315,6 @@ def prune(
 def _prune_range(
     conn: psycopg.Connection[Any], table: str, expired: Mapping[str, Any], first_block: int
 ) -> int:
-    """Delete the expired ids of one range of blocks, in the caller's transaction."""
     values = {**expired, "first_tid": f"({first_block},0)", "behind_tid": f"({first_block + RANGE_BLOCKS},0)"}
     conn.execute(sql.get("prefer_block_ranges"))
 

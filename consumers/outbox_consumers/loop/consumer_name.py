@@ -293,7 +293,6 @@ class ConsumerName:
     def _find_caution(
         self, other: str, shared: Collection[TopicAndType], groups: Sequence[StoredGroup]
     ) -> str | None:
-        """Return a warning, if one is needed, about events that both this consumer and `other` handle."""
         theirs = [group for group in groups if group.consumer == other]
         if self.sends_webhooks or any(group.sends_webhooks for group in theirs):
             return None

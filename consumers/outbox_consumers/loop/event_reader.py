@@ -174,7 +174,6 @@ class EventReader:
         return True
 
     def _is_unhandled(self, raw_type: bytes | None) -> bool:
-        """Return whether a type has no handler. Always False until a record with a type has been read."""
         return self._typed and unless_blank(raw_type) is not None and self._routes.find(raw_type) is None
 
     def _read_slow_path(self, batch: RecordBatch, index: int) -> None:

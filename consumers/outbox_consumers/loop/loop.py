@@ -232,7 +232,6 @@ class Loop:
         return unfinished
 
     def _pause_full_partitions(self, unfinished: dict[Partition, int]) -> None:
-        """Pause partitions with too many unfinished events. Resume them at half of the limit."""
         full = set()
         for partition, size in unfinished.items():
             limit = self._resume_at_size if partition in self._paused else self._pause_above_size

@@ -139,7 +139,6 @@ class Trial:
         return result
 
     async def _is_duplicate(self, transaction: HandlerTransaction, event: Event) -> bool:
-        """Check for a duplicate by claiming the event and rolling back."""
         try:
             return not await run_async(transaction, Inbox(self.consumer, self.table).claim_steps([event]))
         except Exception as error:

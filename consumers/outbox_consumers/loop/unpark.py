@@ -148,7 +148,6 @@ class Unparker:
         return TakenEvent(parked, event, route)
 
     def _apply_policy(self, taken: TakenEvent, error: Exception) -> None:
-        """Postpone a failed event or make it a dead letter, and commit. Re-raises outage errors."""
         parked = taken.parked
         failure = classify_attempt_or_raise(error)
         if failure.kind is FailureKind.OUTAGE:

@@ -86,7 +86,6 @@ class EventLatencies:
 
 
 def _occurred_at(event: TimedEvent) -> float | None:
-    """Return `occurred_at` in epoch seconds, or None if it is missing, unreadable or has no time zone."""
     try:
         occurred_at = event.occurred_at
     except Exception:  # includes errors from custom decoders: the event is committed and must not fail now

@@ -195,7 +195,6 @@ def _refuse_bypassing_commit(session: JoinedSession) -> None:
 
 
 def _warn_of_repeated_before_commit(session: JoinedSession) -> None:
-    """Warn if the application's `before_commit` runs a second time before `after_commit` has run."""
     own_listeners = (_check_listeners, refuse_commit_without_await)
     is_repeated = session._queues is not None and session.dispatch.after_commit
     if is_repeated and any(listener not in own_listeners for listener in session.dispatch.before_commit):

@@ -199,7 +199,6 @@ class SqlalchemyTransaction(OrmTransaction):
     # -- The call
 
     async def _call(self, route: Route, events: Sequence[Event]) -> None:
-        """Call the handler, and flush its session if it returns or raises Skip."""
         self._scope.enter_context(self._sessions.scope_of(self._given))
         self._holds_work = self.begun
         self._running = self._given_out = True
@@ -444,7 +443,6 @@ class SqlalchemyTransaction(OrmTransaction):
                 connection.close()
 
     def _roll_back_savepoint(self, connection: Connection) -> None:
-        """Roll back the attempt's savepoint and any nested ones. Raises OuterTransactionLost on failure."""
         try:
             while self._outermost is not None:
                 savepoint = connection.get_nested_transaction()
