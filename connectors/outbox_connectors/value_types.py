@@ -157,7 +157,7 @@ def whole_number(low: int, high: int) -> ValueType:
         return int(text)
 
     schema = {"minimum": low, "maximum": high, "pattern": _or_variable("[0-9]+")}
-    return ValueType(("integer", "string"), schema, remedy="write a whole number", parse=parse)
+    return ValueType(("integer", "string"), schema, remedy="use a whole number", parse=parse)
 
 
 def _check_identifier(name: str) -> str | None:
@@ -197,7 +197,7 @@ def _check_topic_template(template: str) -> str | None:
 
 
 def _check_placement(entry: str) -> str | None:
-    return None if re.fullmatch(r"[^:,]+(:[^:,]+)?", entry) else "write column or column:name"
+    return None if re.fullmatch(r"[^:,]+(:[^:,]+)?", entry) else "use column or column:name"
 
 
 def _check_ssl_mode(mode: str) -> str | None:
@@ -210,10 +210,10 @@ def check_base_url(url: str) -> str | None:
         parts = urlsplit(url)
         port_ok = parts.port is None or parts.port > 0
     except ValueError:
-        return "write http://host:8083 or https://host/path"
+        return "use a URL such as http://host:8083 or https://host/path"
     usable = parts.scheme in ("http", "https") and parts.hostname and port_ok
     usable = usable and not parts.query and not parts.fragment and not re.search(r"\s", url)
-    return None if usable else "write http://host:8083 or https://host/path"
+    return None if usable else "use a URL such as http://host:8083 or https://host/path"
 
 
 def _connect_url(text: str) -> str:
@@ -294,7 +294,7 @@ SLOT: Final = matching(r"[a-z0-9_]{1,63}", "use at most 63 lower-case letters, d
 # commas. Only names that neither step changes are accepted.
 TABLE: Final = matching(
     r"([A-Za-z_][A-Za-z0-9_-]{0,62}\.)?[A-Za-z_][A-Za-z0-9_-]{0,62}",
-    "write schema.table, using only letters, digits, '_' and '-'",
+    "specify schema.table, using only letters, digits, '_' and '-'",
 )
 CONNECT_NAME: Final = matching(r"[A-Za-z0-9._-]{1,200}", "use at most 200 letters, digits, '.', '_' and '-'")
 TOPIC_TEMPLATE: Final = _text(
@@ -323,7 +323,7 @@ TEXT_REFERENCE: Final = replace(TEXT, parse=_reference)
 FLAG: Final = ValueType(
     ("boolean", "string"),
     {"pattern": _or_variable("true|false|yes|no|on|off|enabled|disabled")},
-    remedy="write true or false",
+    remedy="use true or false",
     parse=_flag,
 )
 PLACEMENTS: Final = ValueType(("array",), TEXTS.schema, _check_placement)
@@ -332,7 +332,7 @@ _DURATION_WORDS: Final = (
     r"|[dD]|[dD]ays?|[wW]|[wW]eeks?)\s*)+)"
 )
 DURATION: Final = _text(
-    _DURATION_WORDS, remedy="write it like 30s, 4h, 7 days or 1h 30m", parse=quantities.duration
+    _DURATION_WORDS, remedy="use a duration such as 30s, 4h, 7 days or 1h 30m", parse=quantities.duration
 )
 SOME_TIME: Final = replace(DURATION, parse=_some_time)
 HEARTBEAT_INTERVAL: Final = ValueType(

@@ -335,7 +335,7 @@ def interpolate(text: str, environ: Mapping[str, str], where: str = "") -> str:
         if default is not None:
             return value or default
         if value is None:
-            remedy = f"export it, give a default as ${{{name}:-value}}, or use '$${{' for a literal '${{'"
+            remedy = f"export it, set a default as ${{{name}:-value}}, or use '$${{' for a literal '${{'"
             raise DefinitionError(f"variable {name} is not set", where=where, remedy=remedy)
         return value
 

@@ -217,7 +217,7 @@ class Section:
         node = self._get(key) or Items("", ())
         name = self._name(key)
         if not isinstance(node, Items):
-            raise self.fault(key, f"must be a list, not {_kind_of(node)}", "write [a, b]")
+            raise self.fault(key, f"must be a list, not {_kind_of(node)}", "use [a, b]")
 
         for item in node.items:
             if not isinstance(item, Scalar):
@@ -240,7 +240,7 @@ class Section:
         for name, node in self._members(key).members.items():
             if not isinstance(node, Scalar) or node.kind is Kind.NOTHING:
                 problem = f"must be a single value, not {_kind_of(node)}"
-                raise self.key_fault(key, name, problem, "write '' for an empty value")
+                raise self.key_fault(key, name, problem, "use '' for an empty value")
 
             if node.kind is Kind.FLAG:
                 yield name, str(FLAG.parse(node.text)).lower()

@@ -296,7 +296,9 @@ def _check_sizes(section: Section, key: str, *names: str) -> None:
     properties = section.value(key)
     for name in names:
         if name in properties and not properties[name].strip().isdecimal():
-            raise section.key_fault(key, name, "is not a whole number", "write it in bytes, such as 1000000")
+            raise section.key_fault(
+                key, name, "is not a whole number", "specify it in bytes, such as 1000000"
+            )
 
 
 def _connect(section: Section) -> Connect:
@@ -320,7 +322,7 @@ def _connect(section: Section) -> Connect:
         raise section.fault("preserve", "applies only to an adopted connector", "remove it")
     for key, preserved in connect.preserve.items():
         if preserved.stored not in (ABSENT, SECRET) and not holds_reference(preserved.stored):
-            remedy = f"write {ABSENT}, {SECRET} or a ${{provider:...}} reference"
+            remedy = f"use {ABSENT}, {SECRET} or a ${{provider:...}} reference"
             raise section.key_fault("preserve", key, "cannot be understood", remedy)
     return connect
 
@@ -389,7 +391,7 @@ def _check_amqp_login(section: Section, rabbitmq: RabbitMQ) -> None:
     if rabbitmq.key_file and not rabbitmq.cert_file:
         raise section.fault("key_file", "cannot be used alone", "set cert_file too")
     if not rabbitmq.tls and (rabbitmq.ca_file or rabbitmq.cert_file):
-        raise section.fault("url", "does not use TLS, although certificates are set", "write amqps://")
+        raise section.fault("url", "does not use TLS, although certificates are set", "use amqps://")
 
 
 def _check_management(section: Section, rabbitmq: RabbitMQ) -> None:

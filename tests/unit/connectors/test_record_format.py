@@ -67,9 +67,9 @@ def test_a_default_that_an_adopted_connector_loses_is_drift(key: str, routes: bo
     [
         ("record: {key: avro}", "one of plain, json, json_with_schema, other"),
         ("record: {expand_json: true}", "set record.value: json"),
-        ("record: {headers: ['type:header:name']}", "write column or column:name"),
+        ("record: {headers: ['type:header:name']}", "use column or column:name"),
         ("connect: {preserve: {slot.name: absent}}", "only to an adopted connector"),
-        ("connect: {adopted: true, preserve: {database.password: hunter2}}", "write absent, secret or"),
+        ("connect: {adopted: true, preserve: {database.password: hunter2}}", "use absent, secret or"),
     ],
 )
 def test_a_wrong_value_gets_one_line(text: str, said: str) -> None:

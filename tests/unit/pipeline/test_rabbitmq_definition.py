@@ -113,7 +113,7 @@ def test_the_sections_for_kafka_are_not_used() -> None:
         ("url", "amqp://app@a..b", "relay.url is not usable"),
         ("url", "amqp://broker", "has no user name"),
         ("password", "${vault:hunter2}", "cannot be resolved"),
-        ("ca_file", "ca.crt", "write amqps://"),
+        ("ca_file", "ca.crt", "use amqps://"),
         ("routing_key", "{aggregate_type.upper}", "relay.routing_key is not usable"),
         ("exchange", "", "relay.exchange is not usable"),
         ("management_url", "http://app:hunter2@broker", "without credentials"),
