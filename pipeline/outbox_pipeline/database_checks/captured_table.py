@@ -239,7 +239,7 @@ def _signal_table(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
 def _losing(code: str, cause: str, step: NextStep, tables: Sequence[SourceTable]) -> SkippedTables:
     """Return a critical finding about `tables`, and the names of the tables that may contain rows.
 
-    If all the tables appear to be empty, the watch reports only a warning.
+    The watch reports only a warning if all skipped tables, in this and any other result, appear to be empty.
     """
     evidence = {"tables": [table.name for table in tables]}
     finding = Finding(code, Severity.CRITICAL, cause, step, _SOURCE, evidence, FindingKind.LOSES_EVENTS)
@@ -615,7 +615,7 @@ def _unpublished(live: CapturedTables) -> list[SourceTable]:
 def _unlogged(live: CapturedTables, view: View) -> Iterator[SkippedTables]:
     """Report unlogged tables that the connector includes.
 
-    The finding is only a warning if the tables are not listed by name, because that may be intentional.
+    The finding is only a warning if none of them is listed by name, because they may be unlogged on purpose.
     """
     entries = view.names("table.include.list")
     wanted = [table for table in live.unlogged if table.holds_rows and live.is_wanted(table)]

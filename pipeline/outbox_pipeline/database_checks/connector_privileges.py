@@ -70,7 +70,7 @@ def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: 
 
 
 def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterator[Finding]:
-    """Report the tables whose row-level security silently hides rows from a snapshot."""
+    """Report the tables whose row-level security may silently hide rows from a snapshot."""
     role = privileges.role
     restricted = sorted(privileges.row_security)
     if not restricted:
@@ -99,8 +99,9 @@ def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterat
     )
     if not hidden:
         advice = (
-            "count the rows as the connector's role. If no rows are hidden, this warning clears once the "
-            f"snapshot has finished. Otherwise, give the role access before the snapshot starts: {advice}"
+            "connect as the connector's role and count the rows. If no rows are hidden, this warning clears "
+            "once the snapshot has finished. Otherwise, give the role access before the snapshot starts: "
+            f"{advice}"
         )
     yield Finding(
         "row_security",

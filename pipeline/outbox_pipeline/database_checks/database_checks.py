@@ -370,7 +370,7 @@ def _unknown_publication(database: SourceDatabase, state: ConnectorState) -> Ite
 
 
 def _tables(database: SourceDatabase, state: ConnectorState) -> Iterator[Finding]:
-    """Report tables with changes that will not be delivered, and tables that reject writes."""
+    """Report tables with changes that will not be delivered, and tables on which writes will fail."""
     if not _plugin(database.view):
         return
 

@@ -18,7 +18,11 @@ from outbox_pipeline.servers.postgres.shell_commands import psql
 
 
 def check(conn: Connection, table: TableName) -> Iterator[Finding]:
-    """Yield a warning for each role or database setting that bypasses the table's enabled delete trigger."""
+    """Yield a warning for each default setting that lets sessions bypass the table's delete trigger.
+
+    A default can apply to a role, a database or the whole server. Nothing is reported unless the trigger is
+    enabled.
+    """
     if not delete_trigger.is_enabled(conn, table):
         return
 

@@ -43,9 +43,9 @@ def _read_configuration(conn: Connection) -> Mapping[str, Any] | None:
 
 
 def judge(live: LiveServer, slot: Slot, configuration: Mapping[str, Any] | None) -> Iterator[Finding]:
-    """Yield a finding if the slot might not survive a failover. Performs no I/O.
+    """Yield a finding if the slot might not survive a failover, or a note if that cannot be checked.
 
-    `configuration` is Patroni's dynamic configuration, or None if it could not be read.
+    `configuration` is Patroni's dynamic configuration, or None if it could not be read. Performs no I/O.
     """
     if slot.failover and live.text("sync_replication_slots") != "on":
         yield _would_lose(

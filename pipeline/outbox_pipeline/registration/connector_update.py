@@ -1,7 +1,7 @@
 """Create or update a connector, refusing changes that could break a working connector.
 
-`target.pipeline` is None unless the connector belongs to the definition. `plan.login` is None if there are no
-connection settings for the database that the stored offset refers to.
+`target.pipeline` is None unless the connector belongs to the definition. `plan.login` is None unless
+connection settings were found that are known to reach the database that the stored offset refers to.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ _NOT_VERIFIED: Final = (
 def read_wanted_config(target: Target, warn: OnProgress) -> dict[str, str]:
     """Return the desired configuration of a connector.
 
-    A connector that is not in the definition keeps its live configuration. For the pipeline's connector, the
-    configuration is rendered from the definition. Rendering requires supported versions of Debezium and
-    Connect, and raises an error if the shards in PostgreSQL differ from the definition.
+    For the connector of the definition's first or only shard, the configuration is rendered from the
+    definition. Rendering requires supported versions of Debezium and Connect, and raises an error if the
+    shards in PostgreSQL differ from the definition. Any other connector keeps its live configuration.
     """
     definition = target.definition
     if definition is None or target.name != definition.shards[0].connect.connector:

@@ -140,7 +140,7 @@ def comparing(findings: Iterable[Finding]) -> bool:
 
 
 def verdict_of(facts: Facts) -> Verdict:
-    """Run the rules and build a verdict from the most severe finding. The other findings are attached."""
+    """Run the rules and build a verdict from the most severe finding. Any other problems are attached."""
     findings = findings_of(facts)
     unreachable = facts.sample.unreachable
     if relay.relayed(facts):

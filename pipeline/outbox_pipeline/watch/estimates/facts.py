@@ -159,7 +159,7 @@ class Facts:
 
     @property
     def unacknowledged_seconds(self) -> float:
-        """How long events or heartbeats have been waiting for confirmation, in seconds."""
+        """The seconds for which the connector has confirmed nothing while events or heartbeats waited."""
         without_heartbeat = min(self.confirmed_still, self.heartbeat_sender_seconds)
         waited = max(without_heartbeat - self.thresholds.heartbeat_pause, self.waiting.seconds)
         # Only the time of the present session counts, but the server's flush lag may show a longer wait.
@@ -334,7 +334,8 @@ def _waiting(
 ) -> WaitingRows:
     """Estimate the rows that became pending since the slot or the stored offset last advanced.
 
-    `still_from` is the sample in which the slot last advanced. If `still_from` is None, the count is unknown.
+    `still_from` is the first sample that shows the slot's current confirmed position. If `still_from` is
+    None, the count is unknown.
     """
     if still_from is None:
         return WaitingRows()
@@ -429,8 +430,8 @@ def lasted(points: Sequence[Point], holds: Callable[[Point], bool | None]) -> fl
 def _offset_moved_at(points: Sequence[Point], still_from: Point | None) -> float | None:
     """Return the time at which the stored offset last advanced while the slot did not.
 
-    `still_from` is the sample in which the slot last advanced. Returns None if no later sample shows a new
-    offset.
+    `still_from` is the first sample that shows the slot's current confirmed position. Returns None if no
+    later sample shows a new offset.
     """
     if still_from is None:
         return None
@@ -454,7 +455,7 @@ def unchanged_since(points: Sequence[Point], value: Callable[[Point], int | floa
 
 
 def unchanged_seconds(points: Sequence[Point], value: Callable[[Point], int | float | None]) -> float:
-    """Return the seconds since a measurement last changed, or 0 if the newest sample lacks it."""
+    """Return the seconds since a measurement last changed or first appeared, or 0 if it is missing now."""
     since = unchanged_since(points, value)
     return points[-1].at - since.at if since else 0.0
 

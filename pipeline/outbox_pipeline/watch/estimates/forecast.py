@@ -345,7 +345,7 @@ def _invalidation(
 
 
 def _used_seconds(rates: Rates) -> float | None:
-    """Return how many seconds of history `_pattern` uses, or None if it uses the entire history."""
+    """Return how many seconds of history `_pattern` uses, or None if it may use the entire history."""
     if rates.whole_day:
         return None
     return len(rates.lately) * COARSE_SECONDS if _bursts(rates) else rates.rate_seconds

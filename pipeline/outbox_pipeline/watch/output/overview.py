@@ -31,7 +31,10 @@ def row(answer: Assessment) -> tuple[str, ...]:
 
 
 def _seconds_left(answer: Assessment) -> float:
-    """Return the worst-case seconds until the slot is lost or the disk is full, or infinity if unknown."""
+    """Return the worst-case seconds until the slot is lost or the disk is full.
+
+    The result is infinity if there is no usable forecast, for example because WAL is not piling up.
+    """
     left = answer.facts.left
     if left is None or left.earliest is None or left.is_premature:
         return math.inf

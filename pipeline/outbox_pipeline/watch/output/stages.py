@@ -196,7 +196,7 @@ def _table(facts: Facts) -> Stage:
 def _publishers(facts: Facts) -> list[Stage]:
     """Return the publisher's stages: either the relay and its destination, or the slot and the connector.
 
-    A relay that is no longer the publisher is shown above the slot if it still has workers or dead letters.
+    A relay that is not the publisher is shown above the slot if it has workers or dead letters.
     """
     relay = facts.postgres.relay if facts.postgres else None
     if relayed(facts):

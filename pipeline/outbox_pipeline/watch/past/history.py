@@ -83,7 +83,7 @@ def _latest_server(points: Sequence[Point]) -> str | None:
 
 
 def since_replacement(points: Sequence[Point]) -> tuple[Point, ...]:
-    """Return the points since the server was last replaced, or all points if it was never replaced."""
+    """Return the points since the server was last replaced, or all points if they show only one server."""
     server, first = _latest_server(points), 0
     for index in reversed(range(len(points))):
         if points[index].system_identifier == server:

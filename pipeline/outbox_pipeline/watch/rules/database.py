@@ -45,7 +45,7 @@ def database_problem(facts: Facts) -> Diagnosis | None:
 
 @rule_of("database_problem", Setup.RELAY)
 def _locked_table(facts: Facts) -> Diagnosis | None:
-    """Report a locked table. No other database problem affects a relay."""
+    """Report a locked table. The other causes of this verdict apply only to connectors."""
     lock = facts.postgres.lock if facts.postgres else None
     return Diagnosis(lock.cause, lock.next_step, {"findings": [lock.code]}, lock.severity) if lock else None
 

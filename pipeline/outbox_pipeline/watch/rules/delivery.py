@@ -111,8 +111,8 @@ def _describe_missing(status: ReconciliationStatus) -> str:
 def _recovery_step(facts: Facts, status: ReconciliationStatus) -> NextStep:
     """Return the next step for missing events and open gaps.
 
-    If new events are still being lost, the step fixes the cause first. Otherwise, the step runs a recovery,
-    which republishes the rows. A write-off is suggested only if there is nothing left to publish.
+    If new events are still being lost, the step fixes the cause first. Otherwise, the step normally runs a
+    recovery, which republishes the rows. A write-off is suggested only if there is nothing left to publish.
     """
     for rule in (slot.table_missing, slot.publication_missing, slot.table_not_published):
         if facts.slot is not None and (fault := rule(facts)) is not None:
@@ -149,7 +149,7 @@ def _close_gaps(facts: Facts, status: ReconciliationStatus) -> NextStep:
 
     A write-off is advised only if all of these conditions are met:
     - No audit can close the gaps, because rows may have been deleted when each gap occurred.
-    - A publisher is active.
+    - The relay is the publisher, or the slot is active.
     - The reconciliation is up to date and has passed every gap.
     """
     gaps = remembered(facts)

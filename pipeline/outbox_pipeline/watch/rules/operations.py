@@ -40,9 +40,9 @@ _REPAIRED: Final = {"slot_lost", "slot_missing", "slot_taken", "history_diverged
 def recovery_running(facts: Facts) -> Diagnosis | None:
     """Report that a recovery is running.
 
-    The finding is a warning if the pipeline is intact: no event is missing, and the publisher is active or
-    able to resume. For a broken pipeline, the finding stays critical until delivery resumes, because the
-    recovery might hang.
+    The finding is a warning if the pipeline is intact: no event is missing, and either the relay is the
+    publisher or the connector is active or able to resume. For a broken pipeline, the finding stays critical
+    until the pipeline is intact again, because the recovery might hang.
 
     While delivery is stopped, a warning also becomes critical if the slot has been inactive for too long, or
     if little time is left.

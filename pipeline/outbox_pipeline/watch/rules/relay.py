@@ -115,7 +115,7 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     hides=_STEPS_OF_A_SWITCH,
 )
 def two_publishers(facts: Facts) -> Diagnosis | None:
-    """Report a conflict with the relay: a slot exists, or the connector is not stopped."""
+    """Report that a slot was created, or the connector is not stopped, although the relay publishes."""
     relay, connect, names = seen(facts), facts.connect, facts.names
     if relay is None or relay.switching or relay.switch_begun:
         return None

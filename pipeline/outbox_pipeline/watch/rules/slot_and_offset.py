@@ -143,7 +143,7 @@ def is_snapshot_due(facts: Facts) -> bool:
 
 
 def snapshot_session(facts: Facts) -> OpenTransaction | None:
-    """Return the transaction that the connector is using for its initial snapshot, if any."""
+    """Return the transaction that the connector is using for a snapshot before it reads the slot, if any."""
     if facts.postgres is None or facts.slot is None or facts.slot.active or not task_runs(facts.connect):
         return None
     # The connector also opens such a transaction at every start, to read the schema of its tables.

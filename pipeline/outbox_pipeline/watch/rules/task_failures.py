@@ -244,7 +244,10 @@ def explain(exceptions: Sequence[str], context: FailureContext) -> ExplainedFail
         meaning, step = _without_outbox(cause, trace, context)
     elif cause is FailureCause.LOGIN and "pg_hba.conf" in trace and "authentication failed" not in trace:
         meaning = "pg_hba.conf does not allow the connector's connection"
-        advice = "first add a pg_hba.conf entry and reload PostgreSQL, or correct the connector's sslmode"
+        advice = (
+            "first allow the connection in pg_hba.conf and reload PostgreSQL, or correct the connector's "
+            "sslmode"
+        )
         step = NextStep(advice, (RESTART,))
     else:
         meaning, step = _adjusted_meaning(cause, exceptions, context)

@@ -27,7 +27,7 @@ class Turns:
     """A context manager that admits at most `at_once` threads at a time.
 
     A thread stops counting towards the limit after `silent_seconds` without a server response, so a hung
-    thread cannot block the others. For a thread that still receives responses, the timeout is LONGEST_TURN
+    thread cannot block the others. A thread that keeps receiving responses counts for up to LONGEST_TURN
     times as long, because admitting more threads would only slow a busy machine down further.
     """
 

@@ -1,4 +1,4 @@
-"""Detect records that Kafka deleted before a consumer group had consumed them. Performs no I/O.
+"""Detect records that Kafka deleted before a consumer group had committed them. Performs no I/O.
 
 The loss is visible only while the group's committed offset is below the start of the partition. The evidence
 disappears once the consumer skips ahead, so the loss is recorded as a gap.
@@ -48,10 +48,11 @@ class UnreadExpiry:
     def _detect_losses(
         self, kafka: KafkaSample, group: GroupSample, now: float, *, transactional: bool
     ) -> Iterator[ExpiredRecords]:
-        """Yield a loss for each topic in which Kafka deleted records that `group` had not consumed.
+        """Yield a loss for each topic in which Kafka deleted records that `group` had not committed.
 
         For partitions without a loss, the offset of the first unread record is stored. Only transaction
-        markers precede that offset, so their later deletion is not mistaken for a loss.
+        markers lie between the committed offset and that record, and their later deletion must not be
+        mistaken for a loss.
         """
         # By topic, for each partition: the number of lost offsets, and the time of the oldest record left.
         lost: defaultdict[str, list[tuple[int, float]]] = defaultdict(list)

@@ -91,7 +91,7 @@ def _sent_as(live: CapturedTables, lineage: list[SourceTable]) -> SourceTable:
 def _asked_as(
     live: CapturedTables, view: View, lineage: list[SourceTable], sent_as: SourceTable
 ) -> str | None:
-    """Return the name by which the configuration selects `lineage[0]`, or None if the table is excluded."""
+    """Return the name under which the user expects changes to `lineage[0]`, or None if none are expected."""
     # It is not a problem if a manual publication omits a table that the connector does not list by name.
     if all(live.is_left_out(table) for table in lineage):
         return None

@@ -35,10 +35,9 @@ class PendingLook:
 def await_looks(looks: Collection[PendingLook], silence_seconds: float) -> float:
     """Wait until each request has finished, or its server has been silent for `silence_seconds`.
 
-    Returns the number of seconds waited. Even if a server keeps responding, the wait ends after
-    SLOWEST_SECONDS or `silence_seconds`, whichever is longer. Time is counted in short fixed slices, so time
-    spent waiting for a CPU is excluded. This excludes time that the process spends waiting for a CPU. Returns
-    the number of seconds counted.
+    Even if a server keeps responding, the wait ends after SLOWEST_SECONDS or `silence_seconds`, whichever is
+    longer. Time is counted in short fixed slices, which excludes time that the process spends waiting for a
+    CPU. Returns the number of seconds counted.
     """
     counted = 0.0
     slice_seconds = min(SLICE_SECONDS, silence_seconds)

@@ -80,7 +80,10 @@ class RelaySample:
         return stored is not None and stored.publisher == Publisher.CDC and stored.why is Why.SWITCH_TO_RELAY
 
     def slot_appeared(self, slot: str) -> bool:
-        """Return whether `slot` was created while the relay was publishing and no switch was in progress."""
+        """Return whether `slot` was created while the relay was publishing, and not by a switch.
+
+        The caller must have checked that the slot exists.
+        """
         stored = self.stored
         return self.is_stored or (
             stored is not None and stored.why is Why.SLOT_SEEN and stored.detail == slot
@@ -404,7 +407,10 @@ class KafkaSample:
         }
 
     def unread(self, group: GroupSample) -> dict[tuple[str, int], Unread]:
-        """Return the group's unread records per partition. By default, each offset counts as one record."""
+        """Return the group's unread records per partition.
+
+        If a partition's records were not counted, each offset is assumed to hold one record.
+        """
         return {
             partition: group.unread.get(partition) or Unread(offsets.start, len(offsets))
             for partition, offsets in self.ranges(group).items()

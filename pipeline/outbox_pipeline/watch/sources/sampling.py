@@ -103,9 +103,9 @@ class ConnectSource:
         return tuple(status.name for status in statuses if status.state != "STOPPED")
 
     def _check_version(self) -> str | None:
-        """Return a warning if the Kafka Connect version is too old to be monitored, or else None.
+        """Return a warning if Kafka Connect or Debezium is too old to be monitored, or else None.
 
-        The version is queried on every call, until the worker reports a supported version or rejects the
+        The versions are queried on every call, until the worker reports supported versions or rejects the
         request.
         """
         if not self._is_supported:
@@ -539,9 +539,9 @@ def _kafka_of_tables(definition: Definition) -> KafkaSource:
 def _open_session(definition: Definition, policy: TrustPolicy) -> psycopg.Connection[TupleRow]:
     """Open the sampling session.
 
-    Raises UnknownServer if it cannot be verified that the connector reads this server.
-
-    The check may query Kafka Connect, and may record the server in a local file.
+    If `definition.unverified_server` is set, this also verifies that the connector reads this server, and
+    raises UnknownServer otherwise. The check may query Kafka Connect, and may record the server in a local
+    file.
     """
     conn = postgres.open_admin_session(
         definition.postgres.admin,
