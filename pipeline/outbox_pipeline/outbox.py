@@ -219,7 +219,7 @@ def add(
 
     `traceparent` defaults to OpenTelemetry's current span. Inside an event handler, `causation_id` defaults
     to the id of the event being handled. `correlation_id` defaults to that event's correlation id, falling
-    back to its id. Pass "" to leave a field unset.
+    back to its id. These two defaults do not apply in a batch handler. Pass "" to leave a field unset.
 
     `header_columns` provides values for the columns listed in `outbox.header_columns` in the definition. Each
     value is a str, int or UUID of at most 255 bytes, and becomes a separate Kafka header. By contrast,

@@ -473,8 +473,8 @@ def checked_url(url: str | None) -> str | None:
 def _with_global_options_first(arguments: list[str]) -> list[str]:
     """Return the arguments with the global options moved to the front, so that they may follow the command.
 
-    --file, --connector and --url are not moved if the command is in _OWN_FILE_OPTION. Nothing after `--` is
-    moved.
+    --file, --connector and --url are not moved if any argument is the name of a command in _OWN_FILE_OPTION.
+    Nothing after `--` is moved.
     """
     with_value = ["-f", "--disk-size"]
     if _OWN_FILE_OPTION.isdisjoint(arguments):

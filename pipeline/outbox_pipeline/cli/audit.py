@@ -91,7 +91,8 @@ def audit_(
     With --inbox, also reports what the consumer did with each delivered event. Exits 5 if an event is missing
     from the inbox. Exits 4 if an event is a dead letter, has an unknown type or has not been processed yet.
 
-    If the publisher or the consumer is lagging, missing events may still arrive, and the exit code is 4.
+    The exit code is 4 instead of 5 if all the missing events may still arrive, because the publisher or the
+    consumer may only be lagging.
 
     The audit records which events are missing from the topics, so that outboxctl status reports them until
     they are found or written off.

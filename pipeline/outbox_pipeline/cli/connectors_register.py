@@ -102,8 +102,8 @@ def _validate(
     """Validate one connector, print its findings, and return the result with a summary line.
 
     If `config` is None, the pipeline's own connector is read from the definition, and any other connector is
-    read from Kafka Connect. Validation by Connect is skipped if the REST API has no known address, is
-    unavailable or is read-only. The connector's database is checked whenever it is reachable.
+    read from Kafka Connect. Validation by Connect is skipped if its address is unknown, or if it has no REST
+    API or a read-only one. In either case, the connector's database is checked if a login succeeds.
     """
     if name and config and connect.url is None and not connect.invocation.file.exists():
         plan = connector_review.review_without_connect(name, config)
@@ -234,7 +234,7 @@ def _prepare(
     If `config` is None, the pipeline's own connector is read from the definition, and any other connector is
     read from Kafka Connect. An error from `check` is stored in the result instead of being raised, so that
     the other connectors are still reviewed. Raises Refused if the database is a copy. The review includes
-    Kafka Connect's validation, and checks the connector's database if it is reachable.
+    Kafka Connect's validation, and checks the connector's database if a login succeeds.
     """
     config = config or connector_update.read_wanted_config(target, output.print_warning)
     target.refuse_copy(output.print_warning)

@@ -103,7 +103,8 @@ def _take_over_from_poller(invocation: Invocation, condition: str, dry_run: bool
     if found and found.inverted:
         output.print_warning(
             "the newest row matches the condition, but some older rows do not and will be sent. Check that "
-            "the condition is not inverted. To correct it, rerun this command before starting the relay"
+            "the condition is not inverted. To correct it, rerun this command with another condition before "
+            "starting the relay"
         )
     counts = found or take_over.RowCounts()
     document = {"publisher": "relay", "rows": counts.published, "pending": counts.pending}

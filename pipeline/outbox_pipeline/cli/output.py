@@ -108,7 +108,7 @@ def begin() -> None:
 
 
 def set_log_format(form: str) -> None:
-    """Set the log format. With `json`, all further output, including errors, goes to stderr as JSON."""
+    """Set the log format. With `json`, all further lines, including errors, go to stderr as JSON."""
     _stream.json_log = form == "json"
     if _stream.json_log:  # libraries, such as psycopg, log their warnings themselves
         handler = logging.StreamHandler(sys.stderr)

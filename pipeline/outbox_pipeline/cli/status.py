@@ -185,7 +185,7 @@ def _connect_outage(error: OutboxError) -> UnreachableSource:
 def _assess_slots(
     invocation: Invocation, error: ConnectIsDown, options: _Options, *, nagios: bool
 ) -> CommandResult:
-    """Report that Connect is down, and list the replication slots. Raise `error` if there are no slots."""
+    """Report that Connect is down, and list the slots. Raise `error` if no logical slot can be found."""
     definitions = invocation.observer().find_slots_most_at_risk(invocation.slot)
     if not definitions:
         raise error

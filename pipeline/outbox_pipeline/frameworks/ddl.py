@@ -2,8 +2,8 @@
 
 The script is a single statement that creates only the missing objects, so it can also be used for upgrades.
 It contains no hard-coded dates. If there is nothing to do, it needs no privileges and takes no lock that
-blocks writers. It runs the same statements as `outboxctl apply`. `outbox_consumers.inbox_script` does the
-same for an inbox.
+blocks writers. It creates the tables with the same statements as `outboxctl apply`.
+`outbox_consumers.inbox_script` does the same for an inbox.
 """
 
 from __future__ import annotations

@@ -163,9 +163,9 @@ def audit(
     audit sends heartbeats and records the missing events. `deliveries` receives every event that is counted
     as delivered, pruned or unexpected.
 
-    A full audit that finds nothing missing also closes the gaps that need no repair, and records `by` as the
-    reason. If rows could be deleted when a gap occurred, the gap is closed only if all the events it lists
-    were found. Raises Unreachable if a server does not respond.
+    If an audit without `since` and `after` finds nothing missing, it also closes the gaps that need no
+    repair, and records `by` as the reason. If rows could be deleted when a gap occurred, the gap is closed
+    only if it lists its events and all of them were found. Raises Unreachable if a server does not respond.
     """
     conn, definition = pipeline.conn, pipeline.definition
     shape = outbox_shape.read(conn, definition.outbox)
@@ -479,7 +479,7 @@ def audit_confirms(
     `types` lists the event types that the audited consumer handles. If it is empty, all types are included.
 
     Raises Failed if the relay is not set up. `deliveries` is filled from the relay's history table, so
-    passing it raises UsageError if that table does not exist.
+    passing it raises UsageError if the relay keeps no history.
     """
     conn, definition = pipeline.conn, pipeline.definition
     names, shape = relay_names(definition), outbox_shape.read(conn, definition.outbox)

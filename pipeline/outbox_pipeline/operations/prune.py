@@ -302,7 +302,7 @@ def _read_undelivered(run: _Run) -> PositionSet:
 
 
 def _keep_partition(run: _Run, table: _OldTable, undelivered: PositionSet) -> bool:
-    """Return whether a partition has undelivered rows. If it does, report that it is kept."""
+    """Return whether undelivered rows prevent dropping a partition. If so, report that it is kept."""
     if table.dropped_bytes is None or not undelivered:
         return False
 

@@ -143,7 +143,7 @@ def _same_headers(
     """Return whether a record has the expected headers, in the expected order.
 
     A record written before `apply` may lack headers that were added later. For an unset column, the record
-    may also have null instead of the default value. The value of the RUN_ID header is not compared.
+    may also have a null header instead of an empty one. The value of the RUN_ID header is not compared.
     """
     later = {CONTENT_TYPE_HEADER, *(header.name for header in later_headers(definition))}
     lacking = later - {name for name, _ in arrived}

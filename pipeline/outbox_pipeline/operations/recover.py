@@ -548,7 +548,7 @@ def _find_resume_point(pipeline: Pipeline, *, include_unknown: bool) -> ResumePo
 def _verify(
     pipeline: Pipeline, recovery: RecoveryPlan, missing: _MissingRowPublisher, settle_seconds: float
 ) -> AuditReport:
-    """Audit all rows. If more rows turn out to be missing, publish them and audit again.
+    """Audit all rows. If the first comparison was incomplete, publish any rows it missed and audit again.
 
     The audit also records the events that are still missing, and may close the gaps.
     """

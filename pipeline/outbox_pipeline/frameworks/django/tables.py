@@ -49,12 +49,12 @@ def after_migrate(
 ) -> None:
     """Handle the post_migrate signal by adding any tables that a new release or a changed setting needs.
 
-    Does nothing after a backward migration or while this app has unapplied migrations, so that deliberately
-    dropped tables are not recreated.
+    Does nothing after a backward migration or if none of this app's migrations is applied, so that
+    deliberately dropped tables are not recreated.
 
     Django's `flush` command also sends this signal, but without a migration plan. The outbox and inbox tables
-    are then emptied if this is a test database. Other databases are left unchanged, because undelivered
-    events would be lost and handled events could be handled again.
+    are then emptied if this is a test database. In other databases they keep their rows, because otherwise
+    undelivered events would be lost and handled events could be handled again.
     """
     connection, setting = connections[using], settings.read()
     if any(backwards for _, backwards in plan or ()) or _is_unapplied(sender.label, connection):
@@ -101,7 +101,7 @@ def _scripts(connection: BaseDatabaseWrapper) -> Iterator[str]:
 
 
 def _is_unapplied(label: str, connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the app's migrations are enabled but unapplied. Test runners can disable them."""
+    """Return whether the app's migrations are enabled but none is applied. Test runners can disable them."""
     modules = django.conf.settings.MIGRATION_MODULES
     if label in modules and modules[label] is None:
         return False

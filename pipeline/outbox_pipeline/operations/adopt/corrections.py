@@ -161,7 +161,8 @@ def _other_tables(survey: Survey, definition: Definition) -> Iterator[Correction
     """Yield a correction that adds a predicate, so that the router does not fail on rows of other tables.
 
     No correction is made if the connector tolerates errors, because it already drops those rows. The
-    predicate covers only tables in an include list, because other tables may have been captured by accident.
+    predicate covers the signal table and the tables in an include list. Without such a list, the other tables
+    may have been captured by accident, so the correction does not make the connector publish them.
     """
     view = survey.connector.view
     if survey.connector.option("predicate") or view.get("errors.tolerance").lower() == "all":

@@ -192,7 +192,7 @@ def access_from(
 ) -> ServerAccess:
     """Call `server_access`, taking any missing arguments from the environment.
 
-    Only credentials are taken from `definition`, never addresses.
+    `definition` supplies credentials and TLS settings, but never addresses.
     """
     file = properties or environ.get("OUTBOX_KAFKA_CONFIG")
     url = url or environ.get(connect_login.URL_VARIABLE)
@@ -360,7 +360,7 @@ def _is_binary(survey: Survey) -> bool:
 
 
 def column_named(columns: Iterable[TableColumn], names: Sequence[str], type_begins: str = "") -> str:
-    """Return the first column that matches one of `names`, or "". Ignores case and separators."""
+    """Try `names` in order, and return the first matching column, or "". Ignores case and separators."""
     fitting = (one.name for one in columns if one.sql_type.startswith(type_begins))
     by_letters = {re.sub(r"[^a-z]", "", name.lower()): name for name in fitting}
     return next((by_letters[name] for name in names if name in by_letters), "")

@@ -309,7 +309,7 @@ def _why_not_own(chosen: source_login.ChosenLogin) -> str:
         return "only Kafka Connect can resolve the connector's credentials"
     if isinstance(errors[0], UnknownServer):
         return "the connector's address may lead to a different server when used from this machine"
-    return f"the connector's credentials do not work from this machine ({errors[0].problem})"
+    return f"the connector's connection settings do not work from this machine ({errors[0].problem})"
 
 
 def _reads_postgres(config: Mapping[str, str]) -> bool:
