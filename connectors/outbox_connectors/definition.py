@@ -482,7 +482,8 @@ class Disk:
     size: int | None = key(types.DISK_SIZE, "unknown",
         "Size of the server's disk, such as 200GB. Free space is this size minus the databases and the WAL.")
     free_from: str = key(types.DISK_PATH, "unknown",
-        "Absolute path on the WAL's disk at which to measure free space. Works only on the database host.")
+        "Absolute path on the WAL's disk at which to measure free space. If set, watch.disk.size is "
+        "ignored. Works only on the database host.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -132,7 +132,7 @@ class Finding:
 
 
 def _sentences(text: str) -> list[str]:
-    """Split text into sentences, ignoring parentheses and quotes.
+    """Split text into sentences. Text inside parentheses or quotes is never split.
 
     A long first sentence is also split at a colon.
     """

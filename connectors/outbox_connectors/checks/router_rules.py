@@ -154,9 +154,9 @@ def _wide_predicate(view: View, alias: str, name: str) -> Iterator[Finding]:
 def _no_predicate(view: View, alias: str) -> Finding:
     """Build the finding for a router without a predicate.
 
-    The finding is critical if the connector captures a signal table, a heartbeat table or an ordinary table
-    in addition to a table with "outbox" in its name. Otherwise, it is a warning, because all tables may be
-    outboxes.
+    The finding is critical if the connector captures a signal table or a heartbeat table. It is also critical
+    if only some of the listed tables have "outbox" in their names. Otherwise, it is a warning, because all
+    tables may be outboxes.
     """
     entries = view.names("table.include.list")
     outboxes = _named_as_outbox(view)

@@ -160,9 +160,9 @@ def _needed_columns(view: View, alias: str) -> Iterator[tuple[str, str, tuple[st
 
 
 def _is_other_type(column: TableColumn, types: tuple[str, ...]) -> bool:
-    """Return whether the column's type is not in `types`.
+    """Return whether the column's type is known to differ from all of `types`.
 
-    The result is False for domain, enum and extension types.
+    The result is False for any type that this module does not know, such as an enum or an extension's type.
     """
     is_known = column.base_type in (*_STRINGS, *_NO_STRINGS) or column.base_type.endswith("[]")
     return is_known and column.base_type not in types

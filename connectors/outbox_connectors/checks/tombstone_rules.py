@@ -56,7 +56,7 @@ def _rejected_tombstones(view: View) -> Iterator[Finding]:
 
 
 def _reached_by_tombstones(view: View) -> Iterator[str]:
-    """Yield the transformation aliases in order, stopping after the first that might drop a tombstone."""
+    """Yield the transformation aliases in order, up to the first that may drop or replace a tombstone."""
     if view.routers or not view.streams or DELETE in view.names("skipped.operations"):
         return
     if not view.true("tombstones.on.delete", default=True):

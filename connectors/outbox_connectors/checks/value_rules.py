@@ -273,7 +273,7 @@ def _offset_strategy(view: View) -> Iterator[Finding]:
 
 
 def _flush_by_driver(view: View) -> Iterator[Finding]:
-    """Warn if the driver may move the slot past the stored offset, which would make a restart fail."""
+    """Warn if the driver may move the slot past the stored offset, and a restart would then fail."""
     keys = ("lsn.flush.mode", "offset.mismatch.strategy")
     mode, strategy = (view.get(key).lower() for key in keys)
     if (

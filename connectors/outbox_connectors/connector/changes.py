@@ -85,7 +85,7 @@ def _source_properties(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def named_tables(config: Mapping[str, str]) -> list[str] | None:
-    """Return the tables in table.include.list, or None if the list is empty or contains a pattern."""
+    """Return the tables in table.include.list, or None if it is empty or has a pattern or a reference."""
     entries = View(config).names("table.include.list")
     if not entries or not all(map(is_plain_name, entries)):
         return None

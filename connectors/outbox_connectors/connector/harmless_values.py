@@ -124,7 +124,10 @@ def shown_config(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def shown_values(config: Mapping[str, str]) -> dict[str, str]:
-    """Mask a configuration's values. If the connector class is unknown, show only class and name."""
+    """Mask a configuration's values, but not its property names.
+
+    Unless the connector is Debezium's PostgreSQL connector, only `connector.class` and `name` are shown.
+    """
     is_known = View(config).reads_postgres
     return {
         key: shown(key, value) if is_known or key in ("connector.class", "name") else _hidden(value)

@@ -92,8 +92,8 @@ def why_no_heartbeat(
 def heartbeat_topics(definition: Definition) -> list[str]:
     """List the topics that `apply` creates for the heartbeat table and for Debezium's own heartbeats.
 
-    An adopted connector keeps its own settings, so the list is empty if that connector cannot deliver the
-    rows of the heartbeat table, or if its heartbeat query refers to that table.
+    An adopted connector keeps its own settings, so the list is empty if that connector might ignore the rows
+    of the heartbeat table or fail on them. It is also empty if the heartbeat query refers to that table.
     """
     topics = []
     if definition.ownership.our_connector:

@@ -129,7 +129,8 @@ def _may_drop(view: View, kinds: Mapping[str, str]) -> bool:
 def _heartbeat_topic(view: View, routes: tuple[tuple[str, str], ...]) -> str:
     """Return the topic of Debezium's built-in heartbeats.
 
-    Returns "" if heartbeats are disabled, if the topic naming is customized, or if `routes` may rename it.
+    Returns "" if heartbeats are disabled, if the topic's name is not known to have the form
+    `<topic.heartbeat.prefix>.<topic.prefix>`, or if `routes` may rename the topic.
     """
     heartbeat_prefix = view.get("topic.heartbeat.prefix", DEFAULT_HEARTBEAT_PREFIX)
     topic_prefix = view.get("topic.prefix")

@@ -55,7 +55,7 @@ def deviations(config: Mapping[str, str], definition: Definition) -> tuple[Devia
 
     The value behind a `${provider:...}` reference is unknown here. A property with such a value is therefore
     reported if it could affect the records. Missing `later_headers` and a missing content type are not
-    reported, because older records lack them too. Performs no I/O.
+    reported, because older records may lack them too. Performs no I/O.
     """
     # Preserved secrets exist only in Kafka Connect and are missing from `config`, but may affect records.
     view = View({**dict.fromkeys(definition.connect.unknown_properties, HIDDEN), **config})

@@ -22,8 +22,9 @@ _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 def choose(url: str | None, defined: Connect | None, environ: Mapping[str, str]) -> Connect:
     """Return the Kafka Connect settings. The address is `url`, the definition's URL or $OUTBOX_CONNECT_URL.
 
-    `defined` is the definition's `connect` section, if any. Its `auth` takes precedence over the credentials
-    in $OUTBOX_CONNECT_URL. Credentials are used only if their scheme, host and port match the address.
+    `defined` is the definition's `connect` section, if any. If its `auth` has a user or a token, it takes
+    precedence over the credentials in $OUTBOX_CONNECT_URL. Credentials are used only if their scheme, host
+    and port match the address.
 
     The returned URL contains no credentials, and is empty if no address is known. Raises UsageError for an
     invalid address.

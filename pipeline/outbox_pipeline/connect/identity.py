@@ -107,7 +107,7 @@ def refuse_other_database(
 
 
 def refuse_other_address(conn: Connection, definition: Definition, client: ConnectClient | None) -> None:
-    """Raise Refused if applying the definition would point an existing connector at a different database."""
+    """Raise Refused if the definition would point an existing connector at a database other than `conn`'s."""
     for shard in definition.shards:
         live = _read_live_config(client, shard)
         if client is None or live is None or not is_readdressed(shard, live):
@@ -170,7 +170,7 @@ def why_connector_is_elsewhere(
 
 
 def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[str, str]) -> LoginPlace:
-    """Find out which database a connector would connect to with `changes` applied. Changes nothing."""
+    """Like `probe_config`, for a connector's stored configuration with `changes` applied. Changes nothing."""
     try:
         return probe_config(conn, client, {**(client.stored_config(name) or {}), **changes})
     except OutboxError:
@@ -178,11 +178,13 @@ def probe(conn: Connection, client: ConnectClient, name: str, changes: Mapping[s
 
 
 def probe_config(conn: Connection, client: ConnectClient, stored: Mapping[str, str]) -> LoginPlace:
-    """Find out which database a configuration connects to. The connector need not be registered.
+    """Find out whether a connector with the configuration `stored` logs in to the database of `conn`.
 
-    Debezium logs in when Connect validates a configuration, and passes `database.*` on to its driver. The
-    option `post_auth_delay` delays that login by a second. Meanwhile, the new session holds a lock on its
-    database, and `conn` can see that lock (PostgreSQL, postinit.c). Neither server logs an error.
+    The connector need not be registered. This function has Connect validate the configuration, which makes
+    Debezium log in. It adds PostgreSQL's option `post_auth_delay` to the `database.*` properties, which
+    Debezium passes on to its driver, so that the login takes a second. During that second, the new session
+    holds a lock on its database (PostgreSQL, postinit.c), and `conn` watches for that lock. Neither Connect
+    nor PostgreSQL logs an error.
     """
     try:
         options = stored.get("driver.options") or stored.get("database.options", "")
@@ -205,7 +207,7 @@ def _observe_login(conn: Connection, client: ConnectClient, config: Mapping[str,
     """Have Connect validate `config`, and watch for its delayed login to the database of `conn`.
 
     A login is recognized if it lasts at least half of the delay, which ordinary logins do not. If the
-    validation reports errors, the result is UNKNOWN.
+    validation reports errors, or finishes in less time than the delay, the result is UNKNOWN.
     """
     began = time.monotonic()
     validation = background_thread.start(partial(client.validate, config))

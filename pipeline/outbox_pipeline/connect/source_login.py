@@ -138,7 +138,7 @@ def for_config(
 def is_shown_to_reach(
     login: Secret | None, config: Mapping[str, str], address: Mapping[str, str], client: ConnectClient | None
 ) -> bool:
-    """Connect with `login`, and return whether it reaches the server at the host and port in `address`."""
+    """Connect with `login`, and return whether its server is confirmed to be the one at `address`."""
     if login is None:
         return False
 

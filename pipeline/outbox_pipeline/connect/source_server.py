@@ -128,8 +128,9 @@ def on_same_slot(name: str, configs: Mapping[str, Mapping[str, str]]) -> list[st
 def is_same_server(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
     """Return whether two connectors are known to use the same server. May perform DNS lookups.
 
-    A name matches its IP address, and a short name matches its qualified form. Unrelated names are treated as
-    different servers even if they share an address, because a hosted service's proxy routes by name.
+    A name matches its IP address. A short name matches its qualified form if both resolve to the same
+    address. Unrelated names are treated as different servers even if they share an address, because a hosted
+    service's proxy routes by name.
     """
     (host, port), (other_host, other_port) = _host_and_port(first), _host_and_port(second)
     if port != other_port:

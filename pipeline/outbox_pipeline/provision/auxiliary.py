@@ -153,7 +153,10 @@ def plan_upgrade(suffix: str, conn: Connection, definition: Definition) -> Objec
 
 
 def read_heartbeat(conn: Connection, definition: Definition) -> tuple[dict[str, list[str]], list[str]]:
-    """Read the privileges on the heartbeat table, by role, and the publications that list the table."""
+    """Read the privileges on the heartbeat table, by role, and the publications that list the table.
+
+    Only the connector's role and the heartbeat senders are included, and only if they exist.
+    """
     name, roles = (
         definition.heartbeat_table,
         [definition.postgres.connector.user, *_heartbeat_senders(definition)],
@@ -325,7 +328,7 @@ def describe_recorded_loss(pipeline: Pipeline) -> str | None:
 def read_loss_warnings(pipeline: Pipeline) -> tuple[str, ...]:
     """Return a warning about events that are recorded as missing, with the command that recovers them.
 
-    The result is empty if no events are missing or a recovery is in progress. A checkpoint in an unknown
+    The result is empty if no loss is recorded, or if a recovery is in progress. A checkpoint in an unknown
     format also produces a warning.
     """
     if pipeline.recovering:

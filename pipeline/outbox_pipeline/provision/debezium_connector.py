@@ -268,10 +268,10 @@ def _check_positions(pipeline: Pipeline) -> None:
 
 
 def _read_positions_before_update(pipeline: Pipeline) -> offsets.Positions:
-    """Read the slot and the stored offset before an update. Skip the offset if it cannot be read.
+    """Read the slot and the stored offset before an update.
 
     Kafka Connect reads the offset with the connector's Kafka settings, so the read fails if the credentials
-    are wrong. That failure is ignored only if the update changes those settings.
+    are wrong. If the read fails and the update changes those settings, only the slot is read.
     """
     live = pipeline.client.config(pipeline.connector) or {}
     try:

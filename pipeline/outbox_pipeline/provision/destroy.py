@@ -363,7 +363,10 @@ def _remove_role(conn: Connection, definition: Definition) -> None:
 
 
 def _table_steps(conn: Connection, definition: Definition, data: bool) -> Iterator[RemovalStep]:
-    """Yield a removal step for the outbox and each auxiliary table. They are all removed or all kept."""
+    """Yield a removal step for the outbox and each auxiliary table.
+
+    They are all removed or all kept, except for the relay's legacy table, which is always kept.
+    """
     outbox = definition.outbox.table
     names = [outbox]
     for suffix, column in _AUXILIARY.items():

@@ -298,8 +298,8 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     """
     definition, on_progress = pipeline.definition, pipeline.on_progress
     with pipeline.hold_lock():
-        # If a slot exists, this records the connector as the publisher instead of raising an error. That
-        # write is not undone if a check below fails.
+        # If the relay is recorded as the publisher but a slot exists, this records the connector instead of
+        # raising an error. That write is not undone if a check below fails.
         publisher.refuse_connector_while_relayed(pipeline.conn, definition)
         check(pipeline, add_partitions=add_partitions)
         for shard in pipeline.shards:
@@ -547,8 +547,8 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
 def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
     """Execute an object's planned SQL statements in one transaction, and commit it.
 
-    The transaction uses a short lock timeout so that it does not block writers, and is retried after a
-    timeout. Raises TableBusy after about a minute of retries, and psycopg.Error if a statement fails.
+    Writers queue behind the transaction while it waits for a lock, so it uses a short lock timeout and is
+    retried. Raises TableBusy after about a minute of retries, and psycopg.Error if a statement fails.
     """
 
     def execute() -> None:

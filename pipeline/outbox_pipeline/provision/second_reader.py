@@ -60,7 +60,7 @@ def note_slot(conn: Connection, definition: Definition) -> None:
 
 
 def _find(shard: Pipeline) -> str | None:
-    """Explain why a new connector might publish every event twice, or return None if it would not."""
+    """Explain why a new connector might publish every event twice, or return None if nothing suggests it."""
     definition, table = shard.definition, shard.definition.outbox.table
     slots = [
         name

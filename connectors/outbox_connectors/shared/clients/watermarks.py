@@ -1,4 +1,4 @@
-"""Read the first and last offsets of a Kafka partition."""
+"""Read the start and end offsets of a Kafka partition."""
 
 from __future__ import annotations
 

@@ -30,10 +30,11 @@ class ShellVariable:
 
 
 def command(template: LiteralString, *values: object) -> str:
-    """Return `template` with each word `{}` replaced by the next value, quoted for bash and zsh.
+    """Fill the `{}` placeholders in `template` with `values`, quoted for bash and zsh.
 
-    Each value becomes one argument, and a list or tuple becomes several. A value that starts with a hyphen is
-    moved to the end, after `--`, unless it is the argument of an option.
+    A placeholder must be a separate word. Each value becomes one argument, except that a list or tuple
+    becomes one argument per item. A string value that starts with a hyphen would be read as an option, so it
+    is moved to the end, after `--`, unless it follows an option.
 
     >>> command("outboxctl connectors stop {} --force", "$(orders)")
     "outboxctl connectors stop '$(orders)' --force"

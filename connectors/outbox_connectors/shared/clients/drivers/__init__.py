@@ -91,9 +91,10 @@ def join_transaction(
     The result is valid until that transaction ends. `caller`, such as "claim()", is used in error messages.
 
     Raises UsageError if `held` is unsupported, asynchronous, closed or not connected to PostgreSQL, or is a
-    SQLAlchemy session that has not begun a transaction. Autocommit mode outside a transaction also raises
-    UsageError, unless `allow_autocommit` is set. A MissingAtomicWarning is issued if the only open
-    transaction belongs to Django's TestCase.
+    SQLAlchemy session that has not begun a transaction.
+
+    Unless `allow_autocommit` is set, autocommit mode outside a transaction also raises UsageError. If only
+    the transaction of Django's TestCase prevents that error, a MissingAtomicWarning is issued.
 
     With `expect_commit`, a SQLAlchemy session logs a warning if it is closed without a commit or rollback.
     With `allow_sqlite`, an ORM on SQLite is accepted too, but our statements cannot be executed there.
