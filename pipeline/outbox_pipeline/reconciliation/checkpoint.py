@@ -38,7 +38,8 @@ class Mark:
     """A reading of the current positions in PostgreSQL and Kafka. The fields are read in the order listed.
 
     The mark is *settled* once its `writers` have finished (see `relay.scan_start`). After that, no new row
-    can appear at or below `position`, and the row of every record before the offsets in `ends` is visible.
+    can appear at or below `position`, and the row of every record before the offsets in `ends` is either
+    visible or never will be.
     """
 
     at: float  # epoch seconds on the database server's clock

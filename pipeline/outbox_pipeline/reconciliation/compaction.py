@@ -45,7 +45,8 @@ def find_possibly_superseded(
 
     Overwriting a record is safe only if the record comes from a row with a lower rank (see `Rows`). An equal
     rank is not enough, because the rows of one transaction usually have the same time. A record whose row is
-    gone may be overwritten if a later record in the same partition comes from such a lower-ranked row.
+    gone may be overwritten if, in the same partition, the next record that still has a row comes from such a
+    lower-ranked row.
 
     A row in a compacted topic is also returned if it has no rank, or if it follows a newer row with the same
     key in `rows`. Reads each compacted topic once. Raises Unreachable or Failed if a topic cannot be read.

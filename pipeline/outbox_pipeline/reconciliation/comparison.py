@@ -2,7 +2,7 @@
 
 The comparison runs the same rounds as `Reconciler.step`, but reads the records again. The stored checkpoint
 helps to classify rows without a record. The checkpoint is accepted as evidence of delivery only if the row's
-record must have expired.
+record must have been removed by now, through retention or compaction.
 """
 
 from __future__ import annotations
@@ -376,10 +376,11 @@ class ComparisonRun:
         *,
         final: bool,
     ) -> Comparison:
-        """Run rounds until no row is in flight, for at most `wait` seconds after the first round.
+        """Run rounds until no row is in flight, or until `wait` seconds have passed since the first round.
 
-        Rows that are missing according to the stored checkpoint are not waited for. `final` means that the
-        publisher is stopped, so the slots are treated as having passed every row.
+        If retention interrupts the reading, a few more rounds may follow. Rows that are missing according to
+        the stored checkpoint are not waited for. `final` means that the publisher is stopped, so the slots
+        are treated as having passed every row.
         """
         rows, checkpoint = self._rows, self._checkpoint
         sequence = rows.state.sequence
@@ -551,7 +552,7 @@ class ComparisonRun:
         return False
 
     def _find_delivered_before(self, round_: Round, name: str, numbers: PositionSet) -> PositionSet:
-        """Return the previously delivered rows whose records must have expired since."""
+        """Return the previously delivered rows whose records retention or compaction must have removed."""
         checkpoint, stored = self._checkpoint, self._stored
         topic = checkpoint.topics[name]
         if stored.topics.get(name, TopicProgress()).id != topic.id:
@@ -576,8 +577,9 @@ class ComparisonRun:
     def _missed_before(self, name: str) -> PositionSet:
         """Return the rows of a topic that the stored checkpoint shows to be missing.
 
-        A row is returned if the checkpoint lists it as missing. A row whose record appears to have expired is
-        also returned if all expired records were read earlier and none of them matched the row.
+        An in-flight or seemingly expired row is returned if the checkpoint lists it as missing. A row whose
+        record appears to have expired is also returned if all expired records were read earlier and none of
+        them matched the row.
         """
         checkpoint, stored = self._checkpoint, self._stored
         numbers = self._by_topic[name]
@@ -624,9 +626,10 @@ class ComparisonRun:
         return known | stored.delivered_among(unfound.up_to(stored.renamed_after))
 
     def _find_once_delivered(self) -> list[tuple[str, ReasonCode, PositionSet]]:
-        """Return the rows whose only evidence of delivery is the stored checkpoint, by topic and reason.
+        """Return the previously delivered rows whose records were removed early or sent to a former topic.
 
-        The checkpoint may be wrong, so these rows become unknown. Rows outside the selection are included.
+        Their only evidence of delivery is the stored checkpoint, which may be wrong, so these rows become
+        unknown. They are grouped by topic and reason. Rows outside the selection are included.
         """
         groups = []
         for name in self._by_topic:

@@ -64,7 +64,7 @@ class PartitionProgress:
         self.awaits_record = False
 
     def note_oldest_rows(self, rows: Sequence[tuple[int, int]]) -> None:
-        """Lower `expired_position`, given rows that are newer than all expired records of this partition.
+        """Lower `expired_position`, given rows whose records are newer than the expired records.
 
         Each row is given as (record timestamp in epoch milliseconds, position). The records may be from any
         partition of the topic.

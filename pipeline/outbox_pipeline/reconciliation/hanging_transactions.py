@@ -91,7 +91,11 @@ class TransactionFinder:
         self._origins: dict[tuple[Partition, int], _Origin] = {}
 
     def is_event_topic(self, name: str) -> bool:
-        """Return whether a topic is known to belong to the pipeline, and not just to match a pattern."""
+        """Return whether a topic is one of the pipeline's event topics.
+
+        Matching `kafka.topic` is enough, unless `only_aggregates` is set or the template matches every
+        topic. In those cases, the topic must be listed in `kafka.aggregates`.
+        """
         kafka = self._definition.kafka
         if kafka.only_aggregates or kafka.topic == "{aggregate_type}":
             return any(spec.name == name for spec in kafka.aggregates.values())

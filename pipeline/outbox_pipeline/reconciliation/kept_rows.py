@@ -1,4 +1,4 @@
-"""Track when the delete trigger started to protect the outbox's rows.
+"""Track since when the delete trigger guarantees that every lost event still has its row.
 
 The reconciliation finds a lost event by its row, so it cannot notice the loss of an event whose row was
 deleted. With `outbox.rows: kept`, a trigger on the outbox table refuses deletes. If that trigger was created
@@ -21,11 +21,11 @@ from outbox_pipeline.servers.postgres.delete_trigger import DeleteTrigger
 
 
 def kept_since(trigger: DeleteTrigger | None, noted: LateTrigger | None) -> float | None:
-    """Return the epoch time since which the delete trigger has protected the outbox's rows. No I/O.
+    """Return the epoch time since which every lost event is guaranteed to still have its row. No I/O.
 
-    Every event lost since then is guaranteed to have a row. Returns 0 if rows have always been protected, and
-    None if there is currently no such guarantee. `trigger` is the trigger's state in the catalog. `noted` is
-    the checkpoint's entry for a trigger that was added late.
+    For a late trigger, this is when all earlier events were confirmed as delivered. Returns 0 if rows have
+    always been protected, and None if there is currently no such guarantee. `trigger` is the trigger's state
+    in the catalog. `noted` is the checkpoint's entry for a trigger that was added late.
     """
     if trigger is None or not trigger.enabled:
         return None

@@ -147,7 +147,8 @@ def with_limits(
 ) -> ReconciliationStatus:
     """Return a copy of `status` that explains why some events cannot be verified, if applicable. Pure.
 
-    The reason is reported as a fault if the outbox is configured for full verification or needs a repair.
+    The reason is reported as a fault if the blocker has repair commands. With `outbox.rows: kept`, a missing
+    privilege and a missing or disabled delete trigger are faults too.
     """
     status = replace(status, rows_kept=state.rows_kept)
     # An `observed` definition is derived from live servers, not from a file, so it promises nothing.

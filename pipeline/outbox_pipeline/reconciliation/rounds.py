@@ -356,7 +356,10 @@ class Round:
                 self._progress(partition).awaits_record = False
 
     def _read_and_match(self, unread: dict[Partition, range]) -> None:
-        """Match the records at these offsets with rows, stopping early once no more records are needed."""
+        """Match the records at these offsets with rows, until no more records are needed.
+
+        The reading may also stop early for another reason, such as the deadline.
+        """
         if not unread:
             return
 

@@ -169,7 +169,7 @@ class ReconciliationStatus:
         return self.rows_kept and not self.unavailable
 
     def had_rows_at(self, seen_at: float | None) -> bool:
-        """Return whether rows were already protected from deletion at `seen_at`, the time of a failure."""
+        """Return whether all possibly lost events still have rows, for a failure first seen at `seen_at`."""
         return self.kept_since is not None and self.kept_since <= (seen_at or 0.0)
 
     def document(self) -> dict[str, Any]:

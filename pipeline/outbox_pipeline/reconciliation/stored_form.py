@@ -30,7 +30,7 @@ def document(checkpoint: Checkpoint) -> dict[str, Any]:
 
 
 def without_times(stored: dict[str, Any]) -> dict[str, Any]:
-    """Remove the timestamps from a checkpoint document, so that an idle pipeline causes no writes.
+    """Remove the values that change with time alone, so that an idle pipeline causes no writes.
 
     The result is never stored. It is only used to detect changes since the last stored checkpoint.
     """

@@ -29,8 +29,8 @@ _NEEDED: Final[dict[str, tuple[LiteralString, ...]]] = {
 def check(conn: Connection, definition: Definition, *, only_current_role: bool = False) -> Iterator[Finding]:
     """Yield a warning with the GRANT statements for each role that lacks a privilege. Reads only catalogs.
 
-    Checks every role that has INSERT on the relay's batch table, or only this session's role if
-    `only_current_role` is set.
+    Checks every role that was directly granted INSERT on the relay's batch table, or only this session's role
+    if `only_current_role` is set.
     """
     outbox, names = definition.outbox, relay_names(definition)
     suffixes = _NEEDED if definition.keeps_history else ["dedup"]

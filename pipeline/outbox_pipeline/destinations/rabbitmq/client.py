@@ -319,7 +319,7 @@ def call(broker: RabbitMQ, action: Callable[[ExchangeClient], None]) -> None:
 
 
 def plan_removal(broker: RabbitMQ) -> Removal:
-    """Plan to delete the exchange if its settings match those that `apply` uses.
+    """Plan to delete the exchange if `apply` is configured to declare it and its settings match.
 
     RabbitMQ does not record who declared an exchange. An exchange with different settings is kept, because it
     may be in use even without bindings, for example through an alternate exchange. Raises Unreachable if the

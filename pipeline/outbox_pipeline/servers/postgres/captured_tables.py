@@ -111,7 +111,7 @@ class CapturedTables:
         """Return whether the table appears to be deliberately omitted from a manually created publication.
 
         This is a common way to select some tables of a schema. It is not an error, unless the connector lists
-        the table by name.
+        the table by name or the table is in `required`.
         """
         if self.is_sent(table) or not self.publication_exists:
             return False
@@ -136,7 +136,10 @@ def _without_patterns(include_list: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SkippedTables:
-    """A `doctor` finding about skipped tables. `written` lists the affected tables that have rows."""
+    """A `doctor` finding about changes that never become records, such as those of an unpublished table.
+
+    `written` lists the affected tables that may have rows. It is empty unless the finding is critical.
+    """
 
     finding: Finding
     written: tuple[str, ...]

@@ -98,7 +98,7 @@ def candidates(
 
 
 def with_fallbacks(first: Login, others: Sequence[Login]) -> list[Login]:
-    """Return `first`, followed by the other logins with TLS settings at least as strict as its own."""
+    """Return `first`, followed by the other logins, with their TLS settings raised to at least its own."""
     fallbacks = (login.at_least(first.conninfo) for login in others)
     return [first, *(login for login in fallbacks if login.conninfo != first.conninfo)]
 

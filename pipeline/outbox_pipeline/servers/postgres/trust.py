@@ -32,7 +32,7 @@ class TrustPolicy:
 
     `named_by_operator` is False if the database and table come from a connector's configuration. The author
     of that configuration could own both, so the database and schema owners are then only partly trusted.
-    Their tables can be used, unless reading a table would run their code.
+    Only their plain tables can be used, and only if reading the table would run none of their code.
     """
 
     owner: str = ""

@@ -41,7 +41,7 @@ _LATEST_TIME: Final = 2**37  # epoch seconds, in the year 6325
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """An incident during which events may not have reached Kafka."""
+    """An incident that may have left events missing from Kafka."""
 
     code: str
     cause: str  # the beginning of a sentence
