@@ -6,7 +6,8 @@ Choose one of three entry points:
 - `claim` only detects duplicates. Use it in your own transaction, with your own Kafka client.
 - `DurableInbox` stores events as jobs in PostgreSQL, for handlers that run for a long time.
 
-The library's own errors are all subclasses of `OutboxError`.
+The library's own errors are subclasses of `OutboxError`. The exceptions that reject or skip an event
+(`Reject`, `UnreadablePayload` and `Skip`) are not.
 """
 
 from importlib import import_module

@@ -171,7 +171,7 @@ class SwallowedDatabaseError(CommitNotConfirmed):
 
 
 class TransactionEndedByHandler(CommitNotConfirmed):
-    """A handler attempted to commit or roll back. Only the consumer may end the transaction."""
+    """A handler committed or rolled back, or tried to. Only the consumer may end the transaction."""
 
 
 class Reject(Exception):

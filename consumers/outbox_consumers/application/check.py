@@ -94,7 +94,7 @@ def rehearse(
 
     `conn` is a connection to the inbox's database, or None if the inbox does not exist yet. A record that has
     become a dead letter is checked only as a dead letter. Records of discarded events are skipped. Raises
-    UsageError if the application has no user-defined handlers. Errors from `open_topics` propagate.
+    UsageError unless `app` is a Consumer or a DurableInbox. Errors from `open_topics` propagate.
 
     If a handled type does not occur in these records, the function also searches the last records of the
     other topics for which `in_pipeline` is true.

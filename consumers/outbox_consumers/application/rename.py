@@ -334,7 +334,10 @@ def _has_workers(app: Application, conn: psycopg.Connection[Any]) -> bool:
 
 
 def _find_replaced_group(receiver: Consumer, readers: Sequence[StoredGroup]) -> StoredGroup | None:
-    """Return the former group that read the consumer's topics, or None if the group id is unchanged."""
+    """Return the former group that read the consumer's topics.
+
+    Returns None if there is no such group, or if the consumer keeps that group's id.
+    """
     group_ids = [group.group_id for group in readers]
     if not readers or group_of(receiver) in group_ids:
         return None
@@ -402,7 +405,7 @@ def _prepare_merge(
 def _move_groups(
     app: Application, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
 ) -> None:
-    """Move the `<inbox>_group` rows to the new name and record the former names. They must be locked."""
+    """Move the locked `<inbox>_group` rows to the new name, and record the former names in them."""
     all_names = {plan.former_name, app.name}
     for group in (*plan.former_groups, *own):
         all_names.update(group.former_names)

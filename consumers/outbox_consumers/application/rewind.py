@@ -79,8 +79,9 @@ def plan_rewind(
 ) -> RewindPlan:
     """Plan a rewind to the first records at or after `moment`, without changing anything.
 
-    Raises Refused if the group has members, or if queued or parked events would overtake older events. Raises
-    Failed if the group has never read its topics, if no topic matches, or if a decoder fails.
+    Raises Refused if the group has members, or if queued or parked events that cannot be read again would
+    overtake older events. Raises Failed if the group has never read its topics, if no topic matches, or if a
+    decoder fails.
     """
     if not topics.offsets:
         raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=topics.listing.where)

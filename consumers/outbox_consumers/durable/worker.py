@@ -98,7 +98,7 @@ class JobWorker(RegisteredWorker):
         self._next_flush = math.inf
         self._unknown_types: set[str] = set()
 
-        self._put_off: LeasedJob | None = None  # hit an outage or a lock; reset when any job finishes
+        self._put_off: LeasedJob | None = None  # hit an outage or a lock; reset on any progress
         self._put_off_at = 0.0
 
     @contextmanager

@@ -60,8 +60,8 @@ class DeadLetterTopic:
     def _deliver(self, value: bytes | None, key: bytes | None, headers: Headers) -> KafkaError | None:
         """Send one record and wait for the result. Returns Kafka's error, or None on success.
 
-        Raises NotDelivered if the request times out or the producer fails. If the producer rejects the record
-        as too large, that error is returned instead of raised.
+        Raises NotDelivered if the producer fails or reports no result in time. If the producer rejects the
+        record as too large, that error is returned instead of raised.
         """
         results: list[KafkaError | None] = []
 

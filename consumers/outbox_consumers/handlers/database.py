@@ -60,7 +60,7 @@ class ComputedDsn(Secret):
 def secret_of(dsn: Dsn) -> Secret:
     """Wrap the argument `dsn`, without calling it. None becomes the empty connection string.
 
-    Raises UsageError unless `dsn` is None, a string or a synchronous function.
+    Raises UsageError unless `dsn` is None, a string, a Secret or a synchronous function.
     """
     if isinstance(dsn, Secret):
         return dsn

@@ -64,7 +64,7 @@ class Route:
         self.asynchronous = is_asynchronous(self.function)
 
     def prepare(self, events: Sequence[Event]) -> None:
-        """Bind the first event of a call to this route. If there is a payload class, decode every event.
+        """Bind the first event of a call to this route. With a payload class, bind and decode every event.
 
         The other events of a batch were bound when they were read. A payload that does not fit the class
         raises UnreadablePayload here, before the handler is called.

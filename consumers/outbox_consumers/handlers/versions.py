@@ -1,9 +1,9 @@
 """The versions of psycopg, SQLAlchemy and Django that are supported for handlers.
 
 The exactly-once guarantee depends on how these libraries begin and end transactions. A release series is
-therefore listed only after it passes the differential test in `scripts/try-libraries`. A newer version only
-causes a warning, because an error would stop the whole application that imports the consumer. Even with an
-untested version, PostgreSQL prevents a handler from committing without claiming its event.
+therefore listed only after it passes the differential test, which `scripts/try-libraries` runs. A newer
+version only causes a warning, because an error would stop the whole application that imports the consumer.
+Even with an untested version, PostgreSQL prevents a handler from committing without claiming its event.
 """
 
 from __future__ import annotations

@@ -206,8 +206,9 @@ class Watchdog:
     """Watches the attempts in `running`. Any thread may read `stall`.
 
     A stall is reported after `stall_limit` seconds without progress. `handler_limit` is the time limit of an
-    attempt. If `leased` is true, the attempts belong to jobs, and each has its own time limit. An attempt
-    hangs if it is still running `grace` seconds after it was cancelled.
+    attempt. If `leased` is true, the attempts belong to jobs, and an attempt with a time limit stalls only
+    when it exceeds that limit. An attempt hangs if it is still running `grace` seconds after it was
+    cancelled.
 
     When an attempt stalls, `on_stall` is called with its event on a separate thread.
     """

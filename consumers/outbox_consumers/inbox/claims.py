@@ -227,7 +227,9 @@ def claim_steps(
     """Yield the statements of `claim`, and return its result.
 
     `run` or `run_async` executes each statement and sends its rows back, so all drivers share this code.
-    With `check_name`, skipping an id under the name of a `Consumer` logs a warning.
+
+    If `check_name` is true and an id is skipped, this also checks whether `consumer` is the name of a
+    `Consumer` with handlers. If so, a warning is logged (see `warn_of_shared_name`).
     """
     if stale not in get_args(OnStale):
         raise UsageError(f"stale={stale!r} is not a valid policy", remedy="use stop, process or skip")

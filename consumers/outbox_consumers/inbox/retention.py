@@ -131,7 +131,10 @@ def plan(
 
 
 def spare_others(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> RetentionPlan:
-    """Return a plan that does not drop any partition with more than MOST_MOVED unexpired rows."""
+    """Return a plan that prunes a partition instead of dropping it if more than MOST_MOVED rows must stay.
+
+    A row must stay if it has not expired, or if it belongs to a consumer that is not in the plan.
+    """
     drop = []
     for partition in todo.drop:
         kept = _read_kept(conn, table, partition, todo, MOST_MOVED + 1)
@@ -233,7 +236,7 @@ def _identifier(table: str, partition: Partition) -> composing.Identifier:
 def _read_kept(
     conn: psycopg.Connection[Any], table: str, partition: Partition, todo: RetentionPlan, limit: int | None
 ) -> dict[str, Any]:
-    """Read up to `limit` unexpired rows of a partition, or all of them if `limit` is None.
+    """Read up to `limit` rows of a partition that the plan keeps, or all of them if `limit` is None.
 
     The result is one row, with their `count` and the values for the statement `restore_claims`.
     """

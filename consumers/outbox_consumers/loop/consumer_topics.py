@@ -85,7 +85,7 @@ class ConsumerTopics:
         return later
 
     def read(self, wanted: Mapping[Partition, range]) -> Iterator[list[Message]]:
-        """Yield the committed records at these offsets in batches. Raises an error if a read fails."""
+        """Yield the committed records at these offsets in batches. Raises an error unless all are read."""
         ends = {partition: offsets.stop for partition, offsets in wanted.items() if offsets}
         self.client.assign([TopicPartition(*partition, wanted[partition].start) for partition in ends])
         last_error = KafkaError(KafkaError._TIMED_OUT)

@@ -174,7 +174,10 @@ class Schedule:
         self._later = sorted(entry for entry in self._later if entry[-1] in self)
 
     def advance(self) -> list[Message]:
-        """Return the last finished record of each partition that has advanced since the previous call."""
+        """Return the record up to which each partition is finished.
+
+        Partitions that have not advanced since the previous call are omitted.
+        """
         moved = []
         for progress in self._partitions.values():
             heads = [queue.events[0] for queue in progress.queues.values() if queue.events]

@@ -101,7 +101,8 @@ SELECT
 SELECT at, by, detail FROM {journal} WHERE action = 'forgotten' ORDER BY at DESC LIMIT 5
 
 -- name: read_kept_claims
--- Read up to `limit` unexpired rows of a partition, in the form that restore_claims takes.
+-- Read up to `limit` rows of a partition that are unexpired or belong to other consumers.
+-- The result has the form that restore_claims takes.
 SELECT count(*) AS count,
        array_agg(event_id)::text AS ids, array_agg(consumer)::text AS consumers, json_agg(received_at)::text AS times,
        json_agg(discarded_at)::text AS discards

@@ -1,7 +1,8 @@
 """Run handlers in the transaction of the application's ORM. Each ORM's module is imported on demand.
 
-Statements that must commit with a handler's writes run on the ORM's connection. Offsets, dead letters and
-leases use the consumer's own psycopg connection, which is opened with the ORM's settings.
+Statements that must commit with a handler's writes run on the ORM's connection. Everything else, such as
+offsets, dead letters and leases, uses the consumer's own psycopg connection. By default, that connection is
+opened with the ORM's settings.
 """
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ class SqlalchemyTransaction(OrmTransaction):
     # -- For the session
 
     def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
-        """Begin the transaction and return its connection. This may wait for the engine's pool.
+        """Begin the transaction if necessary, and return its connection. This may wait for the engine's pool.
 
         If `bind` belongs to another engine, it is returned unchanged.
         """
@@ -276,7 +276,10 @@ class SqlalchemyTransaction(OrmTransaction):
                 )
 
     def _is_aborted(self) -> bool:
-        """Return whether an error has aborted the transaction. With asyncpg, this requires a query."""
+        """Return whether an error has aborted the transaction.
+
+        This sends a query on every driver, because asyncpg does not report that state.
+        """
         try:
             if self.begun:
                 self._run_script(["SELECT"])
