@@ -303,6 +303,8 @@ def adapt_remedy(finding: Finding, view: View) -> Finding:
 
     if _only_differs(finding, view):
         finding = replace(finding, kind=FindingKind.DIFFERS)
+    elif finding.code == "heartbeat_query":  # the query sends messages, so it has to change
+        return finding
     if finding.code not in FOREIGN_REMEDIES:
         return finding
 

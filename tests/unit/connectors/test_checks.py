@@ -314,6 +314,18 @@ def test_a_foreign_table_needs_no_trigger_once_copy_is_fixed(
     assert (kinds["no_row_trigger"] is FindingKind.DIFFERS) == is_harmless
 
 
+@pytest.mark.parametrize(
+    ("query", "may_stay"),
+    [("UPDATE hb SET t=1", True), ("SELECT pg_logical_emit_message(true, 'x', '')", False)],
+)
+def test_a_foreign_connector_is_not_told_to_keep_a_query_that_loses_rows(query: str, may_stay: bool) -> None:
+    config = GOOD | {"heartbeat.interval.ms": "10000", "heartbeat.action.query": query}
+    (finding,) = [
+        one for one in check(config, debezium=V370, own_format=True) if one.code == "heartbeat_query"
+    ]
+    assert ("no change is needed" in finding.next_step.advice) == may_stay
+
+
 def test_the_contracts_table_is_clean() -> None:
     assert check(GOOD, debezium=V370, postgres_major=18, table=TABLE) == []
 
