@@ -34,7 +34,7 @@ _OTHER_COMPOSE_FILES: Final = ("compose.yml", "docker-compose.yaml", "docker-com
 
 
 def new_files(pipeline: str, database: str) -> dict[str, str]:
-    """Return the content of each file by its relative path, with new passwords.
+    """Generate new passwords, and return a mapping from relative paths to file contents.
 
     `pipeline` must be a valid name. Raises UsageError if `database` would need escaping in one of the files.
     """

@@ -140,7 +140,7 @@ class PsycopgTransaction(HandlerTransaction):
         """Return the pooled connection on which this transaction's statements run.
 
         A synchronous handler borrows the connection here, and may wait for the pool. An asynchronous handler
-        cannot wait here, so the connection is only chosen.
+        cannot wait here, so the connection is selected now and borrowed later.
         """
         if self._pooled is not None:
             return self._pooled

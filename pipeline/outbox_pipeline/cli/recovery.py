@@ -282,7 +282,7 @@ def _write_off_lines(
         have = count(len(done.rows), "still has its row", "still have their rows")
         lines.append(f"of these events, {have}: outboxctl recover --include-unknown can publish them instead")
     for gap in done.newer_gaps:
-        why = "a gap stays open, because its cause has recurred since it was reported"
+        why = "a gap stays open, because the same problem has occurred again"
         lines.append(output.warning_line(f"{why}: {gap}; see outboxctl status"))
     return lines
 

@@ -234,7 +234,7 @@ def plan_writer_grants(writer: str, conn: Connection, definition: Definition) ->
         return blocked(
             GRANTS,
             writer,
-            "does not exist, and apply does not create the roles of applications",
+            "does not exist, and outboxctl apply does not create application roles",
             f"run CREATE ROLE {quoted(writer)} LOGIN, or remove the role from outbox.writers",
         )
     return _plan_grants(conn, definition, writer, live, "INSERT")

@@ -153,8 +153,8 @@ def plan(
         safe = []
 
     warnings = tuple(
-        f"rows of {day} are in {outbox.table.name}_default, so no partition can be created for that day: "
-        "let the watch do its maintenance, or run outboxctl prune every day"
+        f"rows dated {day} are in {outbox.table.name}_default, so no partition can be created for that day: "
+        "run outboxctl watch with maintenance enabled, or run outboxctl prune every day"
         for day in sorted(taken)
     )
     return replace(plan_changes(KIND, str(outbox.table), live, rights, safe), warnings=warnings)

@@ -216,9 +216,9 @@ def _foreign_messages(survey: Survey, definition: Definition) -> Iterator[Correc
 
 
 def refuse_own_tables(survey: Survey, definition: Definition) -> None:
-    """Raise Refused if the connector, as it is now, would fail on the rows of outboxctl's own tables.
+    """Raise Refused if the connector's current configuration would fail on rows from outboxctl's tables.
 
-    External connectors need this check, because `apply` cannot correct them before it creates the tables.
+    External connectors need this check, because `apply` cannot update their configuration.
     """
     config = survey.connector.config
     captures_heartbeats = has_heartbeat_table(definition) and passes_filters(
