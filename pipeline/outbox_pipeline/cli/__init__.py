@@ -442,7 +442,7 @@ def cli(
     ctx.obj = invocation
 
     if project is not None and (invocation.several or invocation.observes or command == "adopt"):
-        raise UsageError("manage.py supports only the project's pipeline", remedy="run outboxctl directly")
+        raise UsageError("manage.py supports only the project's pipeline", remedy="run outboxctl itself")
     if invocation.observes:
         from outbox_pipeline.servers.postgres.shell_commands import WITHOUT_FILE
 

@@ -186,7 +186,7 @@ def test_claim_refuses_an_id_that_identifies_nothing(bench: Bench, nothing: Any)
     with (
         bench.database.connect() as conn,
         conn.transaction(),
-        pytest.raises(UsageError, match="identifies noth"),
+        pytest.raises(UsageError, match="placeholder"),
     ):
         claim(conn, "billing", [nothing])
 

@@ -216,7 +216,7 @@ def test_outboxctl_behind_manage_py_uses_the_project_s_database_definition_and_i
     assert project.manage("outboxctl", "--json", "dead-letters", "list") == "[]\n"
     project.manage("outboxctl", "inbox", "status")
     assert "inbox_dead" in project.manage("outboxctl", "dead-letters", "list", "--table", "inbox", code=1)
-    assert "run outboxctl directly" in project.manage("outboxctl", "status", "-f", ".", code=2)
+    assert "run outboxctl itself" in project.manage("outboxctl", "status", "-f", ".", code=2)
     project.configure({"DEFINITION": "pipeline.yaml"}, NAME="postgres")
     assert "the project's database is postgres" in project.manage("outboxctl", "relay", code=2)
 

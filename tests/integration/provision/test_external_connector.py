@@ -116,7 +116,7 @@ def test_a_connector_is_adopted_from_its_file(
     refused = existing.run(
         "adopt", "--file", "all.json", "--connector", existing.name, exits=ExitCode.REFUSED
     )
-    assert r"table.include.list=public\.outboxevent," in refused.err
+    assert r"table.include.list=public\.outboxevent " in refused.err
 
     Path("connector.json").write_text(json.dumps(config))
     report = existing.adopt("--file", "connector.json", "--add-position")

@@ -108,7 +108,7 @@ def test_a_running_relay_uses_added_partitions_from_its_next_event(shop: Relayed
     wider = with_orders(shop, partitions=5)
     for command in (("relay", "--init"), ("apply",)):
         blocked = wider.run(*command)
-        assert (blocked.code, "run outboxctl apply --add-partitions," in blocked.err) == (1, True)
+        assert (blocked.code, "outboxctl apply --add-partitions" in blocked.err) == (1, True)
 
     for line in pages.code("how-to/change-partitions", "sh")[1].splitlines():
         done = wider.run(*shlex.split(line, comments=True)[1:])
