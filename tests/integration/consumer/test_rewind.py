@@ -109,7 +109,7 @@ def test_parked_events_do_not_overtake_older_ones(
         until(lambda: faulty.counters.parked == 3 and faulty.counters.skipped == 2)
 
     fixed = handling(bench, "Placed", "Shipped", "Paid")
-    assert "  2 parked, to read again" in on_app(fixed, f"{to(HOUR)} {option} --dry-run")
+    assert "  2 parked, to be read again" in on_app(fixed, f"{to(HOUR)} {option} --dry-run")
     assert bench.query("SELECT count(*) FROM inbox_job") == [(3,)]
     assert on_app.document(fixed, f"{to(HOUR)} {option}")["parked"] == 2
     assert on_app.document(fixed, f"{to(HOUR)} {option}")["parked"] == 0
