@@ -218,7 +218,7 @@ def test_publication(changed: dict[str, Any], state: State, fields: list[str]) -
 
 def test_a_missing_publication_beside_a_slot_names_the_time_that_is_in_danger() -> None:
     [warning] = planned_publication(None, slot=live_slot()).warnings
-    assert "until 2026-11-29 12:00:00 UTC" in warning
+    assert "ended at 2026-11-29 12:00:00 UTC" in warning
     assert "without any error" in warning
     [warning] = planned_publication(None, 17, live_slot()).warnings
     assert "PostgreSQL 17 cannot decode" in warning
