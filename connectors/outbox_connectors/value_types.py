@@ -117,7 +117,10 @@ def section(*classes: type) -> ValueType:
 
 
 def by_aggregate_type(cls: type, defaults: str) -> ValueType:
-    """Build the type of a mapping from aggregate types to sections, which inherit from `defaults`."""
+    """Return the value type of a setting that has one section for each aggregate type.
+
+    A key that is omitted from such a section is inherited from the section `defaults`.
+    """
     keys = {
         name: replace(declared, default=declared.default and f"<{defaults}.{name}>")
         for name, declared in keys_of(cls).items()

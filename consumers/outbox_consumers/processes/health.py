@@ -200,8 +200,8 @@ class MonitoredConsumer:
         )
         yield stored_count(
             "outbox_consumer_unknown_types",
-            "Event types skipped for lack of a handler; a type is counted until it is ignored or "
-            "redelivered by a rewind; all processes report the same value",
+            "Event types skipped for lack of a handler; a type is counted until it is ignored, or until a "
+            "rewind or an inbox rename accounts for its events; all processes report the same value",
             self.name,
             self.state.unknown_types,
         )

@@ -246,8 +246,9 @@ def audit_lines(report: audit.AuditReport, prefix: str = "") -> Lines:
     if report.unexpected:
         yield (
             f"unexpected: {formatting.count(report.unexpected, 'event')} found in Kafka but not in the "
-            "outbox. This can happen after an erasure or a database restore, or if another outbox shares "
-            "the topic. No events are lost. Records older than outbox.retention are counted as pruned instead"
+            "outbox. This can happen after an erasure, a database restore or the replacement of a poller, or "
+            "if another outbox shares the topic. No events are lost. Records older than outbox.retention are "
+            "counted as pruned instead"
         )
     yield from id_lines("missing", report.missing_ids, report.missing)
     yield from id_lines("unknown", report.unknown_ids, report.unknown)

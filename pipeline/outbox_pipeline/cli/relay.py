@@ -109,7 +109,7 @@ def relay_(
 def _publish(
     invocation: Invocation, settings: relay.RelaySettings, address: tuple[str, int] | None
 ) -> tuple[str, ExitCode, RelayCounters]:
-    """Run the relay with its maintenance. Return the reason it stopped, the exit code and its counters."""
+    """Run the relay and its maintenance tasks. Return why it stopped, the exit code and the counters."""
     definition = invocation.load_definition()
     stop, waiter, began = Event(), Waiter(), time.monotonic()
 

@@ -207,7 +207,8 @@ def _lines(events: Sequence[Document], no_record: str) -> Lines:
 def _stages(event: Document, no_record: str) -> Iterator[tuple[str, str]]:
     row = event["row"]
     if row is None:
-        yield "written", "the row no longer exists: it was pruned, erased, or deleted when it was published"
+        causes = "pruned, erased, deleted when it was published, or moved by outboxctl switch --published"
+        yield "written", f"the row is no longer in the outbox: it was {causes}"
     else:
         parts = [row["occurred_at"], row["transaction"] and f"transaction {row['transaction']}"]
         yield "written", ", ".join(filter(None, [*parts, f"in {row['table']}"]))

@@ -70,7 +70,7 @@ def refuse_other(target: Target, fingerprint: str) -> None:
 def refuse_change(target: Target, plan: Registration, others: Mapping[str, Mapping[str, str]]) -> None:
     """Raise Refused if the plan contains a change that requires `--accept-change`.
 
-    `others` maps the names of the other connectors being registered to their configurations.
+    `others` maps the names of all connectors being registered to their configurations.
     """
     reasons = list(plan.objections)
     if plan.changes and View(plan.config).reads_postgres:

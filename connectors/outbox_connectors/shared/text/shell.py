@@ -60,7 +60,7 @@ def command(template: LiteralString, *values: object) -> str:
 
 @contextmanager
 def invoked_as(program: str) -> Iterator[None]:
-    """Make suggested commands start with `program`, such as `python manage.py outboxctl`, in this block."""
+    """Temporarily set the program name in suggested commands, such as `python manage.py outboxctl`."""
     _invocations.append(program)
     try:
         yield

@@ -1,1 +1,1 @@
-"""A pipeline's own stored state: its database identity, its publisher, its gaps, and local files."""
+"""The state that a pipeline stores in its database and in local files, such as the active publisher."""
