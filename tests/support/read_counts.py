@@ -16,6 +16,7 @@ import psycopg
 from confluent_kafka import Message
 
 from outbox_pipeline.reconciliation import records
+from outbox_pipeline.servers.kafka.offset_reader import Partition
 from support.kept_sessions import close_sessions
 from support.waiting import until
 
@@ -31,7 +32,11 @@ _BLOCKS: Final = """
 
 @dataclass(slots=True)
 class ReadCounts:
-    """The blocks that were accessed, cached or not, and the records that the reconciliation has received."""
+    """The blocks that were accessed, cached or not, and the records that the reconciliation has requested.
+
+    The Kafka client also prefetches records beyond the requested range. They are not counted, because their
+    number depends on how long the reading thread waits for a processor.
+    """
 
     blocks: int = 0
     records: int = 0
@@ -59,11 +64,11 @@ def count_reads(
     blocks of a table that the block drops are not counted.
     """
     counts = ReadCounts()
-    take = records._Reading.take
+    add = records._Reading._add
 
-    def count_and_take(reading: records._Reading, messages: Sequence[Message]) -> object:
-        counts.records += sum(message.error() is None for message in messages)
-        return take(reading, messages)
+    def count_and_add(reading: records._Reading, partition: Partition, messages: Sequence[Message]) -> None:
+        counts.records += len(messages)
+        add(reading, partition, messages)
 
     with psycopg.connect(conninfo, autocommit=True) as conn:
 
@@ -78,7 +83,7 @@ def count_reads(
             return dict(conn.execute(_BLOCKS, (tables,)).fetchall())
 
         sessions_before, blocks_before = read_sessions(), read_blocks()
-        with mock.patch.object(records._Reading, "take", count_and_take):
+        with mock.patch.object(records._Reading, "_add", count_and_add):
             yield counts
         until(lambda: read_sessions() <= sessions_before, "the end of the sessions that have read")
         counts.blocks = sum(blocks - blocks_before.get(oid, 0) for oid, blocks in read_blocks().items())

@@ -101,7 +101,7 @@ def test_a_run_reads_as_much_beside_many_young_rows_as_beside_few(
 
     assert many.blocks < few.blocks + 1000  # the further rows fill more than 5,000
     assert idle.blocks < 1500
-    assert max(few.records, many.records) < FEW + 1000  # a fetch brings up to a megabyte
+    assert max(few.records, many.records) < FEW + 1000
     assert idle.records < 1000
 
 
