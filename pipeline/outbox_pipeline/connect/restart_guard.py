@@ -10,7 +10,8 @@ The risk depends on the kind of entry that the stored offset points to (measured
 
 - BEGIN: Debezium 3.6.1 and 3.7.0 can lose rows of the transaction that begins there.
 - COMMIT: Debezium 3.6.1 can lose rows of another transaction that is still open. 3.7.0 loses nothing.
-- INSERT or MESSAGE: nothing is lost.
+- INSERT or MESSAGE: nothing was lost. Others report a loss at a transactional MESSAGE (dbz#2901), which we
+  have not reproduced. The connector that `apply` creates publishes no logical messages.
 
 A running connector moves on to a safe offset by itself. For a stopped or stuck connector, `step_back`
 computes a safe offset.
