@@ -1,7 +1,8 @@
 """Plan the roles of `watch.roles` and their grants.
 
 A monitoring role can read events and write the watch's state. It cannot write or delete events, and does not
-have REPLICATION. The module `auxiliary` grants it the privileges to write heartbeats.
+have REPLICATION. Unless `watch.heartbeat_interval` is off, the module `auxiliary` grants it the privileges
+to write heartbeats.
 """
 
 from __future__ import annotations

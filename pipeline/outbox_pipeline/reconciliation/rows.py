@@ -135,7 +135,8 @@ def own_slots(state: ServerState, definition: Definition) -> dict[CaptureShard, 
 def confirmed(slots: Mapping[CaptureShard, int], count: int) -> list[int]:
     """Return the confirmed LSN of each of `count` shards, given the result of `own_slots`. Pure.
 
-    A shard without a slot gets MAX_BIGINT, so the comparison does not wait for its rows.
+    If any slot was created for a different number of shards, every shard gets the lowest LSN. Otherwise, a
+    shard without a slot gets MAX_BIGINT, so the comparison does not wait for its rows.
     """
     if any(shard.count != count for shard in slots):
         return [min(slots.values())] * count  # any of them may be the one that sends a row

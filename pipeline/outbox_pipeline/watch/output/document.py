@@ -1,6 +1,6 @@
 """Build the JSON status document.
 
-The format is a public interface: fields can be added but must never be renamed.
+Users' scripts read this format, so a field may only be renamed as docs/project/compatibility.md allows.
 """
 
 from __future__ import annotations
