@@ -83,6 +83,8 @@ class DeadLetterTopic:
             raise self._not_delivered(
                 problem.args[0] if isinstance(problem, KafkaException) else problem
             ) from problem
+        if not results or results[0] is not None:
+            self._producer = None  # it may never connect again (librdkafka#5301)
         if not results:
             raise self._not_delivered("no response")
         return results[0]

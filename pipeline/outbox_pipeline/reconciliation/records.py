@@ -255,6 +255,8 @@ class KafkaClients(Topics):
                 stable = reading.at_end >= reading.ends.keys() and now > heard_at + STABLE_SECONDS
                 # Until its first message, a reading gets extra time.
                 late = now > deadline and (reading.started or now > deadline + time_limits.KAFKA_OFFSETS)
+                if late and not reading.started:
+                    self._consumer = None  # it may never connect again (librdkafka#5301)
                 if stable or late:
                     break
 

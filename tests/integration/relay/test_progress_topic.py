@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing
+from dataclasses import replace
 
 import pytest
 from confluent_kafka import Producer
@@ -17,6 +19,7 @@ from outbox_pipeline.relay import admission
 from outbox_pipeline.servers.state.relay_names import relay_names
 from support.denied_acls import denied
 from support.kafka_admin import administrator
+from support.kafka_proxy import FORGETFUL_CLIENT, kafka_proxy
 from support.waiting import PATIENCE_SECONDS, until
 
 
@@ -81,3 +84,20 @@ def test_a_copy_is_noticed_even_if_reading_is_slow(relayed: Relayed, monkeypatch
     monkeypatch.setattr(progress, "read", read_slowly)
     with pytest.raises(Refused, match="publishing from another database"):
         relayed.carry()
+
+
+@pytest.mark.slow
+def test_numbers_are_written_again_after_a_broker_has_listed_no_brokers(relayed: Relayed) -> None:
+    """A broker does that while it shuts down, and a client may then never reconnect (librdkafka#5301)."""
+    definition = relayed.definition
+
+    def is_written(number: int) -> bool:
+        writer.write(0, number)
+        return any(record.number == number for record in progress.read(definition).values())
+
+    with kafka_proxy(definition.kafka.client["bootstrap.servers"]) as proxy:
+        kafka = replace(definition.kafka, client={"bootstrap.servers": proxy.address, **FORGETFUL_CLIENT})
+        with closing(progress.ProgressWriter(replace(definition, destination=kafka), print)) as writer:
+            until(lambda: is_written(1), "the first number")
+            proxy.hide_broker(clients=1)
+            until(lambda: is_written(2), "the second number")

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from outbox_pipeline.watch.sources.sample import KafkaSample
 from support.kafka_admin import administrator
+from support.kafka_proxy import FORGETFUL_CLIENT, kafka_proxy
 from support.run_length import sized
 from support.waiting import PATIENCE_SECONDS, until
 
@@ -117,6 +119,34 @@ def test_a_sample_tells_ends_starts_and_what_groups_committed(stack: Stack, pipe
     assert sample.starts == {(topic, 0): 3, (topic, 1): 0}
     found = {seen.name: (seen.state, seen.members, seen.committed) for seen in sample.groups}
     assert found == {group: ("EMPTY", 0, {(topic, 0): 4}), never: ("DEAD", 0, {})}
+
+
+@pytest.mark.slow
+def test_samples_resume_after_a_broker_has_listed_no_brokers(stack: Stack, pipeline_name: str) -> None:
+    """A broker does that while it shuts down, and a client may then never reconnect (librdkafka#5301)."""
+    broker, topic, group = kafka(stack.kafka, pipeline_name), f"{pipeline_name}.order", f"{pipeline_name}.g"
+    make_topic(broker, topic, 1)
+    produce(stack.kafka, topic, 0, 2)
+    commit(stack.kafka, group, TopicPartition(topic, 0, 1))
+
+    def has_read_record_at(offset: int) -> bool:
+        try:
+            unread = source.look().groups[0].unread.get((topic, 0))
+        except (Unreachable, KafkaException):
+            return False
+        return unread is not None and unread.offset == offset and unread.written_at is not None
+
+    with kafka_proxy(stack.kafka) as proxy:
+        client = {"bootstrap.servers": proxy.address, **FORGETFUL_CLIENT}
+        source = KafkaSource(replace(broker, client=client), (group,))
+        until(lambda: has_read_record_at(1), "the first sample")
+
+        proxy.hide_broker(clients=3)  # for the offsets, the group and the unread records
+        produce(stack.kafka, topic, 0, 1)
+        commit(stack.kafka, group, TopicPartition(topic, 0, 2))
+
+        until(lambda: has_read_record_at(2), "a complete sample")
+        source.close()
 
 
 def test_looking_joins_no_group_and_makes_none(stack: Stack, pipeline_name: str) -> None:

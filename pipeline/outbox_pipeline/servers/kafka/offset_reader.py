@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
@@ -84,7 +85,9 @@ class OffsetReader:
         self._logs_in = kafka.client.get("security.protocol", "plaintext").lower() != "plaintext"
         self._is_connected = False  # its last request was answered
         settings = {"isolation.level": "read_committed" if stable else "read_uncommitted"}
-        self._consumer = open_groupless_consumer(kafka, group, settings, self._reasons)
+        self._open_consumer = partial(open_groupless_consumer, kafka, group, settings, self._reasons)
+        self._consumer = self._open_consumer()
+        self._needs_new_consumer = False
 
     def forget_reasons(self) -> None:
         """Discard recorded connection errors so they are not reported as the cause of a later failure.
@@ -153,6 +156,10 @@ class OffsetReader:
 
     def _ask_once(self, call: Callable[[], Answer]) -> Answer:
         """Send a request, and convert access and connection errors to AccessDenied and Unreachable."""
+        if self._needs_new_consumer:
+            replaced, self._consumer = self._consumer, self._open_consumer()
+            replaced.close()
+            self._needs_new_consumer = False
         if self._logs_in and not self._is_connected:
             await_login(self._consumer, self._reasons, self._servers)
 
@@ -169,6 +176,7 @@ class OffsetReader:
                 ) from error
             if reason.code() in UNREACHABLE_ERRORS:
                 self._is_connected = False
+                self._needs_new_consumer = True  # this one may never connect again (librdkafka#5301)
                 raise unreachable(self._servers, self._reasons or [reason]) from error
             raise
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, Self
 
 from confluent_kafka import (
@@ -193,7 +194,9 @@ class Reader:
         self._reasons: list[KafkaError] = []
         self._next: dict[tuple[str, int], int] = {}  # the next offset to read in each assigned partition
         settings = {"auto.offset.reset": "earliest"}  # if retention removed the offset: the oldest record
-        self._consumer = open_groupless_consumer(kafka, f"outboxctl-{uuid.uuid4()}", settings, self._reasons)
+        group = f"outboxctl-{uuid.uuid4()}"
+        self._open_consumer = partial(open_groupless_consumer, kafka, group, settings, self._reasons)
+        self._consumer = self._open_consumer()
 
     def __enter__(self) -> Self:
         return self
@@ -283,7 +286,9 @@ class Reader:
             topics = list_readable_topics(self._consumer, expected, self.servers, time_limits.READER_METADATA)
         except KafkaException as error:
             self._consumer.poll(0)  # runs the error callback, which reports the cause
-            raise unreachable(self.servers, self._reasons or [error.args[0]]) from error
+            failure = unreachable(self.servers, self._reasons or [error.args[0]])
+            self._replace_consumer()
+            raise failure from error
 
         return {
             (name, partition)
@@ -291,6 +296,14 @@ class Reader:
             if pattern.fullmatch(name)
             for partition in partitions
         }
+
+    def _replace_consumer(self) -> None:
+        """Continue with a new client, because the present one may never connect again (librdkafka#5301)."""
+        replaced, self._consumer = self._consumer, self._open_consumer()
+        replaced.close()
+        self._consumer.incremental_assign(
+            [TopicPartition(*partition, start) for partition, start in self._next.items()]
+        )
 
     def _read_watermarks(self, topic: str, partition: int) -> tuple[int, int]:
         try:

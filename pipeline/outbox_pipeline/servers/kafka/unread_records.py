@@ -22,6 +22,7 @@ from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 COUNTED: Final = 100  # records read per partition; each further offset is assumed to be a record
 READ_SECONDS: Final = 1.0  # per group; the next call continues where this one stopped
+_UNANSWERED_READS: Final = 10  # then the client is replaced: it may never connect again (librdkafka#5301)
 _POLL_SECONDS: Final = 0.05
 _EVENT_ID: Final = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]{1,18}")
 _SMALL: Final = {"max.partition.fetch.bytes": 65536, "queued.max.messages.kbytes": 1024}
@@ -80,6 +81,7 @@ class UnreadRecords:
     def __init__(self, kafka: Kafka, client_group: str) -> None:
         self._kafka, self._client_group = kafka, client_group
         self._consumer: Consumer | None = None
+        self._unanswered_reads = 0  # in a row
         self._readings: dict[str, dict[Partition, _Reading]] = {}
 
     def count_unread(self, group: str, ranges: Mapping[Partition, range]) -> dict[Partition, Unread]:
@@ -116,12 +118,14 @@ class UnreadRecords:
         A partition is removed from `wanted` at its end, on an error, or after COUNTED records have been
         found.
         """
-        if self._consumer is None:
+        if self._consumer is None or self._unanswered_reads >= _UNANSWERED_READS:
+            self._unanswered_reads = 0
             self._consumer = open_groupless_consumer(
                 self._kafka, self._client_group, {**TO_THE_END, **_SMALL}
             )
 
         consumer = self._consumer
+        self._unanswered_reads += 1
         consumer.incremental_assign(
             [TopicPartition(*partition, readings[partition].position) for partition in wanted]
         )
@@ -133,6 +137,7 @@ class UnreadRecords:
                     continue
 
                 note_answer()
+                self._unanswered_reads = 0
                 partition = (message.topic() or "", message.partition() or 0)
                 if partition not in wanted:
                     continue
