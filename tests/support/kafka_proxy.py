@@ -6,7 +6,7 @@ A real broker does that only for a moment while it shuts down, so a restart rare
 from __future__ import annotations
 
 import re
-import select
+import selectors
 import socket
 import struct
 import threading
@@ -56,6 +56,14 @@ class KafkaProxy:
         return response.replace(advertised, self.host.encode() + struct.pack("!i", self.port))
 
 
+def _wait_for_data(*sources: socket.socket) -> list[socket.socket]:
+    """Return the readable sockets. select.select() fails in a process with more than 1,024 open files."""
+    with selectors.PollSelector() as selector:
+        for source in sources:
+            selector.register(source, selectors.EVENT_READ, source)
+        return [key.data for key, _ in selector.select(0.1)]
+
+
 def _receive(source: socket.socket, size: int) -> bytes:
     data = source.recv(size, socket.MSG_WAITALL)
     if len(data) < size:
@@ -71,7 +79,7 @@ def kafka_proxy(bootstrap: str) -> Iterator[KafkaProxy]:
     def forward(client: socket.socket) -> None:
         with suppress(OSError), client, socket.create_connection((host, int(port))) as broker:
             while not ended.is_set():
-                for source in select.select([client, broker], [], [], 0.1)[0]:
+                for source in _wait_for_data(client, broker):
                     message = _receive(source, *struct.unpack("!i", _receive(source, 4)))
                     target = broker
                     if source is broker:
@@ -80,7 +88,7 @@ def kafka_proxy(bootstrap: str) -> Iterator[KafkaProxy]:
 
     def accept() -> None:
         while not ended.is_set():
-            if select.select([listener], [], [], 0.1)[0]:
+            if _wait_for_data(listener):
                 threading.Thread(target=forward, args=(listener.accept()[0],)).start()
 
     with socket.create_server((host, 0)) as listener:
