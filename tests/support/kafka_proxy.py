@@ -6,15 +6,14 @@ A real broker does that only for a moment while it shuts down, so a restart rare
 from __future__ import annotations
 
 import re
-import selectors
 import socket
 import struct
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
+from support.network_proxy import HOST, network_proxy
 from support.waiting import until
 
 # After such a response, a client returns to its bootstrap address unless it loses a race (librdkafka#5301).
@@ -28,15 +27,10 @@ FORGETFUL_CLIENT: Final = {
 
 @dataclass(slots=True)
 class KafkaProxy:
-    host: str
-    port: int
+    address: str
     broker_port: int
     _hides_broker: bool = False
     _misled: set[socket.socket] = field(default_factory=set)
-
-    @property
-    def address(self) -> str:
-        return f"{self.host}:{self.port}"
 
     def hide_broker(self, *, clients: int) -> None:
         """Leave the broker out of Metadata responses, until that many clients have got such a response."""
@@ -44,24 +38,17 @@ class KafkaProxy:
         until(lambda: len(self._misled) >= clients, "responses without a broker")
         self._hides_broker = False
 
-    def rewrite(self, response: bytes, client: socket.socket) -> bytes:
-        """Advertise the proxy instead of the broker, or remove the broker from a Metadata response."""
-        advertised = self.host.encode() + struct.pack("!i", self.broker_port)
+    def receive_response(self, broker: socket.socket) -> bytes:
+        """Read one complete response, and remove the broker from it while the broker is hidden."""
+        response = _receive(broker, *struct.unpack("!i", _receive(broker, 4)))
         if self._hides_broker:
             # A compact array of one broker: its id, the length of its host, its address, no rack and no tags.
+            advertised = HOST.encode() + struct.pack("!i", self.broker_port)
             brokers = rb"\x02.{5}" + re.escape(advertised) + rb"\x00\x00"
             response, removed = re.subn(brokers, b"\x01", response, count=1, flags=re.DOTALL)
             if removed:
-                self._misled.add(client)
-        return response.replace(advertised, self.host.encode() + struct.pack("!i", self.port))
-
-
-def _wait_for_data(*sources: socket.socket) -> list[socket.socket]:
-    """Return the readable sockets. select.select() fails in a process with more than 1,024 open files."""
-    with selectors.PollSelector() as selector:
-        for source in sources:
-            selector.register(source, selectors.EVENT_READ, source)
-        return [key.data for key, _ in selector.select(0.1)]
+                self._misled.add(broker)
+        return struct.pack("!i", len(response)) + response
 
 
 def _receive(source: socket.socket, size: int) -> bytes:
@@ -73,30 +60,7 @@ def _receive(source: socket.socket, size: int) -> bytes:
 
 @contextmanager
 def kafka_proxy(bootstrap: str) -> Iterator[KafkaProxy]:
-    host, port = bootstrap.split(":")
-    ended = threading.Event()
-
-    def forward(client: socket.socket) -> None:
-        with suppress(OSError), client, socket.create_connection((host, int(port))) as broker:
-            while not ended.is_set():
-                for source in _wait_for_data(client, broker):
-                    message = _receive(source, *struct.unpack("!i", _receive(source, 4)))
-                    target = broker
-                    if source is broker:
-                        target, message = client, proxy.rewrite(message, client)
-                    target.sendall(struct.pack("!i", len(message)) + message)
-
-    def accept() -> None:
-        while not ended.is_set():
-            if _wait_for_data(listener):
-                threading.Thread(target=forward, args=(listener.accept()[0],)).start()
-
-    with socket.create_server((host, 0)) as listener:
-        proxy = KafkaProxy(host, listener.getsockname()[1], int(port))
-        accepting = threading.Thread(target=accept)
-        accepting.start()
-        try:
-            yield proxy
-        finally:
-            ended.set()
-            accepting.join()
+    with network_proxy(int(bootstrap.rpartition(":")[2])) as network:
+        proxy = KafkaProxy(network.address, network.target)
+        network.receive_response = proxy.receive_response
+        yield proxy

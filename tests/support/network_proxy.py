@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from queue import SimpleQueue
@@ -22,6 +22,7 @@ class NetworkProxy:
     delay_seconds: float = 0.0
     silent_before: float = 0.0  # connections from before this monotonic time lose their requests
     is_cut: bool = False  # a connection that has lost data stays silent, and is closed after the cut
+    receive_response: Callable[[socket.socket], bytes] = lambda server: server.recv(65536)
 
     @property
     def address(self) -> str:
@@ -62,7 +63,7 @@ def _serve(proxy: NetworkProxy, client: socket.socket) -> None:
 
     def receive_responses() -> None:
         with suppress(OSError):
-            while data := server.recv(65536):
+            while data := proxy.receive_response(server):
                 responses.put((time.monotonic() + proxy.delay_seconds, data.replace(real, shown)))
         responses.put((0.0, b""))
 
