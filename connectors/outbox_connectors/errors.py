@@ -17,7 +17,7 @@ Every error is one line: what is wrong, where, and what to do next. The other pa
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import ClassVar
 
@@ -36,20 +36,31 @@ class ExitCode(IntEnum):
 
 
 class OutboxError(Exception):
-    """The base class of all errors that this project raises deliberately."""
+    """The base class of all errors that this project raises deliberately.
+
+    If the right remedy depends on what the user intends, `choices` lists the remedies, one for each line.
+    """
 
     exit_code: ClassVar[ExitCode] = ExitCode.FAILED
 
-    def __init__(self, problem: str, *, remedy: str = "", where: str = "") -> None:
+    def __init__(
+        self, problem: str, *, remedy: str = "", where: str = "", choices: Sequence[str] = ()
+    ) -> None:
         super().__init__(problem)
         self.problem = problem
         self.remedy = remedy
         self.where = where
+        self.choices = tuple(choices)
 
     def __str__(self) -> str:
+        return "\n".join(self.lines)
+
+    @property
+    def lines(self) -> list[str]:
+        """The place, the problem and the remedy in one line, followed by a line for each choice."""
         place = f"{self.where}: " if self.where else ""
         advice = f"; {self.remedy}" if self.remedy else ""
-        return f"{place}{self.problem}{advice}"
+        return [f"{place}{self.problem}{advice}", *(f"  - {choice}" for choice in self.choices)]
 
     def in_file(self, file: str) -> str:
         """Format this error as one line that starts with the name of the definition file."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from datetime import timedelta
 from functools import partial
@@ -58,7 +58,8 @@ from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.embedded import Embedded, Host, HostedPart, StopRequest
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.loop.group_member import OPEN_SECONDS, GroupMember
-from outbox_consumers.loop.handled_events import HandledEvents
+from outbox_consumers.loop.handled_events import DEFINED_CONSUMERS, HandledEvents
+from outbox_consumers.loop.handler_history import HistoryRecorder
 from outbox_consumers.loop.inbox_tables import InboxTables
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import FINISH_SECONDS, Loop
@@ -110,10 +111,9 @@ class Consumer:
     Events are deduplicated by `name`: an event that was handled once is a duplicate for every consumer with
     that name, even in another consumer group. Run at most one process per partition.
 
-    The name therefore identifies the consumer. If a consumer with another name has already handled the same
-    event type from the same topic, this consumer does not start until you declare how the two are related,
-    with `outboxctl inbox rename` or `distinct_from`. Run `inbox rename` if you rename, split or merge
-    consumers, or move a handler.
+    The name therefore identifies the consumer. Run `outboxctl inbox rename` if you rename, split or merge
+    consumers, or move a handler. Several consumers may handle the same events. Import all of them in each
+    process, because a consumer does not start with a new handler that could have been moved from another.
 
     Connections:
 
@@ -219,11 +219,8 @@ class Consumer:
         self._dead_letter_topic = dead_letter
         self._maintenance = InboxMaintenance(name, self._settings, self.topics, id_retention)
 
-        self._distinct_from: tuple[str, ...] = ()
-        # If this consumer only stores events as jobs, these are replaced by those of the job application.
-        self._application: object = self
-        self._application_routes = self._routes
         self._sends_webhooks = False
+        self._define(self, self._routes)
 
         self._stop = StopRequest()
         self._watchdog = Watchdog(stall_limit(timeouts, 3 * poll_budget(self._settings)), timeouts.handler)
@@ -232,12 +229,22 @@ class Consumer:
     def __repr__(self) -> str:
         return f"<Consumer {self.name} of {', '.join(self.topics)}>"
 
+    def _define(self, application: object, routes: Routes) -> None:
+        """Make the handlers known to the other consumers in this process.
+
+        If this consumer only stores events as jobs, the job application calls this again with its handlers.
+        """
+        self._application = application
+        self._handled = HandledEvents(frozenset(self.topics), routes)
+        DEFINED_CONSUMERS[self.name, self._handled.topics] = self._handled
+
     def handler(
         self,
         event_type: str | type,
         *,
         on_failure: OnFailure = "block",
         version: int | None = None,
+        distinct_from: Collection[str] = (),
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type.
 
@@ -263,12 +270,16 @@ class Consumer:
         `version` is the version of `event.data` that the handler expects. Older payloads are converted by
         the functions registered with `upcast`. A payload that cannot be converted is rejected. Without
         `version`, all registered conversions are applied.
+
+        `distinct_from` lists other consumers of this inbox that have handled the same events with a different
+        effect. It is needed for those that are retired or belong to another program. Do not use it for a
+        handler that was moved, which would then apply old events again.
         """
         name = type_name(event_type)
 
         def register(function: H) -> H:
             check_handler(self._orm, function)
-            route = Route(name, function, on_failure=on_failure, version=version)
+            route = Route(name, function, on_failure=on_failure, version=version, distinct_from=distinct_from)
             self._routes.add(route, event_type)
             return function
 
@@ -281,13 +292,14 @@ class Consumer:
         max_size: int = 1000,
         on_failure: OnFailure = "block",
         version: int | None = None,
+        distinct_from: Collection[str] = (),
     ) -> Callable[[B], B]:
         """Register a function `(conn, events)` that gets up to `max_size` events of a type in one call.
 
         The events share one transaction and its locks. Batching is many times faster if the function writes
         all events with one statement. If the function raises any exception, including `Skip`, its writes are
-        rolled back and the events are retried one at a time. `on_failure` and `version` have the same meaning
-        as in `handler`.
+        rolled back and the events are retried one at a time. The other arguments have the same meaning as in
+        `handler`.
         """
         name = type_name(event_type)
 
@@ -295,7 +307,7 @@ class Consumer:
             if max_size < 1:
                 raise UsageError(f"max_size={max_size}: must be at least 1")
             check_handler(self._orm, function)
-            route = Route(name, function, max_size, on_failure, version)
+            route = Route(name, function, max_size, on_failure, version, distinct_from=distinct_from)
             self._routes.add(route, event_type)
             return function
 
@@ -325,21 +337,6 @@ class Consumer:
         UsageError for a type that has a handler.
         """
         self._routes.ignore(event_types)
-
-    def distinct_from(self, *names: str) -> None:
-        """Declare other consumers of this inbox that intentionally handle the same events.
-
-        Without this declaration, a consumer raises RenamedConsumer at startup if it is about to handle an
-        event type and topic for the first time, and another consumer has already handled them. Do not use
-        this method for handlers that were moved from the other consumer, because they would apply old events
-        again.
-        """
-        if not all(isinstance(name, str) for name in names):
-            raise UsageError(
-                "the arguments of distinct_from() must be consumer names",
-                remedy='for example, distinct_from("billing", "mail")',
-            )
-        self._distinct_from += names
 
     def upcast(self, event_type: str | type, *, from_version: int) -> Callable[[U], U]:
         """Return a decorator that registers a function to upgrade old payloads of `event_type`.
@@ -443,9 +440,9 @@ class Consumer:
             # On each new connection, `crashes.join` records in the database that this process is running.
             bookkeeping = stack.enter_context(closing(BookkeepingConnection(database, crashes.join)))
             bookkeeping.open()
-            name = self._consumer_name(database.table)
+            history = HistoryRecorder(self._consumer_name(database.table), bookkeeping)
             offsets = Offsets(
-                self._offset_rules, database, bookkeeping, self.counters, self._id_rules.topic_ids, name
+                self._offset_rules, database, bookkeeping, self.counters, self._id_rules.topic_ids, history
             )
             member = GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
 
@@ -507,8 +504,9 @@ class Consumer:
             inbox,
             Parked(name, table, self._id_rules, self._layout, handler_limit=self._watchdog.handler_limit),
             DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters),
-            RecentCommits(bookkeeping, inbox, offsets, offsets.name.reference),
+            RecentCommits(bookkeeping, inbox, offsets, offsets.history.name.reference),
             UnknownTypes(bookkeeping, inbox, group, self._routes, reader.identify),
+            offsets.history,
             self.counters,
             reader.accepts_stale,
         )
@@ -555,15 +553,8 @@ class Consumer:
         return self._maintenance.read_window(requested)
 
     def _consumer_name(self, table: str) -> ConsumerName:
-        types = frozenset(route.event_type for route in self._application_routes.by_type.values())
-        return ConsumerName(
-            self.name,
-            table,
-            HandledEvents(frozenset(self.topics), types),
-            self._distinct_from,
-            self._sends_webhooks,
-            partial(reference_to, self._application),
-        )
+        reference = partial(reference_to, self._application)
+        return ConsumerName(self.name, table, self._handled, self._sends_webhooks, reference)
 
     def _subscription(self) -> Subscription:
         routes = self._routes

@@ -22,7 +22,6 @@ billing = Consumer(
     "billing", kafka={**KAFKA, "group.id": f"{TOPIC}.billing"}, dsn="", topics=[TOPIC], retry=RETRY
 )
 mailing = DurableInbox("mailing", kafka={**KAFKA, "group.id": f"{TOPIC}.mailing"}, dsn="", topics=[TOPIC])
-mailing.distinct_from("billing")
 
 
 @billing.handler("Placed", on_failure="park")

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
+from math import inf
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -24,6 +25,9 @@ from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.sampling import BlockSample
 from outbox_consumers.loop.group_member import Partition
+from outbox_consumers.loop.offsets import first_offset
+from outbox_consumers.loop.stored_groups import NOT_STARTED, StoredGroup
+from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES, OTHER_TYPES
 from outbox_consumers.records.subscription import Interest, Subscription
 
 MAX_LISTED: Final = 10_000  # ids of each state
@@ -70,7 +74,7 @@ class StateReason(StrEnum):
     NOT_IN_THE_INBOX = "not_in_the_inbox"  # and it is not known how far the consumer has read
     RECORD_EXPIRED = "record_expired"
     TOPIC_NOT_READ = "topic_not_read"  # and its type, which has a handler, is in no topic that is read
-    BEFORE_THE_START = "before_the_start"  # of a group with start="latest"
+    BEFORE_THE_START = "before_the_start"  # of its handler, or of a group with start="latest"
     PASSED_OVER = "passed_over"
 
     @property
@@ -135,6 +139,45 @@ class Delivery(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class HandlerStarts:
+    """Tells from which offsets a consumer has had to apply each type of event."""
+
+    groups: Sequence[StoredGroup] = ()
+    topic_ids: Mapping[str, str] = field(default_factory=dict)
+
+    def find(self, partition: Partition, event_type: bytes | None) -> int | None:
+        """Return the offset at which the handler started, or None if the consumer has never had it."""
+        topic, number = partition
+        pair = (topic, (event_type or b"").decode(errors="replace"))
+        for group in self.groups:
+            if pair in group.history:
+                return group.history[pair].first_offset(self.topic_ids.get(topic, ""), number)
+        return None
+
+    def of_consumer(self, partition: Partition) -> int:
+        """Return the offset at which the consumer's first group started."""
+        topic, number = partition
+        starts = [group.starts[topic] for group in self.groups if topic in group.starts]
+        return min(
+            (first_offset(began, self.topic_ids.get(topic, ""), number) for began in starts), default=0
+        )
+
+    def has_skipped(self, event_type: bytes | None) -> bool:
+        """Return whether the consumer ignored a type at its last start, or has skipped it as unknown."""
+        return any(event_type in {*group.ignored_types, *group.unknown_types} for group in self.groups)
+
+    def was_unknown(
+        self, partition: Partition, offset: int, event_type: bytes | None, timestamp: int
+    ) -> bool:
+        """Return whether a record from before its handler's start was skipped without being ignored."""
+        names = ((event_type or b"")[:MAX_NAME_BYTES], OTHER_TYPES.encode())
+        since = min(
+            (group.unknown_types.get(name, inf) for group in self.groups for name in names), default=inf
+        )
+        return max(0, timestamp) >= since and offset >= self.of_consumer(partition)
+
+
+@dataclass(frozen=True, slots=True)
 class ConsumerProgress:
     """A consumer's position in its topics.
 
@@ -144,6 +187,17 @@ class ConsumerProgress:
     # From where the group began to its committed offset. A partition is absent if that is not known.
     passed: Mapping[Partition, range] = field(default_factory=dict)
     window_start: bytes = b""  # the UUIDv7 below which the inbox may have removed ids
+    handlers: HandlerStarts = HandlerStarts()
+
+    def first_offset(self, delivery: Delivery, partition: Partition) -> int:
+        """Return the offset from which the consumer had to apply such events in a partition of `passed`."""
+        if delivery.interest is Interest.HANDLED:
+            first = self.handlers.find(partition, delivery.event_type)
+            if first is not None:
+                return first
+            if self.handlers.has_skipped(delivery.event_type):  # the handler has not been deployed yet
+                return NOT_STARTED
+        return self.passed[partition].start
 
 
 def decide(
@@ -204,10 +258,14 @@ def _decide_unclaimed(delivery: Delivery, progress: ConsumerProgress, *, id_reus
     if delivery.interest is Interest.WRONG_TOPIC:
         return StateReason.TOPIC_NOT_READ
 
-    passed = progress.passed.get((delivery.topic, delivery.partition))
-    is_unread = passed is not None and delivery.offset >= passed.stop
-    if passed is not None and delivery.offset < passed.start and not is_unread:
-        return StateReason.BEFORE_THE_START
+    partition, offset = (delivery.topic, delivery.partition), delivery.offset
+    passed = progress.passed.get(partition)
+    is_unread = passed is not None and offset >= passed.stop
+    if passed is not None and not is_unread and offset < progress.first_offset(delivery, partition):
+        was_unknown = progress.handlers.was_unknown(
+            partition, offset, delivery.event_type, delivery.milliseconds
+        )
+        return StateReason.UNKNOWN_TYPE if was_unknown else StateReason.BEFORE_THE_START
 
     if delivery.interest is Interest.UNKNOWN:
         return StateReason.UNKNOWN_TYPE
@@ -225,10 +283,10 @@ def _decide_unclaimed(delivery: Delivery, progress: ConsumerProgress, *, id_reus
 def _decide_expired(delivery: Delivery, progress: ConsumerProgress) -> StateReason:
     """Determine the state of an event that is not in the inbox and is no longer in Kafka.
 
-    The event is not necessarily missing. Its record may have expired before the group started, or its id may
-    have been pruned. Pruning can be detected only for a UUIDv7.
+    The event is not necessarily missing. Its record may have expired before its handler started, or its id
+    may have been pruned. Pruning can be detected only for a UUIDv7.
     """
-    starts = {passed.start for (topic, _), passed in progress.passed.items() if topic == delivery.topic}
+    starts = {progress.first_offset(delivery, at) for at in progress.passed if at[0] == delivery.topic}
     if starts == {0} and UUID(bytes=delivery.inbox_ids[0]).version == 7:
         return StateReason.RECORD_EXPIRED
     return StateReason.TOO_OLD

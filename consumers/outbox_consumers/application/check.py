@@ -7,7 +7,7 @@ database.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import chain, groupby
@@ -33,6 +33,7 @@ from outbox_consumers.loop.consumer_topics import open_consumer_topics
 from outbox_consumers.loop.event_reader import RecordBatch
 from outbox_consumers.loop.group_member import Partition
 from outbox_consumers.loop.offsets import REQUEST_SECONDS
+from outbox_consumers.loop.stored_groups import StoredGroup
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.records.mapped_event import read_event
 from outbox_consumers.records.subscription import includes_topic
@@ -118,15 +119,26 @@ def rehearse(
     return rehearsal
 
 
-def examine_name(app: Application, conn: psycopg.Connection[Any], reference: str) -> str | None:
-    """Check the consumer's name as at startup, and return any warning. See `ConsumerName.examine`."""
-    receiver = receiver_of(app)
-    if receiver is None:
-        return None
+def examine_name(app: Application, conn: psycopg.Connection[Any], reference: str) -> None:
+    """Check the consumer's name as at startup. Raises RenamedConsumer if it would not start."""
+    if receiver := receiver_of(app):
+        name = replace(receiver._consumer_name(app.table), reference=lambda: reference)
+        with open_topics(receiver) as topics:
+            name.examine(conn, topics.topic_ids)
 
-    name = replace(receiver._consumer_name(app.table), reference=lambda: reference)
+
+def find_old_events(app: Application, own: Sequence[StoredGroup]) -> dict[Partition, range]:
+    """Return the offsets in the topics that the consumer would read from their beginning.
+
+    `own` lists its stored groups. Offsets in Kafka are not considered, because that needs another privilege.
+    """
+    receiver = receiver_of(app)
+    if receiver is None or (not own and receiver._offset_rules.start == "latest"):
+        return {}
+
+    known_topics = {topic for group in own for topic in group.starts}
     with open_topics(receiver) as topics:
-        return name.examine(conn, topics.topic_ids)
+        return {at: offsets for at, offsets in topics.offsets.items() if at[0] not in known_topics}
 
 
 def last_offsets(offsets: Mapping[Partition, range], count: int) -> dict[Partition, range]:

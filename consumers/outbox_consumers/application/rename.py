@@ -10,7 +10,7 @@ the event.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
 import psycopg
@@ -20,27 +20,25 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.errors import Failed, Refused, nearest
 from outbox_consumers import durable, sql
 from outbox_consumers.application import Application
-from outbox_consumers.application.positions import (
-    find_positions,
-    find_unread_ids,
-    read_lowest_positions,
-    set_offsets,
-)
+from outbox_consumers.application.positions import Resumption, find_resumption, read_positions
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.failures.dead_letter import storable
-from outbox_consumers.inbox import row_security
+from outbox_consumers.inbox import retention, row_security
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.consumer_name import (
-    MERGED_SUFFIX,
-    ConsumerName,
+from outbox_consumers.loop.consumer_name import MERGED_SUFFIX, EventsByName
+from outbox_consumers.loop.group_member import Partition
+from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType
+from outbox_consumers.loop.stored_groups import (
+    History,
     StoredGroup,
-    common_events,
+    current_events,
     encoded,
+    groups_of,
+    history_of,
     read_groups,
-    stored_split_off,
+    write_history,
 )
-from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType, pairs_include
 from outbox_consumers.loop.unknown_types import stored_name
 
 # The parameters `topics` and `types` of a statement, which select dead letters, parked events and jobs.
@@ -62,18 +60,20 @@ class FormerRows:
 
 @dataclass(frozen=True, slots=True)
 class RenamePlan:
-    """The rows and consumer groups that a rename will move."""
+    """The rows, events and consumer groups that a rename, a merge or a split transfers."""
 
     former_name: str
     rows: FormerRows
     former_groups: Sequence[StoredGroup]
-    replaced_group: StoredGroup | None  # gives its offsets to the application's group, whose id is another
-    doubt: str  # why the names may belong to two different consumers, or empty
-    taken_over: Collection[TopicAndType] = ()  # handled by the former name, and now first by the new one
+    own_groups: Sequence[StoredGroup]
+    readers: Sequence[StoredGroup] = ()  # the former groups whose offsets are taken over
+    offsets_from: StoredGroup | None = None  # the only one of these, unless it keeps its group id
+    doubt: str = ""  # why both consumers may be meant to apply the events
+    taken_over: Collection[TopicAndType] = ()  # handled by the former name, and now by the new one
     left_out: Collection[TopicAndType] = ()  # handled by the former name, and not by the new one
     common: Collection[TopicAndType] = ()  # both names have been handling these
     is_level: bool = True  # both names have finished the same events of `common`
-    reads_again: bool = False  # a merged consumer has run without a handler that is taken over
+    reads_again: bool = False  # the former name may have skipped some events of `taken_over`
 
     @property
     def is_empty(self) -> bool:
@@ -88,45 +88,44 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
     rows of both consumers.
     """
     groups = read_all_groups(app, conn, former_name)
-    former = [group for group in groups if group.consumer == former_name]
-    own = [group for group in groups if group.consumer == app.name]
+    former, own = groups_of(former_name, groups), groups_of(app.name, groups)
     was_renamed = any(former_name in group.former_names for group in own)
     rows = count_rows(app, conn, former_name)
 
     receiver = receiver_of(app)
     if receiver is None or not former:
         doubt = "" if was_renamed else f"the handlers of {former_name} and {app.name} cannot be compared"
-        plan = RenamePlan(former_name, rows, former, None, doubt)
+        plan = RenamePlan(former_name, rows, former, own, doubt=doubt)
         if plan.is_empty and not was_renamed:
             raise unknown_name(app, former_name, groups)
         return plan
 
     name = receiver._consumer_name(app.table)
-    with open_topics(receiver) as topics:
-        readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
-    overlaps = name.find_overlaps(groups, topics.topic_ids)
-    taken_over = overlaps.get(former_name, set())
-    count_taken_over(app, conn, former_name, select_rows(conn, taken_over, own))  # rejects stranded jobs
+    readers, _, new = compare_handlers(receiver, former, own)
+    count_taken_over(app, conn, former_name, select_rows(conn, new, own))  # rejects stranded jobs
 
-    common = common_events(own, former)
+    common = current_events(own) & current_events(former)
     return RenamePlan(
         former_name,
         rows,
         former,
-        None if own and len(readers) > 1 else _find_replaced_group(receiver, readers),
-        _find_doubt(name, former_name, overlaps, has_run=bool(own)),
-        taken_over,
-        {pair for group in readers for pair in group.current_events if not name.handled.includes(*pair)},
-        common,
-        not common or _is_level(receiver, conn, own, former, common),
-        bool(own) and any(kind not in group.handlers for group in readers for _, kind in taken_over),
+        own,
+        readers,
+        offsets_from=None if own and len(readers) > 1 else _find_replaced_group(receiver, readers),
+        doubt=_find_doubt(app.name, former_name, name.find_obstacles(groups)),
+        taken_over=new,
+        left_out={pair for pair in current_events(readers) if not name.handled.find(*pair)},
+        common=common,
+        is_level=not common or _is_level(receiver, conn, own, former, common),
+        reads_again=bool(own) and may_have_skipped(readers, new),
     )
 
 
 def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
-    """Execute a rename and commit. Only the rows of the two names are locked.
+    """Execute a rename or a merge, and commit. Only the rows of the two names are locked.
 
-    Raises Refused, and leaves the inbox as it was, if a process runs under either name.
+    Raises Refused, and leaves the inbox as it was, if a process runs under either name, or if a handler would
+    receive events from before its start.
     """
     statements = sql.of(app.table)
     names = name_parameters(app, plan.former_name) | dict(_ALL_ROWS)
@@ -134,20 +133,12 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
     receiver = receiver_of(app)
 
     with conn.transaction():
-        own = lock_groups(app, conn, plan.former_name, plan.former_groups)
-        positions = {}
-        if receiver is not None and plan.former_groups:
-            events = {*plan.taken_over, *plan.common}
-            positions = find_positions(
-                receiver, conn, plan.former_groups, own, events, from_start=plan.reads_again
-            )
-            if own:
-                _prepare_merge(receiver, conn, plan, own)
-
-        _move_groups(app, conn, plan, own)
-        if own and receiver is not None:
-            kept = {pair for group in own for pair in group.current_events}
-            record_taken_over(receiver, conn, plan.taken_over, kept)
+        lock_groups(app, conn, plan)
+        if receiver is not None and plan.own_groups and plan.former_groups:
+            positions = _merge_groups(receiver, conn, plan)
+        else:
+            positions = read_positions(receiver, plan.readers) if receiver else {}
+            _move_groups(app, conn, plan)
 
         # Of an event that both names have claimed, only the rows of one may remain.
         for step in ("rename_drop_superseded", "rename_drop_repeated", "rename_drop_claims"):
@@ -158,9 +149,30 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
         if _has_workers(app, conn):
             cursor.execute(statements["rename_workers"], names)
 
-        refuse_running(app, conn, plan.former_name, plan.former_groups)
+        refuse_running(app, conn, plan)
         if receiver is not None:
-            set_offsets(receiver, positions, own)
+            set_offsets(receiver, positions)
+
+
+def compare_handlers(
+    receiver: Consumer, former: Sequence[StoredGroup], own: Sequence[StoredGroup]
+) -> tuple[list[StoredGroup], set[TopicAndType], set[TopicAndType]]:
+    """Return the former groups that have read the consumer's topics, and two sets of its events.
+
+    The first set has the events that the former name has handled. The second has those of them that the
+    consumer did not handle at its last start.
+    """
+    with open_topics(receiver) as topics:
+        readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
+    pairs = receiver._handled.pairs(topics.topic_ids)
+    shared = {pair for pair in pairs if any(group.has_handled(*pair) for group in former)}
+    return readers, shared, {pair for pair in shared if not any(group.handles(*pair) for group in own)}
+
+
+def may_have_skipped(groups: Sequence[StoredGroup], events: Collection[TopicAndType]) -> bool:
+    """Return whether the groups have run without a handler for some of these events."""
+    was_removed = any(handler.was_removed for pair, handler in history_of(groups).items() if pair in events)
+    return was_removed or any(kind.encode() in group.unknown_types for group in groups for _, kind in events)
 
 
 def read_all_groups(app: Application, conn: psycopg.Connection[Any], former_name: str) -> list[StoredGroup]:
@@ -230,48 +242,76 @@ def count_rows(
     return counts
 
 
-def lock_groups(
-    app: Application, conn: psycopg.Connection[Any], former_name: str, planned: Sequence[StoredGroup]
-) -> list[StoredGroup]:
-    """Lock the groups of both names, and return the groups of `app`.
+def lock_groups(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
+    """Lock the groups of both names. Raises Refused if they have changed since `plan` was made.
 
-    This disables the time limits of the open transaction. Raises Refused if the groups of the former name
-    differ from `planned`.
+    This disables the time limits of the open transaction.
     """
     cursor_of(conn).execute(sql.get("rename_lift_time_limits"))
-    cursor_of(conn).execute(sql.of(app.table)["rename_lock_groups"], name_parameters(app, former_name))
+    cursor_of(conn).execute(sql.of(app.table)["lock_groups"], {"names": [plan.former_name, app.name]})
 
     groups = read_groups(conn, app.table)
-    if [group for group in groups if group.consumer == former_name] != planned:
-        raise Refused(
-            f"{former_name} was started or renamed while this command was running", remedy="run this again"
-        )
-    return [group for group in groups if group.consumer == app.name]
+    for name, planned in ((plan.former_name, plan.former_groups), (app.name, plan.own_groups)):
+        if groups_of(name, groups) != planned:
+            raise Refused(f"{name} was started or renamed in the meantime", remedy="run this again")
 
 
-def refuse_running(
-    app: Application, conn: psycopg.Connection[Any], former_name: str, former_groups: Sequence[StoredGroup]
-) -> None:
+def refuse_running(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
     """Raise Refused if a process runs under either name.
 
     Both servers are queried, because processes behind a pooler are not registered in PostgreSQL, and job
     workers are not members of a Kafka group.
     """
     statement = sql.of(app.table)["rename_find_running"]
-    running = {name for (name,) in cursor_of(conn).execute(statement, name_parameters(app, former_name))}
+    running = {name for (name,) in cursor_of(conn).execute(statement, name_parameters(app, plan.former_name))}
     if _has_workers(app, conn):
-        running |= durable.workers(conn, app.table).keys() & {former_name, app.name}
+        running |= durable.workers(conn, app.table).keys() & {plan.former_name, app.name}
     if running:
         raise Refused(f"{min(running)} is running", remedy="stop all of its processes, and run this again")
 
     receiver = receiver_of(app)
     if receiver is not None:
         with open_topics(receiver) as topics:
-            for group_id in sorted({group_of(receiver), *(group.group_id for group in former_groups)}):
+            for group_id in sorted({group_of(receiver), *(group.group_id for group in plan.former_groups)}):
                 topics.refuse_members(group_id)
 
 
-def forget_skipped_types(
+def take_over_handlers(
+    receiver: Consumer,
+    conn: psycopg.Connection[Any],
+    plan: RenamePlan,
+    resumption: Resumption,
+    history: History,
+) -> None:
+    """Add the handlers that the consumer takes over to `history`, and store the result.
+
+    Its next start must have these handlers, and must apply the events that the former name has not applied.
+    """
+    received = {
+        pair: replace(handler, was_removed=False, taken_from=plan.former_name)
+        for pair, handler in history_of(plan.former_groups).items()
+        if pair in plan.taken_over
+    }
+    write_history(conn, receiver.table, receiver.name, history | received)
+
+    types = {event_type for _, event_type in plan.taken_over} - {ALL_TYPES}
+    awaited = {encoded(event_type): {"awaited": True} for event_type in types}
+    values = {"new": receiver.name, "group": group_of(receiver), "handlers": Jsonb(awaited)}
+    cursor_of(conn).execute(sql.of(receiver.table)["rename_await_handlers"], values)
+    _forget_skipped_types(receiver, conn, plan.own_groups, plan.taken_over)
+
+    reason = f"taken over from {plan.former_name}"
+    retention.forget(conn, receiver.table, receiver.name, reason, ids=resumption.obsolete)
+
+
+def set_offsets(receiver: Consumer, positions: Mapping[Partition, int]) -> None:
+    """Set the offsets of the consumer's group. Raises Refused if the group has members."""
+    if positions:
+        with open_topics(receiver) as topics:
+            topics.commit(positions, "nothing was changed")
+
+
+def _forget_skipped_types(
     app: Application,
     conn: psycopg.Connection[Any],
     groups: Sequence[StoredGroup],
@@ -282,50 +322,6 @@ def forget_skipped_types(
         types = {kind for _, kind in applied if all((topic, kind) in applied for topic in group.starts)}
         values = {"consumer": group.consumer, "types": [stored_name(kind.encode()) for kind in types]}
         cursor_of(conn).execute(sql.of(app.table)["unknown_types_remove"], values)
-
-
-def record_taken_over(
-    receiver: Consumer,
-    conn: psycopg.Connection[Any],
-    taken_over: Collection[TopicAndType],
-    kept: Collection[TopicAndType] = (),
-) -> None:
-    """Record the events that the consumer takes over.
-
-    These events and the `kept` events are also removed from the consumer's `split_off` column.
-    """
-    types = {event_type for _, event_type in taken_over} - {ALL_TYPES}
-    awaited = {event_type: {"awaited": True} for event_type in encoded(types)}
-    values = {"new": receiver.name, "group": group_of(receiver), "handlers": Jsonb(awaited)}
-    cursor_of(conn).execute(sql.of(receiver.table)["rename_await_handlers"], values)
-
-    split_off = read_split_off(receiver, conn, receiver.name)
-    for name, part in split_off.items():
-        split_off[name] = {pair for pair in part if not pairs_include({*taken_over, *kept}, *pair)}
-    write_split_off(receiver, conn, receiver.name, split_off)
-
-
-def read_split_off(
-    receiver: Consumer, conn: psycopg.Connection[Any], consumer: str
-) -> dict[str, set[TopicAndType]]:
-    """Return the events that were split off from a consumer, keyed by the name that took them over."""
-    split_off: dict[str, set[TopicAndType]] = {}
-    for group in read_groups(conn, receiver.table):
-        if group.consumer == consumer:
-            for name, part in group.split_off.items():
-                split_off.setdefault(name, set()).update(part)
-    return split_off
-
-
-def write_split_off(
-    receiver: Consumer,
-    conn: psycopg.Connection[Any],
-    consumer: str,
-    split_off: Mapping[str, Collection[TopicAndType]],
-) -> None:
-    """Store the events that were split off from a consumer in the rows of all its groups."""
-    values = {"consumer": consumer, "new": receiver.name, "split_off": stored_split_off(split_off)}
-    cursor_of(conn).execute(sql.of(receiver.table)["rename_set_split_off"], values)
 
 
 def _has_workers(app: Application, conn: psycopg.Connection[Any]) -> bool:
@@ -349,19 +345,11 @@ def _find_replaced_group(receiver: Consumer, readers: Sequence[StoredGroup]) -> 
     return readers[0]
 
 
-def _find_doubt(
-    name: ConsumerName, former_name: str, overlaps: Mapping[str, set[TopicAndType]], *, has_run: bool
-) -> str:
-    if former_name not in overlaps:
-        if has_run:
-            return f"both have already run, and {name.name} gains no new event type from {former_name}"
-        return f"{name.name} handles none of the events of {former_name}"
-    if former_name in name.distinct_from:
-        return f"{name.name} is declared distinct from {former_name}"
-
-    closer = [other for other in overlaps if overlaps[former_name] < overlaps[other]]
-    if closer := sorted(set(closer).difference(name.distinct_from)):
-        return f"{name.name} has more event types in common with {', '.join(closer)} than with {former_name}"
+def _find_doubt(name: str, former_name: str, obstacles: EventsByName) -> str:
+    if former_name not in obstacles:
+        return f"{name} does not need to take over any events from {former_name} in order to start"
+    if closer := sorted(other for other in obstacles if obstacles[former_name] < obstacles[other]):
+        return f"{name} has more event types in common with {', '.join(closer)} than with {former_name}"
     return ""
 
 
@@ -378,46 +366,48 @@ def _is_level(
         if rows.dead_letters or rows.parked or rows.jobs:
             return False
 
-    ours, theirs = (read_lowest_positions(receiver, groups) for groups in (own, former))
+    ours, theirs = (read_positions(receiver, groups) for groups in (own, former))
     topics = {topic for topic, _ in common}
     return all(
         offset == theirs.get(partition) for partition, offset in ours.items() if partition[0] in topics
     )
 
 
-def _prepare_merge(
-    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
-) -> None:
-    """Delete each consumer's data about the events that the other consumer is responsible for."""
-    kept = {pair for group in own for pair in group.current_events}
-    forget_skipped_types(receiver, conn, own, plan.taken_over)
-    forget_skipped_types(receiver, conn, plan.former_groups, kept)
+def _merge_groups(
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan
+) -> dict[Partition, int]:
+    """Combine the groups and the handlers of both names, and return the offsets at which to resume."""
+    resumption = find_resumption(receiver, conn, plan)
 
-    events = {*plan.taken_over, *plan.common}
+    # Delete the former name's data about the events that the consumer's own handlers are responsible for.
+    _forget_skipped_types(receiver, conn, plan.former_groups, current_events(plan.own_groups))
     values = {
         **name_parameters(receiver, plan.former_name),
-        **select_rows(conn, events),
-        "unread": find_unread_ids(receiver, own, events),
+        **select_rows(conn, {*plan.taken_over, *plan.common}),
+        "unread": resumption.own,
     }
     cursor_of(conn).execute(sql.of(receiver.table)["rename_drop_others"], values)
 
+    ours, theirs = history_of(plan.own_groups), history_of(plan.former_groups)
+    both = {pair: ours[pair].reading_from(theirs[pair].topic_id, theirs[pair].starts) for pair in plan.common}
+    _move_groups(receiver, conn, plan)
+    take_over_handlers(receiver, conn, plan, resumption, theirs | ours | both)
+    return resumption.positions
 
-def _move_groups(
-    app: Application, conn: psycopg.Connection[Any], plan: RenamePlan, own: Sequence[StoredGroup]
-) -> None:
+
+def _move_groups(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
     """Move the locked `<inbox>_group` rows to the new name, and record the former names in them."""
-    all_names = {plan.former_name, app.name}
-    for group in (*plan.former_groups, *own):
-        all_names.update(group.former_names)
-    if own:
-        all_names.add(plan.former_name + MERGED_SUFFIX)
+    former_names = {plan.former_name}
+    for group in (*plan.former_groups, *plan.own_groups):
+        former_names.update(group.former_names)
+    if plan.own_groups:
+        former_names.add(plan.former_name + MERGED_SUFFIX)
 
     receiver = receiver_of(app)
-    replaced = plan.replaced_group
+    replaced = plan.offsets_from
     values = {
         **name_parameters(app, plan.former_name),
-        "all_names": sorted(all_names),
-        "former_names": sorted(all_names - {app.name}),
+        "former_names": sorted(former_names - {app.name}),
         "cluster": replaced.cluster_id if replaced else None,
         "old_group": replaced.group_id if replaced else None,
         "new_group": group_of(receiver) if receiver else None,

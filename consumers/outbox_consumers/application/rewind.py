@@ -21,12 +21,11 @@ import psycopg
 
 from outbox_connectors.errors import Failed, Refused
 from outbox_consumers import sql
-from outbox_consumers.application.topics import event_reader, group_of, type_text
+from outbox_consumers.application.topics import event_reader, group_of, type_text, undecodable
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.event import Event
 from outbox_consumers.failures import parked
-from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
 from outbox_consumers.inbox.key_order import queue_of
@@ -198,11 +197,7 @@ def _read_events(
     for records in topics.read(wanted):
         batch = reader.read(records)
         if undecoded := reader.first_undecoded(batch):
-            event, error = undecoded
-            raise Failed(
-                f"the application cannot decode {event!r}: {describe(error)}",
-                remedy="run this command in an environment where the application's decoder works",
-            )
+            raise undecodable(*undecoded)
         if batch.events:
             yield batch.events
 

@@ -1,9 +1,9 @@
 """Move some event types or topics to another consumer. The original consumer keeps the rest.
 
 The inbox does not store the type of an applied event, so the receiving consumer gets a copy of all ids. The
-copy omits events that the receiving consumer still has to apply with its existing handlers. Dead letters,
-parked events and jobs move to the consumer that handles them. As in a rename, the tables are updated in one
-transaction, and the group's offsets are set just before the commit. An interrupted split can be repeated.
+copy omits the other events that the receiving consumer has yet to read. Dead letters, parked events and jobs
+move to the consumer that handles them. As in a rename, the tables are updated in one transaction, and the
+group's offsets are set just before the commit. An interrupted split can be repeated.
 
 The two consumers cannot simply share one name, because parked events, jobs and unknown types are stored by
 name.
@@ -11,8 +11,8 @@ name.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import psycopg
@@ -21,32 +21,24 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.errors import Failed, Refused, UsageError
 from outbox_consumers import sql
 from outbox_consumers.application import Application, rename
-from outbox_consumers.application.positions import (
-    earliest_starts,
-    find_positions,
-    find_unread_ids,
-    set_offsets,
-)
+from outbox_consumers.application.positions import find_resumption
+from outbox_consumers.application.rename import RenamePlan
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.consumer_name import StoredGroup, encoded, first_handled
-from outbox_consumers.loop.handled_events import TopicAndType
+from outbox_consumers.loop.handled_events import describe_events, find_defined
+from outbox_consumers.loop.offsets import starts_in
+from outbox_consumers.loop.stored_groups import (
+    StoredGroup,
+    current_events,
+    encoded,
+    groups_of,
+    history_of,
+    write_history,
+)
 
 
-@dataclass(frozen=True, slots=True)
-class SplitPlan:
-    """The rows, events and offsets that a split transfers to the new name."""
-
-    former_name: str
-    rows: rename.FormerRows
-    former_groups: Sequence[StoredGroup]
-    taken_over: Collection[TopicAndType]
-    starts: Mapping[str, Any]  # where the former name began to read the new name's topics
-    offsets_from: StoredGroup | None  # None: its offsets may be too far, so the topics are read again
-
-
-def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str) -> SplitPlan | None:
+def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan | None:
     """Plan to split `app` off from `former_name`, without changing anything.
 
     Returns None if the split is already done. Raises UsageError or Failed if there is nothing for `app` to
@@ -55,61 +47,74 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
     """
     receiver = _receiver_to_split(app)
     groups = rename.read_all_groups(app, conn, former_name)
-    former = [group for group in groups if group.consumer == former_name]
-    own = [group for group in groups if group.consumer == app.name]
+    former, own = groups_of(former_name, groups), groups_of(app.name, groups)
     if not former:
         raise rename.unknown_name(app, former_name, groups)
     _refuse_unsuitable(receiver, former)
 
-    with open_topics(receiver) as topics:
-        readers = [group for group in former if group.reads(topics.listing.cluster_id, topics.topic_ids)]
     name = receiver._consumer_name(app.table)
-    taken_over = name.find_overlaps(groups, topics.topic_ids).get(former_name, set())
-    if not taken_over:
-        if own and any(app.name in group.split_off for group in former):
-            return None
-        handled = name.handled_in(topics.topic_ids)
-        raise _nothing_to_take_over(app.name, former_name, any(g.shared_with(handled) for g in former))
+    readers, shared, new = rename.compare_handlers(receiver, former, own)
+    received = [pair for pair, handler in history_of(own).items() if handler.taken_from == former_name]
 
-    starts = {topic: start for topic, start in earliest_starts(readers).items() if topic in topics.topic_ids}
-    has_usable_offsets = len(readers) == 1 and not _may_have_skipped(readers[0], taken_over)
-    rows = rename.count_taken_over(app, conn, former_name, rename.select_rows(conn, taken_over, own))
-    return SplitPlan(
-        former_name, rows, former, taken_over, starts, readers[0] if has_usable_offsets else None
+    # A release may also add handlers for events that the other consumer keeps. Those are not moved.
+    moved = name.find_obstacles(groups).get(former_name)
+    is_awaited = any(event_type in group.awaited_types for group in own for _, event_type in received)
+    if received and not moved and (is_awaited or not new):
+        return None
+    if not new:
+        raise _nothing_to_take_over(app.name, former_name, has_handled=bool(shared))
+
+    distinct = {pair for pair in new if name.is_distinct_from(former_name, pair)}
+    taken_over = new - distinct if moved else new
+    copies = {pair for pair in new if any(other.find(*pair) for other in find_defined(former_name))}
+    kept = taken_over & (distinct | copies)
+
+    # A topic that is only added for other handlers is read from its beginning.
+    topics = {topic for topic, _ in {*(moved or new), *current_events(own)}}
+    return RenamePlan(
+        former_name,
+        rename.count_taken_over(app, conn, former_name, rename.select_rows(conn, taken_over, own)),
+        former,
+        own,
+        [replace(one, starts={t: one.starts[t] for t in topics & one.starts.keys()}) for one in readers],
+        offsets_from=readers[0] if len(readers) == 1 else None,
+        doubt=f"{former_name} still has a handler for {describe_events(kept)}" if kept else "",
+        taken_over=taken_over,
+        reads_again=len(readers) > 1 or rename.may_have_skipped(readers, taken_over),
     )
 
 
-def split(app: Application, conn: psycopg.Connection[Any], plan: SplitPlan) -> None:
+def split(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
     """Execute a split and commit. Only the rows of the two names are locked.
 
-    Raises Refused, and leaves the inbox as it was, if a process runs under either name.
+    Raises Refused, and leaves the inbox as it was, if a process runs under either name, or if a handler would
+    receive events from before its start.
     """
     receiver = _receiver_to_split(app)
     statements = sql.of(app.table)
 
     with conn.transaction():
-        own = rename.lock_groups(app, conn, plan.former_name, plan.former_groups)
-        if first_handled(plan.taken_over, own) != set(plan.taken_over):
-            raise Refused(f"{app.name} was started meanwhile", remedy="run this again")
+        rename.lock_groups(app, conn, plan)
+        resumption = find_resumption(receiver, conn, plan)
+        _add_group(receiver, conn, plan)
+        rename.take_over_handlers(receiver, conn, plan, resumption, history_of(plan.own_groups))
 
-        positions = find_positions(
-            receiver, conn, plan.former_groups, own, plan.taken_over, from_start=plan.offsets_from is None
-        )
-        rename.forget_skipped_types(app, conn, own, plan.taken_over)
-        _record_split(receiver, conn, plan)
+        former_history = history_of(plan.former_groups)
+        kept = {pair: handler for pair, handler in former_history.items() if pair not in plan.taken_over}
+        write_history(conn, app.table, plan.former_name, kept)
 
         # An event may have a row under both names. Only that of the former name is kept.
         values = {
             **rename.name_parameters(app, plan.former_name),
-            **rename.select_rows(conn, plan.taken_over, own),
-            "unread": find_unread_ids(receiver, own, plan.taken_over),
+            **rename.select_rows(conn, plan.taken_over, plan.own_groups),
+            "unread": [*resumption.own, *resumption.unhandled],
         }
         cursor_of(conn).execute(statements["rename_drop_repeated"], values)
         for step in ("rename_sort_again", "rename_split_rows", "rename_split_claims", "rename_copy_window"):
             cursor_of(conn).execute(statements[step], values)
 
-        rename.refuse_running(app, conn, plan.former_name, plan.former_groups)
-        set_offsets(receiver, positions, own)
+        rename.refuse_running(app, conn, plan)
+        rename.set_offsets(receiver, resumption.positions)
 
 
 def _receiver_to_split(app: Application) -> Consumer:
@@ -132,7 +137,7 @@ def _refuse_unsuitable(receiver: Consumer, former: Sequence[StoredGroup]) -> Non
         )
 
 
-def _nothing_to_take_over(name: str, former_name: str, has_handled: bool) -> Failed | Refused:
+def _nothing_to_take_over(name: str, former_name: str, *, has_handled: bool) -> Failed | Refused:
     if has_handled:
         return Refused(
             f"{name} has already run with these handlers, and the ids of {former_name} could make it skip "
@@ -146,22 +151,18 @@ def _nothing_to_take_over(name: str, former_name: str, has_handled: bool) -> Fai
     )
 
 
-def _may_have_skipped(group: StoredGroup, events: Collection[TopicAndType]) -> bool:
-    return any(name in group.removed_types or name.encode() in group.unknown_types for _, name in events)
-
-
-def _record_split(receiver: Consumer, conn: psycopg.Connection[Any], plan: SplitPlan) -> None:
+def _add_group(receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
     with open_topics(receiver) as topics:
-        values = {
-            **rename.name_parameters(receiver, plan.former_name),
-            "cluster": topics.listing.cluster_id,
-            "group": group_of(receiver),
-            "starts": Jsonb(plan.starts),
-            "subscription": encoded({topic for topic, _ in plan.taken_over}.union(plan.starts)),
-        }
-    cursor_of(conn).execute(sql.of(receiver.table)["rename_add_group"], values)
-    rename.record_taken_over(receiver, conn, plan.taken_over)
+        is_latest = not plan.own_groups and receiver._offset_rules.start == "latest"
+        starts = starts_in(topics.topic_ids, topics.offsets, latest=True) if is_latest else {}
+        for topic in {topic for group in plan.readers for topic in group.starts}:
+            starts[topic] = min(group.starts[topic] for group in plan.readers if topic in group.starts)
 
-    split_off = rename.read_split_off(receiver, conn, plan.former_name)
-    split_off.setdefault(receiver.name, set()).update(plan.taken_over)
-    rename.write_split_off(receiver, conn, plan.former_name, split_off)
+    values = {
+        **rename.name_parameters(receiver, plan.former_name),
+        "cluster": topics.listing.cluster_id,
+        "group": group_of(receiver),
+        "starts": Jsonb(starts),
+        "subscription": sorted({encoded(topic) for topic, _ in plan.taken_over}),
+    }
+    cursor_of(conn).execute(sql.of(receiver.table)["rename_add_group"], values)

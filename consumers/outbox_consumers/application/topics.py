@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
+from outbox_connectors.errors import Failed
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_consumers.application import Application
 from outbox_consumers.consumer import Consumer
+from outbox_consumers.event import Event
+from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.loop.consumer_topics import ConsumerTopics, open_consumer_topics
 from outbox_consumers.loop.event_reader import EventReader
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -32,6 +35,14 @@ def event_reader(consumer: Consumer, topics: ConsumerTopics) -> EventReader:
     """Return a reader that assigns the same ids and routes to records as the running consumer."""
     consumer._id_rules.topic_ids.update(topics.topic_ids)
     return EventReader(consumer._routes, consumer._id_rules, ConsumerCounters(), consumer._layout)
+
+
+def undecodable(event: Event, error: Exception) -> Failed:
+    """Return the error for a record that cannot be decoded for an external reason."""
+    return Failed(
+        f"the application cannot decode {event!r}: {describe(error)}",
+        remedy="run this command in an environment where the application's decoder works",
+    )
 
 
 def type_text(raw_type: bytes | None) -> str:

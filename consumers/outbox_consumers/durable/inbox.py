@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, TypeVar
@@ -154,8 +154,7 @@ class DurableInbox(JobApplication):
                 start=start, record=record, id_scope=id_scope, id_retention=id_retention, policies=policies,
                 timeouts=timeouts,
             )  # fmt: skip
-            self._receiver._application = self
-            self._receiver._application_routes = self._routes
+            self._receiver._define(self, self._routes)
 
     def __repr__(self) -> str:
         return f"<DurableInbox {self.name}>"
@@ -167,6 +166,7 @@ class DurableInbox(JobApplication):
         max_attempts: int | None = None,
         timeout: float | None = None,
         version: int | None = None,
+        distinct_from: Collection[str] = (),
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type or payload class.
 
@@ -184,6 +184,8 @@ class DurableInbox(JobApplication):
 
         `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
         (see `upcast`), and newer ones are rejected. Without `version`, all upcasts are applied.
+
+        `distinct_from` has the same meaning as in `Consumer.handler`.
         """
         name = type_name(event_type)
 
@@ -196,6 +198,7 @@ class DurableInbox(JobApplication):
                     name,
                     function,
                     version=version,
+                    distinct_from=distinct_from,
                     max_attempts=attempts,
                     timeout=self._timeouts.handler if timeout is None else timeout,
                 ),

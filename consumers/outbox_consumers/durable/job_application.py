@@ -142,11 +142,6 @@ class JobApplication(ABC):
         self._orm: Orm | None = None
         self._maintenance_without_topics = InboxMaintenance(name, {}, (), id_retention)
 
-    def distinct_from(self, *names: str) -> None:
-        """Declare consumers that intentionally handle the same events. See `Consumer.distinct_from`."""
-        if self._receiver is not None:
-            self._receiver.distinct_from(*names)
-
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
         """Run `workers` worker processes until SIGTERM, SIGINT or `stop`.
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
@@ -51,6 +51,7 @@ class Route:
     # Used by both.
     version: int | None = None  # of the payload that the function takes; None: any, after all upcasts
     upcasts: Mapping[int, Upcast] = field(default_factory=dict)  # by the version they start from
+    distinct_from: Collection[str] = ()  # consumers that apply the same events with another effect
     payload_class: type | None = None  # of `event.data`; None: parsed JSON
     middleware: tuple[Middleware, ...] = ()  # the outermost first
     # Used by a worker of a DurableInbox.
@@ -144,6 +145,10 @@ class Routes:
             raise UsageError(f"max_attempts={route.max_attempts}: must be at least 1")
         if route.timeout is not None and route.timeout <= 0:
             raise UsageError(f"timeout={route.timeout}: must be more than 0 seconds")
+        if not _is_list_of_names(route.distinct_from):
+            raise UsageError(
+                "distinct_from must be a list of consumer names", remedy='use distinct_from=["billing"]'
+            )
 
         _check_signature(route.function, "events" if route.batch_of else "event")
         if _is_generator(inspect.unwrap(route.function)):
@@ -291,6 +296,10 @@ def _handled_and_ignored(event_type: str) -> UsageError:
     return UsageError(
         f"{event_type} has a handler and is ignored", remedy="remove it from ignore(), or remove its handler"
     )
+
+
+def _is_list_of_names(names: object) -> bool:
+    return isinstance(names, list | tuple | set | frozenset) and all(isinstance(name, str) for name in names)
 
 
 def _is_generator(function: object) -> bool:

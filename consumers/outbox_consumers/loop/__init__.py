@@ -1,8 +1,9 @@
 """The consumer loop: fetch records, handle them in a transaction, store offsets and retry failures.
 
 `loop` polls Kafka, `schedule` chooses the next event, and `dispatcher` starts its attempt and acts on the
-outcome. `consumer_name` decides whether a consumer may start, `recent_commits` detects that the database has
-lost commits, and `maintenance` removes expired ids from the inbox.
+outcome. `consumer_name` decides whether a consumer may start, and `handler_history` records what it has
+handled. `recent_commits` detects that the database has lost commits, and `maintenance` removes expired ids
+from the inbox.
 
 A consumer has these threads:
 

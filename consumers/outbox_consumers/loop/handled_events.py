@@ -1,62 +1,64 @@
-"""Describe the events that a consumer handles, and find those that two consumers have in common."""
+"""Describe the handlers of a consumer, and keep a list of the consumers that this process has defined."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Iterable
+import inspect
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from functools import partial
 from itertools import product
 from typing import Final, TypeAlias
 
 from outbox_connectors.shared.text.escaping import excerpt
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES
 from outbox_consumers.records.subscription import includes_topic
 
-ALL_TYPES: Final = "*"  # the event type of a handler that receives every event, as that of Webhooks does
+ALL_TYPES: Final = "*"  # the event type under which the handler of Webhooks is registered and stored
 
 TopicAndType: TypeAlias = tuple[str, str]
+
+# By name and topics. The references are strong, so that the garbage collector cannot affect a start.
+DEFINED_CONSUMERS: dict[tuple[str, frozenset[str]], HandledEvents] = {}
+# Functions that import the consumers which a framework's settings list. The Django app adds one.
+CONSUMER_IMPORTS: set[Callable[[], None]] = set()
 
 
 @dataclass(frozen=True, slots=True)
 class HandledEvents:
-    """A set of event types and topics. A topic that starts with `^` is a regular expression."""
+    """The topics and handlers in a consumer's code. A topic that starts with `^` is a regular expression."""
 
     topics: frozenset[str]
-    types: frozenset[str]
+    routes: Routes
 
-    @classmethod
-    def of(cls, pair: TopicAndType) -> HandledEvents:
-        return cls(frozenset(pair[:1]), frozenset(pair[1:]))
+    @property
+    def types(self) -> set[str]:
+        return {route.event_type for route in self.routes.by_type.values()}
 
-    def includes(self, topic: str, event_type: str) -> bool:
-        return self._has_type(event_type) and self.has_topic(topic)
+    def pairs(self, topics: Iterable[str]) -> set[TopicAndType]:
+        """Combine each type with each subscribed topic, and with those of `topics` that match a pattern."""
+        matching = (topic for topic in topics if includes_topic(self.topics, topic))
+        return set(product(self.topics.union(matching), self.types))
 
-    def has_topic(self, topic: str) -> bool:
-        try:
-            return topic in self.topics or includes_topic(tuple(self.topics), topic)
-        except re.error:  # any role of the inbox may have stored the expression
-            return False
-
-    def shared_with(self, other: HandledEvents) -> set[TopicAndType]:
-        """Return the topics and event types that are in both this set and `other`.
-
-        Two different regular expressions are considered to overlap only in topics that one of the sets also
-        lists by name.
-        """
-        topics = [
-            name for name in self.topics | other.topics if self.has_topic(name) and other.has_topic(name)
-        ]
-        types = [name for name in self.types | other.types if self._has_type(name) and other._has_type(name)]
-        return set(product(topics, types))
-
-    def _has_type(self, event_type: str) -> bool:
-        return event_type in self.types or ALL_TYPES in self.types
+    def find(self, topic: str, event_type: str) -> Route | None:
+        is_read = topic in self.topics or includes_topic(self.topics, topic)
+        return self.routes.by_type.get(event_type.encode()) if is_read else None
 
 
-def pairs_include(pairs: Iterable[TopicAndType], topic: str, event_type: str) -> bool:
-    """Return whether any pair matches the given topic and type, literally or as a regular expression."""
-    return any(HandledEvents.of(pair).includes(topic, event_type) for pair in pairs)
+def find_defined(name: str) -> list[HandledEvents]:
+    """Return the handlers of the consumers with this name that are defined in this process."""
+    for import_consumers in CONSUMER_IMPORTS:
+        import_consumers()
+    return [handled for (defined, _), handled in list(DEFINED_CONSUMERS.items()) if defined == name]
+
+
+def is_same_function(one: Callable[..., object], other: Callable[..., object]) -> bool:
+    """Compare two handlers, looking through decorators. Closures and different arguments tell them apart."""
+    one, other = (inspect.unwrap(function, stop=inspect.ismethod) for function in (one, other))
+    if isinstance(one, partial) and isinstance(other, partial):
+        return (one.func, one.args, one.keywords) == (other.func, other.args, other.keywords)
+    return one == other
 
 
 def describe_events(pairs: Collection[TopicAndType]) -> str:

@@ -14,6 +14,7 @@ from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
+from outbox_consumers.loop.handler_history import HistoryRecorder
 from outbox_consumers.loop.recent_commits import RecentCommits
 from outbox_consumers.loop.unknown_types import UnknownTypes
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -45,6 +46,7 @@ class InboxTables:
     dead_letters: DeadLetters
     commits: RecentCommits
     unknown_types: UnknownTypes
+    history: HistoryRecorder
     counters: ConsumerCounters
     accepts_stale: Callable[[Event], bool]
 
@@ -57,6 +59,8 @@ class InboxTables:
         After a rebalance, the partition's former owner may still be parking an event. If this method finds
         that event's id in the inbox, it also finds the parked event.
         """
+        self.history.record_events(events)
+
         now = time.monotonic()
         statements = OwnStatements(self.bookkeeping.connection())
         duplicates, any_parked = self.inbox.look_up(statements, events)

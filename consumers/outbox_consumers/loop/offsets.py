@@ -8,7 +8,7 @@ the table `<inbox>_group` stores the group's start offsets. These are used if Ka
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, TypeAlias
@@ -17,12 +17,14 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from psycopg.types.json import Jsonb
 
 from outbox_connectors.shared.clients.watermarks import fetch_watermarks
+from outbox_connectors.shared.text.formatting import count
+from outbox_connectors.shared.text.quantities import some_of
 from outbox_consumers import sql
 from outbox_consumers.errors import Stopped
 from outbox_consumers.handlers.database import BookkeepingConnection, Database
 from outbox_consumers.handlers.settings import Expired, require_choice
 from outbox_consumers.inbox.claims import cursor_of
-from outbox_consumers.loop.consumer_name import ConsumerName
+from outbox_consumers.loop.handler_history import HistoryRecorder
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.processes.counters import ConsumerCounters
 
@@ -58,7 +60,7 @@ class Offsets:
     bookkeeping: BookkeepingConnection
     counters: ConsumerCounters
     topic_ids: dict[str, str]
-    name: ConsumerName
+    history: HistoryRecorder
     _key: dict[str, str] = field(default_factory=dict)
     _starts: dict[str, Any] = field(default_factory=dict)  # topic: [its id, the offset in each partition]
 
@@ -73,38 +75,39 @@ class Offsets:
         self._starts = known or {}
 
         new = listing.describe([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
+        held = _read_held_offsets(client, new)
+
         # "latest" applies only to a new group: one with no row in our table and no offsets in Kafka.
         latest = known is None and self.rules.start == "latest"
         if latest and new:
-            partitions: list[TopicPartition] = []
-            for name, (_, count) in new.items():
-                partitions += [TopicPartition(name, partition) for partition in range(count)]
-            latest = all(current.offset < 0 for current in read_committed_offsets(client, partitions))
+            committed = read_committed_offsets(client, [TopicPartition(*partition) for partition in held])
+            latest = all(current.offset < 0 for current in committed)
 
-        starts = _read_starts(client, new, latest=latest)
-
+        starts = starts_in({name: topic_id for name, (topic_id, _) in new.items()}, held, latest=latest)
         with self.bookkeeping.transaction() as transaction:
             conn = transaction.cursor.connection
-            if caution := self.name.admit(conn, topics):
-                log.warning("%s", caution)
+            self.history.name.admit(conn, topics)
             if new or known is None:
                 self._store_starts(starts)
-            self.name.record_handlers(conn, self._key)
+            self.history.record_start(conn, self._key, topics, starts)
+
+        if not latest and (notice := describe_old_events(self.database.consumer, held)):
+            log.info("%s", notice)
 
     def decide_starts(
         self, client: Consumer, listing: TopicListing, assigned: list[TopicPartition]
     ) -> list[TopicPartition]:
         """Return start offsets for the assigned partitions that have no valid committed offset.
 
-        This queries Kafka, updates `topic_ids`, and stores the group's start offsets for new topics in the
-        database. Raises KafkaException if an assigned topic does not exist.
+        This queries Kafka and updates `topic_ids`. In the database, it stores the group's start offsets for
+        new topics, and those of new handlers. Raises KafkaException if an assigned topic does not exist.
         """
         topics = listing.describe({current.topic for current in assigned}, REQUEST_SECONDS)
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
-            self._store_starts(_read_starts(client, new, latest=False))
+            self._store_starts(starts_in(self.topic_ids, _read_held_offsets(client, new), latest=False))
 
-        starts = []
+        starts, resumed = [], []
         recreated = set()
         for current in read_committed_offsets(client, assigned):
             if current.topic not in topics:
@@ -113,6 +116,7 @@ class Offsets:
             topic_id = topics[current.topic][0]
             began = self._starts[current.topic]
             if is_committed_in(current, topic_id):
+                resumed.append(current)
                 continue
 
             if current.offset >= 0 or topic_id != began[0]:
@@ -126,6 +130,8 @@ class Offsets:
                 "Any unread records of the deleted topic are lost",
                 topic,
             )
+
+        self.history.record_assignment([*resumed, *starts], self.topic_ids)
         return starts
 
     def marked(self, topic: str, partition: int, offset: int, epoch: int | None = None) -> TopicPartition:
@@ -185,14 +191,31 @@ class Offsets:
         return row[0] if row else None
 
 
-def _read_starts(client: Consumer, topics: dict[str, tuple[str, int]], *, latest: bool) -> dict[str, Any]:
-    starts = {}
-    for name, (topic_id, count) in topics.items():
-        offsets = []
-        for partition in range(count):
-            low, high = fetch_watermarks(client, name, partition, REQUEST_SECONDS)
-            offsets.append(high if latest else low)
-        starts[name] = [topic_id, offsets]
+def describe_old_events(consumer: str, held: Mapping[tuple[str, int], range]) -> str | None:
+    """Report how many records there are in the partitions that are new to a consumer, if there are any."""
+    topics = sorted({topic for (topic, _), offsets in held.items() if offsets})
+    if not topics:
+        return None
+    events = count(sum(map(len, held.values())), "old event")
+    return f"{consumer} is new to {some_of(topics)}, and will first read up to {events}"
+
+
+def _read_held_offsets(client: Consumer, topics: dict[str, tuple[str, int]]) -> dict[tuple[str, int], range]:
+    return {
+        (name, number): range(*fetch_watermarks(client, name, number, REQUEST_SECONDS))
+        for name, (_, partitions) in topics.items()
+        for number in range(partitions)
+    }
+
+
+def starts_in(
+    topic_ids: Mapping[str, str], held: Mapping[tuple[str, int], range], *, latest: bool
+) -> dict[str, Any]:
+    """Return the entries of `<inbox>_group.starts` for a group that starts at either end of these offsets."""
+    starts: dict[str, Any] = {topic: [topic_ids[topic], []] for topic, _ in held}
+    for topic, partition in sorted(held):
+        offsets = held[topic, partition]
+        starts[topic][1].append(offsets.stop if latest else offsets.start)
     return starts
 
 

@@ -138,7 +138,7 @@ class RecentCommits:
 
     def _look(self, conn: psycopg.Connection[Any]) -> None:
         # A rename can miss a process that was disconnected from both servers. Its ids are moved, not lost.
-        self._offsets.name.refuse_outdated_code(conn)
+        self._offsets.history.name.examine_if_changed(conn, self._offsets.topic_ids)
 
         now = time.monotonic()
         while self._noted:

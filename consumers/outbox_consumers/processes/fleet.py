@@ -20,11 +20,11 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Final, TypeAlias
 
-from outbox_connectors.errors import ExitCode, OutboxError
+from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.service.health_port import Monitored, open_health_port
 from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, require_posix, trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
-from outbox_consumers.errors import Failed, ReadOnlyDatabase, Unreachable, UsageError
+from outbox_consumers.errors import ReadOnlyDatabase, Unreachable, UsageError
 
 log = logging.getLogger("outbox_consumers")
 
@@ -52,8 +52,7 @@ class _Place:
     listen: Address | None
     name: str = ""
     crashes: int = 0
-    reason: str = ""  # the error that the process reported
-    temporary: bool = False  # whether that error may be temporary
+    error: OutboxError | None = None  # that the process reported
 
 
 class Fleet:
@@ -85,8 +84,8 @@ class Fleet:
     def run(self, stop: threading.Event) -> None:
         """Run the child processes until `stop` is set or SIGTERM or SIGINT arrives, then stop them.
 
-        Raises Failed if a child reports a fatal error, and Unreachable if a child cannot use the database or
-        the broker at its first start. If a restarted child cannot connect, it is restarted again later.
+        If a child fails with an OutboxError, that error is raised here. However, if a restarted child cannot
+        use the database or the broker, it is restarted again later.
         """
         supervisor = Supervisor(
             list(self._places),
@@ -104,17 +103,15 @@ class Fleet:
         self._count += 1
         member = self._places[place]
         member.name = f"{self._run}/{place}.{self._count}"
-        member.reason = ""
-        member.temporary = False
+        member.error = None
         return _run_child, (member.role, member.name, member.listen, os.getpid(), channel)
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
         process.terminate()
 
     def receive(self, place: str, message: object) -> None:
-        assert isinstance(message, tuple)
-        reason, temporary = message
-        self._places[place].reason, self._places[place].temporary = str(reason), bool(temporary)
+        assert isinstance(message, OutboxError)
+        self._places[place].error = message
 
     def handle_exit(self, ended: ProcessExit) -> bool:
         """Return whether to restart a child that has exited. Fatal errors are raised (see `run`)."""
@@ -123,14 +120,14 @@ class Fleet:
             if ended.code != 0:
                 self._report_exit(member.name)
             return False
-        if member.reason and not (member.temporary and member.crashes):
-            kind = Unreachable if ended.code == ExitCode.UNREACHABLE else Failed
-            raise kind(f"{ended.place} cannot work: {member.reason}")
+
+        error = member.error
+        if error and not (isinstance(error, Unreachable | ReadOnlyDatabase) and member.crashes):
+            raise type(error)(f"{ended.place} cannot work: {error.lines[0]}", choices=error.choices)
+
         member.crashes += 1
         self._report_exit(member.name)
-        outcome = (
-            f"cannot work: {member.reason}" if member.reason else f"exited with {_described(ended.code)}"
-        )
+        outcome = f"cannot work: {error}" if error else f"exited with {_described(ended.code)}"
         log.error("%s %s; restarting in %.1f s", member.name, outcome, ended.pause)
         return True
 
@@ -230,7 +227,7 @@ def _run_child(role: Role, name: str, listen: Address | None, parent: int, chann
             run_role(role, name, listen)
         except OutboxError as error:
             with suppress(OSError):  # the parent is gone
-                channel.send((str(error), isinstance(error, Unreachable | ReadOnlyDatabase)))
+                channel.send(error)
             raise SystemExit(int(error.exit_code)) from None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -100,6 +100,6 @@ class Subscription:
         return not self.topics or includes_topic(self.topics, topic)
 
 
-def includes_topic(names: Sequence[str], topic: str) -> bool:
+def includes_topic(names: Iterable[str], topic: str) -> bool:
     """Return whether a topic is among `names`; a name that begins with `^` is a regular expression."""
     return any(re.search(name, topic) if name.startswith("^") else name == topic for name in names)

@@ -1,17 +1,12 @@
 -- The names of consumers: which events each handles, and renaming, splitting or merging them.
 
--- name: find_successors
--- Find what a consumer is called now if it was renamed, and what it has split off.
--- A consumer that still has its own row was not renamed, so a role cannot stop it by writing to another consumer's row.
-SELECT
-    (
-        SELECT consumer FROM {group}
-        WHERE %(consumer)s = ANY(former_names)
-          AND (consumer <> ALL(%(distinct_from)s::text[]) OR %(merged)s = ANY(former_names))
-          AND NOT EXISTS (SELECT FROM {group} WHERE consumer = %(consumer)s AND handlers <> jsonb_build_object())
-        LIMIT 1
-    ),
-    (SELECT jsonb_object_agg(key, value) FROM {group}, jsonb_each(split_off) WHERE consumer = %(consumer)s)
+-- name: find_history
+-- Return a row if a consumer's history still contains these topics and types.
+SELECT 1 FROM {group} WHERE consumer = %(consumer)s AND history @> %(history)s LIMIT 1
+
+-- name: lock_groups
+-- Make processes that start under these names, and a renaming, wait until the transaction ends.
+SELECT FROM {group} WHERE consumer = ANY(%(names)s::text[]) ORDER BY consumer, cluster_id, group_id FOR UPDATE
 
 -- name: lock_new_handlers
 -- Let one consumer group at a time record events that it has not handled before, until the transaction ends.
@@ -19,24 +14,17 @@ SELECT pg_advisory_xact_lock(hashtextextended(to_regclass(%(inbox)s)::oid::text,
 
 -- name: read_groups
 -- List the groups of all consumers. Other roles write them too, so malformed rows are left out.
-SELECT consumer, cluster_id, group_id, starts, topics, handlers, removed_types, split_off, distinct_from, former_names,
+SELECT consumer, cluster_id, group_id, starts, topics, handlers, history, former_names,
        jsonb_path_query_array(handlers, '$.keyvalue() ? (@.value.awaited == true).key', silent => true) AS awaited_types,
        handlers -> '*' ->> 'path' IS NOT DISTINCT FROM %(webhooks)s AS sends_webhooks, unknown_types, ignored_types,
        CASE WHEN rewind_to BETWEEN '1969-01-01' AND '9999-01-01' THEN extract(epoch FROM rewind_to)::float8 END AS lost_since
 FROM {group}
-WHERE jsonb_typeof(starts) = 'object' AND jsonb_typeof(handlers) = 'object' AND jsonb_typeof(split_off) = 'object'
-  AND jsonb_typeof(unknown_types) = 'object'
+WHERE jsonb_typeof(starts) = 'object' AND jsonb_typeof(handlers) = 'object' AND jsonb_typeof(unknown_types) = 'object'
 ORDER BY consumer, cluster_id, group_id
 
 -- name: record_handlers
--- Record the handlers and topics with which a group starts. Waits for a renaming that is under way.
-UPDATE {group}
-SET handlers = %(handlers)s, topics = %(topics)s::text[], distinct_from = %(distinct_from)s::text[],
-    removed_types = ARRAY(
-        SELECT unnest(removed_types)
-        UNION
-        SELECT event_type FROM jsonb_object_keys(handlers) AS event_type WHERE NOT %(handlers)s::jsonb ? event_type
-    )
+-- Record the handlers and topics with which a group starts.
+UPDATE {group} SET handlers = %(handlers)s, topics = %(topics)s::text[]
 WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
 
 -- name: rename_count
@@ -64,6 +52,8 @@ SELECT
 
 -- name: rename_add_group
 -- Add the group of a name that takes over some events, or add their topics to its row.
+-- The name is in use again, so it is no longer a former name of the other consumer.
+WITH released AS (UPDATE {group} SET former_names = array_remove(former_names, %(new)s::text) WHERE consumer = %(old)s)
 INSERT INTO {group} AS known (consumer, cluster_id, group_id, starts, topics, rewind_to)
 SELECT %(new)s, %(cluster)s, %(group)s, %(starts)s, %(subscription)s::text[], min(rewind_to) FROM {group} WHERE consumer = %(old)s
 ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE
@@ -104,9 +94,7 @@ SET starts = (
         SELECT COALESCE(jsonb_object_agg(key, value ORDER BY value DESC), jsonb_build_object())
         FROM (SELECT * FROM jsonb_each(dropped.starts) UNION ALL SELECT * FROM jsonb_each(kept.starts)) AS both_starts
     ),
-    handlers = dropped.handlers || kept.handlers,
-    topics = dropped.topics || kept.topics, distinct_from = dropped.distinct_from || kept.distinct_from,
-    removed_types = dropped.removed_types || kept.removed_types, split_off = dropped.split_off || kept.split_off,
+    handlers = dropped.handlers || kept.handlers, topics = dropped.topics || kept.topics,
     unknown_types = dropped.unknown_types || kept.unknown_types, rewind_to = LEAST(dropped.rewind_to, kept.rewind_to)
 FROM dropped
 WHERE kept.consumer = %(old)s AND kept.cluster_id = dropped.cluster_id AND kept.group_id = dropped.former_group
@@ -166,19 +154,15 @@ WHERE CASE WHEN consumer IN (%(old)s, %(new)s) THEN NOT pg_try_advisory_xact_loc
 LIMIT 1
 
 -- name: rename_groups
--- Move the old name's groups to the new name, and change the id of the replaced group. This undoes a split between the two names.
+-- Move the old name's groups to the new name, and change the id of the replaced group.
 UPDATE {group}
-SET consumer = %(new)s, former_names = %(former_names)s::text[], split_off = split_off - %(all_names)s::text[],
+SET consumer = %(new)s, former_names = %(former_names)s::text[],
     group_id = CASE WHEN (consumer, cluster_id, group_id) = (%(old)s, %(cluster)s, %(old_group)s) THEN %(new_group)s ELSE group_id END
 WHERE consumer IN (%(old)s, %(new)s)
 
 -- name: rename_lift_time_limits
 -- Let this transaction read and write a large inbox, and wait for Kafka, whatever the role's settings are.
 SELECT set_config('statement_timeout', '0', true), set_config('idle_in_transaction_session_timeout', '5min', true)
-
--- name: rename_lock_groups
--- Make processes that start under either name, and another renaming, wait until the transaction ends.
-SELECT FROM {group} WHERE consumer IN (%(old)s, %(new)s) ORDER BY consumer, cluster_id, group_id FOR UPDATE
 
 -- name: rename_rows
 -- Give the old name's rows to the new name.
@@ -194,12 +178,6 @@ WITH letters AS (
 )
 UPDATE {inbox} SET consumer = %(new)s WHERE consumer = %(old)s
 
--- name: rename_set_split_off
--- Record what other names have taken over from a consumer. The new name is in use, so it is removed from former_names.
-UPDATE {group}
-SET split_off = %(split_off)s, former_names = array_remove(former_names, %(new)s::text)
-WHERE consumer = %(consumer)s
-
 -- name: rename_sort_again
 -- Mark the queues of both names for sorting, because a queue may have lost its head, or two queues may be merged.
 UPDATE {job} SET state = 'new', worker = NULL
@@ -207,7 +185,7 @@ WHERE consumer IN (%(old)s, %(old_parked)s, %(new)s, %(new_parked)s)
   AND queue IS NOT NULL AND state IN ('waiting', 'ready', 'later', 'leased')
 
 -- name: rename_split_claims
--- Copy the old name's ids to the new name, except those of events that the new name has yet to apply with its own handlers.
+-- Copy the old name's ids to the new name, except those of other events that the new name has yet to read.
 -- The id of an unfinished event only belongs to the name that has the event.
 WITH unfinished AS (
     SELECT event_id, consumer, topic, event_type FROM {dead_letter} WHERE consumer IN (%(old)s, %(new)s)
@@ -245,3 +223,7 @@ WHERE consumer IN (%(old)s, %(old_parked)s) AND state <> 'done'
 -- name: rename_workers
 -- Give the old name's dead workers to the new name, whose workers take their jobs back.
 UPDATE {worker} SET consumer = %(new)s WHERE consumer = %(old)s
+
+-- name: write_history
+-- Store the history of a consumer's handlers.
+UPDATE {group} SET history = %(history)s WHERE consumer = %(consumer)s

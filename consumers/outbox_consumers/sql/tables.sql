@@ -48,8 +48,7 @@ END $index$
 -- `ignored_types` has those that the consumer ignored at its last start, for an audit that does not have its code.
 -- `handlers` has a key for each event type of the last start, and `topics` has the subscription of that start.
 -- `outboxctl inbox rename` adds what a group takes over to both, and marks these types as awaited.
--- `removed_types` has the types that had a handler at one start and none at a later one.
--- `split_off` has the topics and types that other names have taken over, by name.
+-- `history` has, by topic and type, each handler that the consumer has had, and the offsets at which it started.
 CREATE TABLE IF NOT EXISTS {group} (
     consumer text COLLATE "C" NOT NULL,
     cluster_id text NOT NULL,
@@ -60,11 +59,9 @@ CREATE TABLE IF NOT EXISTS {group} (
     unknown_types jsonb NOT NULL DEFAULT jsonb_build_object(),
     ignored_types text[] NOT NULL DEFAULT ARRAY[]::text[],
     handlers jsonb NOT NULL DEFAULT jsonb_build_object(),
-    distinct_from text[] NOT NULL DEFAULT ARRAY[]::text[],
     former_names text[] NOT NULL DEFAULT ARRAY[]::text[],
     topics text[] NOT NULL DEFAULT ARRAY[]::text[],
-    removed_types text[] NOT NULL DEFAULT ARRAY[]::text[],
-    split_off jsonb NOT NULL DEFAULT jsonb_build_object(),
+    history jsonb,
     PRIMARY KEY (consumer, cluster_id, group_id)
 )
 

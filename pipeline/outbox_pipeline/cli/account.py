@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, field, replace
 from math import inf
@@ -21,14 +21,15 @@ from outbox_consumers.application.account import (
     ConsumerProgress,
     Delivery,
     EventState,
+    HandlerStarts,
     InboxEntry,
     StoredConsumer,
 )
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import retention
-from outbox_consumers.loop.consumer_name import StoredGroup, read_groups
 from outbox_consumers.loop.offsets import first_offset
+from outbox_consumers.loop.stored_groups import StoredGroup, current_events, groups_of, read_groups
 from outbox_consumers.processes.fleet import rare_collections
 from outbox_consumers.records.subscription import Interest, Subscription
 from outbox_consumers.sql import WEBHOOKS_CONSUMER
@@ -83,9 +84,9 @@ class AuditedInbox:
         name = replace(name, table=self._consumer.table, reference=lambda: reference)
         try:
             with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
-                name.examine(self._conn, ())
+                name.examine(self._conn)
         except RenamedConsumer as refusal:
-            return str(refusal)
+            return "; ".join([refusal.lines[0], *refusal.choices])
         return None
 
     def delivery_of(self, message: Message, outbox_id: bytes) -> Delivery:
@@ -117,7 +118,7 @@ class AuditedInbox:
 
         consumers = []
         for name in sorted({group.consumer for group in self.groups}):
-            groups = [group for group in self.groups if group.consumer == name]
+            groups = groups_of(name, self.groups)
             its_topics = tuple(
                 topic for topic in topics if any(group.is_reader_of(topic) for group in groups)
             )
@@ -131,8 +132,12 @@ class AuditedInbox:
         self, name: str | None, groups: Sequence[StoredGroup], topics: Collection[str]
     ) -> ConsumerProgress:
         passed: dict[Partition, range] = {}
+        described: Mapping[str, TopicOffsets] = {}
         try:
-            for partition, offsets in self._read_passed(groups, topics):
+            if topics and (groups or self._consumer.group):
+                with self._lend_kafka() as kafka:
+                    described = kafka.describe(topics)
+            for partition, offsets in self._read_passed(groups, described):
                 passed[partition] = max(offsets, passed.get(partition, offsets), key=lambda one: one.stop)
         except (AccessDenied, Unreachable, KafkaException) as error:
             self.offsets_problem = str(error)
@@ -140,19 +145,16 @@ class AuditedInbox:
 
         with explaining_inbox_errors(self._conn, self._consumer.table):
             window_start = retention.read_window_start(self._conn, self._consumer.table, name)
-        return ConsumerProgress(passed, window_start)
+        topic_ids = {topic: found.id for topic, found in described.items()}
+        return ConsumerProgress(passed, window_start, HandlerStarts(groups, topic_ids))
 
     def _read_passed(
-        self, groups: Sequence[StoredGroup], topics: Collection[str]
+        self, groups: Sequence[StoredGroup], described: Mapping[str, TopicOffsets]
     ) -> Iterator[tuple[Partition, range]]:
         starts_by_group = {group.group_id: group.starts for group in groups}
         if own := self._consumer.group:
             starts_by_group = {own: starts_by_group.get(own, {})}
-        if not (starts_by_group and topics):
-            return
 
-        with self._lend_kafka() as kafka:
-            described = kafka.describe(topics)
         for group_id, starts in starts_by_group.items():
             for name, topic in described.items():
                 if own or name in starts:
@@ -187,7 +189,8 @@ class AuditedInbox:
 
 
 def _with_stored_types(subscription: Subscription, groups: Sequence[StoredGroup]) -> Subscription:
-    unknown = frozenset(name for group in groups for name in group.unknown_types)
+    handled = {event_type.encode() for _, event_type in current_events(groups)}
+    unknown = frozenset(name for group in groups for name in group.unknown_types) - handled
     ignored = frozenset.intersection(*(group.ignored_types for group in groups))
     return replace(subscription, unknown=unknown, ignored=ignored)
 

@@ -15,8 +15,8 @@ from outbox_connectors.shared.text.shell import as_invoked, command
 from outbox_consumers.application.account import Account, EntryCount, EventState, StateReason
 from outbox_consumers.application.topics import type_text
 from outbox_consumers.loop.application_command import with_django_settings
-from outbox_consumers.loop.consumer_name import StoredGroup
 from outbox_consumers.loop.recent_commits import rewind_command
+from outbox_consumers.loop.stored_groups import StoredGroup
 from outbox_consumers.loop.unknown_types import rewind_time
 from outbox_pipeline.cli import status
 from outbox_pipeline.cli.consumer_database import InboxOptions
@@ -96,7 +96,8 @@ class Repairs:
                 first = f"{since:%Y-%m-%d %H:%M:%S} UTC"
                 cause = f"consumer {group.consumer} has skipped {names} events since {first}"
                 rewind = _rewind(since, [group], self.now, find_reference(group.consumer))
-                yield _finding(StateReason.UNKNOWN_TYPE, cause, NextStep(_skipped_advice(group), (rewind,)))
+                advice = _skipped_advice(group.unknown_types, [group])
+                yield _finding(StateReason.UNKNOWN_TYPE, cause, NextStep(advice, (rewind,)))
 
     def _halted(self, find_reference: Callable[[str], str | None]) -> Iterator[Finding]:
         for group in self.groups:
@@ -130,7 +131,8 @@ class Repairs:
         affected = [group for group in self.groups if group.consumer in account.consumers[reason]]
         rewind = (_rewind(since, affected or self.groups, self.now, self.reference),)
         if reason is StateReason.UNKNOWN_TYPE:
-            return NextStep(_type_advice(account.unknown_types), rewind if self.groups else ())
+            advice = _skipped_advice(account.unknown_types, affected or self.groups)
+            return NextStep(advice, rewind if self.groups else ())
 
         advice = f"{_REWIND}. The inbox skips the events that were already applied"
         if reason is StateReason.NOT_IN_THE_INBOX:
@@ -228,15 +230,12 @@ def _type_counts(counts: Mapping[bytes | None, int]) -> str:
     return some_of([f"{counts[name]:,} {type_text(name) or 'without a type'}" for name in names], TYPES_SHOWN)
 
 
-def _skipped_advice(group: StoredGroup) -> str:
-    if all(type_text(name) in group.handlers for name in group.unknown_types):
+def _skipped_advice(types: Collection[bytes | None], groups: Sequence[StoredGroup]) -> str:
+    if groups and all(type_text(name) in group.handlers for group in groups for name in types):
         return (
             f"the events have a handler now, but are not redelivered automatically. To handle them, {_REWIND}"
         )
-    return _type_advice(group.unknown_types)
 
-
-def _type_advice(types: Collection[bytes | None]) -> str:
     literals = sorted(json.dumps(type_text(name), ensure_ascii=False) for name in types if name is not None)
     declarations = [f"app.ignore({', '.join(literals[:TYPES_SHOWN])})"] if literals else []
     if None in types:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stdout
 from datetime import UTC, datetime
 from itertools import groupby
@@ -15,11 +15,12 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.text.shell import as_invoked
 from outbox_consumers.application import Application
-from outbox_consumers.application.check import Forecast, Rehearsal, examine_name, rehearse
+from outbox_consumers.application.check import Forecast, Rehearsal, examine_name, find_old_events, rehearse
 from outbox_consumers.application.topics import receiver_of
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
-from outbox_consumers.loop.consumer_name import read_groups
+from outbox_consumers.loop.offsets import describe_old_events
+from outbox_consumers.loop.stored_groups import StoredGroup, groups_of, read_groups
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.account_findings import rewind_reminder, unread_topic_advice
 from outbox_pipeline.cli.options import Entries
@@ -77,8 +78,9 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
             has_inbox = not schema.find_missing_tables(conn, [app.table])
             in_pipeline = _pipeline_topics(app, invocation.definition_for_logins)
             rehearsal = rehearse(app, conn if has_inbox else None, last, in_pipeline)
-            name, caution = _examine_name(app, conn, reference) if has_inbox else (None, None)
-            rewind = _needed_rewind(app, conn, reference) if has_inbox else None
+            own = groups_of(app.name, read_groups(conn, app.table)) if has_inbox else []
+            name = _examine_name(app, conn, reference) if has_inbox else None
+            old_events = {} if name else find_old_events(app, own)
 
     findings = _findings(rehearsal)
     warnings = []
@@ -95,23 +97,22 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
     if name:
         exit_codes.append(ExitCode.CRITICAL)
 
-    if caution:  # does not affect the exit code, because the second handler may be intentional
-        warnings.append(as_invoked(caution))
-
     document = {
         "consumer": app.name,
         "records": rehearsal.records,
         "dead_letters": rehearsal.dead_letters,
         "name": name,
         "findings": findings,
-        "rewind": rewind,
+        "rewind": _needed_rewind(app, own, reference),
+        "old_events": sum(map(len, old_events.values())),
         "warnings": warnings,
     }
     notes = [output.warning_line(text) for text in warnings]
     if rehearsal.denied_topics:
         denied = ", ".join(rehearsal.denied_topics)
         notes.append(output.hint(f"topics that were not searched, because Kafka denies READ: {denied}"))
-    return CommandResult(document, _lines(document), output.most_important(exit_codes), notes)
+    lines = _lines(document, describe_old_events(app.name, old_events))
+    return CommandResult(document, lines, output.most_important(exit_codes), notes)
 
 
 def _pipeline_topics(app: Application, definition: Definition | None) -> Callable[[str], bool]:
@@ -138,16 +139,15 @@ def _pipeline_topics(app: Application, definition: Definition | None) -> Callabl
     return lambda topic: topic.startswith(prefixes)
 
 
-def _examine_name(
-    app: Application, conn: Connection, reference: str
-) -> tuple[dict[str, Any] | None, str | None]:
+def _examine_name(app: Application, conn: Connection, reference: str) -> dict[str, Any] | None:
     try:
-        return None, examine_name(app, conn, reference)
+        examine_name(app, conn, reference)
     except RenamedConsumer as refusal:
-        return {"forecast": "renamed", "message": as_invoked(f"it would not start: {refusal}")}, None
+        return {"forecast": "renamed", "message": as_invoked(f"it would not start: {refusal}")}
+    return None
 
 
-def _needed_rewind(app: Application, conn: Connection, reference: str) -> str | None:
+def _needed_rewind(app: Application, own: Sequence[StoredGroup], reference: str) -> str | None:
     """Return a reminder to rewind the consumer, or None if no rewind is needed.
 
     The reminder does not affect the exit code, so that CI does not block a new handler.
@@ -155,9 +155,7 @@ def _needed_rewind(app: Application, conn: Connection, reference: str) -> str | 
     receiver = receiver_of(app)
     if receiver is None:
         return None
-
-    groups = [group for group in read_groups(conn, app.table) if group.consumer == app.name]
-    return rewind_reminder(groups, receiver._application_routes.by_type, datetime.now(UTC), reference)
+    return rewind_reminder(own, receiver._handled.routes.by_type, datetime.now(UTC), reference)
 
 
 def _findings(rehearsal: Rehearsal) -> Entries:
@@ -185,12 +183,14 @@ def _findings(rehearsal: Rehearsal) -> Entries:
     return findings
 
 
-def _lines(document: dict[str, Any]) -> Lines:
+def _lines(document: dict[str, Any], old_events: str | None) -> Lines:
     dead_letters = _dead_letters(document["dead_letters"])
     yield f"{document['consumer']}: checked {document['records']:,} records and {dead_letters}"
     if name := document["name"]:
         label, colour = _LABELS[ExitCode.CRITICAL]
-        yield Line(name["message"], f"{label}  ", colour)
+        problem, *choices = name["message"].split("\n")
+        yield Line(problem, f"{label}  ", colour)
+        yield from (f"{'':9}{choice}" for choice in choices)
 
     for finding in document["findings"]:
         exit_code, template = _FORECASTS[finding["forecast"]]
@@ -208,6 +208,8 @@ def _lines(document: dict[str, Any]) -> Lines:
         if finding["forecast"] == Forecast.TOPIC_NOT_READ:
             yield f"{'':11}{unread_topic_advice([reason['reason'] for reason in finding['reasons']])}"
 
+    if old_events:
+        yield Line(old_events, "note     ", "yellow")
     if document["rewind"]:
         yield Line(document["rewind"], "to do    ", "yellow")
 

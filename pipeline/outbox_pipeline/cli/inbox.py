@@ -22,7 +22,7 @@ from outbox_consumers.application.account import EntryCount, EventState, StateRe
 from outbox_consumers.application.topics import type_text
 from outbox_consumers.inbox import discard_index, retention, row_security, schema
 from outbox_consumers.inbox.sampling import choose_sample
-from outbox_consumers.loop.consumer_name import StoredGroup, read_groups
+from outbox_consumers.loop.stored_groups import StoredGroup, read_groups
 from outbox_consumers.webhooks import Webhooks, webhook_tables
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.account_findings import Repairs, finding_lines

@@ -11,14 +11,13 @@ import click
 
 from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.text.formatting import count
-from outbox_connectors.shared.text.shell import as_invoked
 from outbox_consumers.application import Application
 from outbox_consumers.application.check import examine_name
+from outbox_consumers.application.positions import find_resumption
 from outbox_consumers.application.rename import FormerRows, RenamePlan, plan_rename, refuse_running, rename
-from outbox_consumers.application.split import SplitPlan, plan_split, split
+from outbox_consumers.application.split import plan_split, split
 from outbox_consumers.application.topics import group_of, receiver_of
 from outbox_consumers.errors import RenamedConsumer
-from outbox_consumers.loop.consumer_name import StoredGroup
 from outbox_consumers.loop.handled_events import describe_events
 from outbox_pipeline.cli import Invocation, consumer_database, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, yes_option
@@ -46,9 +45,9 @@ def rename_(
     that, a consumer with the former name can no longer start. Asks for confirmation if the names may belong
     to two different consumers.
 
-    With --split, MODULE:APP takes over only the event types and topics that are new to it. The other consumer
-    continues to handle the remaining events, and keeps the corresponding dead letters, parked events and
-    jobs.
+    With --split, MODULE:APP takes over only the handlers that were moved to it. The other consumer continues
+    to handle the remaining events, and keeps the corresponding dead letters, parked events and jobs. Asks for
+    confirmation if the other consumer still has a handler for the same events.
 
     Stop both consumers first, unless you use --dry-run. If the command is interrupted, run it again.
     """
@@ -60,86 +59,54 @@ def rename_(
         )
 
     with consumer_database.open_inbox_session(app.dsn.value, "inbox rename", app.table) as conn:
-        if is_split:
-            return _split(invocation, reference, app, conn, former_name, dry_run=dry_run)
-        return _rename(invocation, reference, app, conn, former_name, yes=yes, dry_run=dry_run)
-
-
-def _rename(
-    invocation: Invocation,
-    reference: str,
-    app: Application,
-    conn: Connection,
-    former_name: str,
-    *,
-    yes: bool,
-    dry_run: bool,
-) -> CommandResult:
-    with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
-        plan = plan_rename(app, conn, former_name)
-    document = _document(app, former_name, plan.rows, plan.replaced_group)
-    if plan.is_empty:
-        return CommandResult(document, [f"{former_name} has already been renamed to {app.name}", _UNCHANGED])
-
-    invocation.show(CommandResult(None, _rename_lines(app, plan)))
-    if dry_run:
-        return CommandResult(document, _dry_run_lines(app, conn, plan))
-
-    refuse_running(app, conn, former_name, plan.former_groups)
-    if plan.doubt or plan.left_out or not plan.is_level:
-        invocation.confirm(f"Replace {former_name} with {app.name}?", "this renaming", yes=yes)
-    output.print_progress("moving the rows, in one transaction")
-    rename(app, conn, plan)
-
-    next_step = _find_obstacle(app, conn, reference) or "start the consumer"
-    lines: list[str | Line] = [f"{former_name} is now {app.name}: {next_step}"]
-    if plan.replaced_group is not None:
-        former_group = plan.replaced_group.group_id
-        lines.append(
-            output.hint(f"if watch.groups in outbox.yaml lists {former_group}, replace it with {_group(app)}")
-        )
-    return CommandResult(document | {"applied": True}, lines)
-
-
-def _split(
-    invocation: Invocation,
-    reference: str,
-    app: Application,
-    conn: Connection,
-    former_name: str,
-    *,
-    dry_run: bool,
-) -> CommandResult:
-    plan = plan_split(app, conn, former_name)
-    if plan is None:
-        done = f"{app.name} has already taken over these events from {former_name}"
-        return CommandResult(_document(app, former_name, _NO_ROWS, None), [done, _UNCHANGED])
-
-    document = _document(app, former_name, plan.rows, plan.offsets_from)
-    invocation.show(CommandResult(None, _split_lines(app, plan)))
-    if dry_run:
-        return CommandResult(document, _dry_run_lines(app, conn, plan))
-
-    refuse_running(app, conn, former_name, plan.former_groups)
-    output.print_progress("copying and moving the rows, in one transaction")
-    split(app, conn, plan)
-
-    next_step = _find_obstacle(app, conn, reference) or "start both consumers with their new code"
-    lines: list[str | Line] = [
-        f"{app.name} has taken over these events from {former_name}: {next_step}",
-        output.hint(f"if outbox.yaml has watch.groups, make sure that it lists {_group(app)}"),
-    ]
-    return CommandResult(document | {"applied": True}, lines)
-
-
-def _find_obstacle(app: Application, conn: Connection, reference: str) -> str | None:
-    """Return a message if the consumer still cannot start, for example because another rename is needed."""
-    try:
         with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
-            examine_name(app, conn, reference)
-    except RenamedConsumer as refusal:
-        return as_invoked(f"the consumer will not start yet, because {refusal}")
-    return None
+            plan = (plan_split if is_split else plan_rename)(app, conn, former_name)
+        document = _document(app, former_name, plan)
+        if plan is None:
+            done = f"{app.name} has already taken over these events from {former_name}"
+            return CommandResult(document, [done, _UNCHANGED])
+        if plan.is_empty:
+            return CommandResult(
+                document, [f"{former_name} has already been renamed to {app.name}", _UNCHANGED]
+            )
+
+        invocation.show(CommandResult(None, (_split_lines if is_split else _rename_lines)(app, plan)))
+        if dry_run:
+            return CommandResult(document, _dry_run_lines(app, conn, plan, is_split=is_split))
+
+        refuse_running(app, conn, plan)
+        if plan.doubt or plan.left_out or not plan.is_level:
+            invocation.confirm(f"Let {app.name} take over from {former_name}?", "this change", yes=yes)
+        output.print_progress("moving the rows, in one transaction")
+        (split if is_split else rename)(app, conn, plan)
+
+        with redirect_stdout(sys.stderr):
+            lines = list(_result_lines(app, conn, reference, plan, is_split=is_split))
+        return CommandResult(document | {"applied": True}, lines)
+
+
+def _result_lines(
+    app: Application, conn: Connection, reference: str, plan: RenamePlan, *, is_split: bool
+) -> Lines:
+    result = f"{plan.former_name} is now {app.name}"
+    if is_split:
+        result = f"{app.name} has taken over these events from {plan.former_name}"
+
+    try:
+        examine_name(app, conn, reference)
+    except RenamedConsumer as refusal:  # for example, another rename is needed
+        yield f"{result}: the consumer will not start yet, because {refusal.lines[0]}"
+        yield from refusal.lines[1:]
+    else:
+        yield f"{result}: start {'both consumers with their new code' if is_split else 'the consumer'}"
+
+    if is_split:
+        yield output.hint(f"if outbox.yaml has watch.groups, make sure that it lists {_group(app)}")
+    elif plan.offsets_from is not None:
+        former_group = plan.offsets_from.group_id
+        yield output.hint(
+            f"if watch.groups in outbox.yaml lists {former_group}, replace it with {_group(app)}"
+        )
 
 
 def _group(app: Application) -> str | None:
@@ -147,17 +114,21 @@ def _group(app: Application) -> str | None:
     return group_of(receiver) if receiver else None
 
 
-def _document(
-    app: Application, former_name: str, rows: FormerRows, offsets_from: StoredGroup | None
-) -> dict[str, Any]:
-    former_group = offsets_from.group_id if offsets_from else None
+def _document(app: Application, former_name: str, plan: RenamePlan | None) -> dict[str, Any]:
+    former_group = plan.offsets_from.group_id if plan and plan.offsets_from else None
     names = {"consumer": app.name, "from": former_name, "group": _group(app), "offsets_from": former_group}
-    return {**names, **asdict(rows), "applied": False}
+    return {**names, **asdict(plan.rows if plan else _NO_ROWS), "applied": False}
 
 
-def _dry_run_lines(app: Application, conn: Connection, plan: RenamePlan | SplitPlan) -> list[str | Line]:
+def _dry_run_lines(
+    app: Application, conn: Connection, plan: RenamePlan, *, is_split: bool
+) -> list[str | Line]:
+    receiver = receiver_of(app)
+    if receiver and plan.readers and (is_split or plan.own_groups):
+        find_resumption(receiver, conn, plan)  # raises Refused if old events would be applied
+
     try:
-        refuse_running(app, conn, plan.former_name, plan.former_groups)
+        refuse_running(app, conn, plan)
     except Refused as refusal:
         return [
             _UNCHANGED,
@@ -169,7 +140,7 @@ def _dry_run_lines(app: Application, conn: Connection, plan: RenamePlan | SplitP
 def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
     yield f"to move from {plan.former_name} to {app.name}:"
     yield f"  {count(plan.rows.ids, 'event id')}"
-    yield from _moved_lines(app, plan.rows, plan.replaced_group)
+    yield from _moved_lines(app, plan)
 
     if plan.common:
         yield output.warning_line(
@@ -182,8 +153,6 @@ def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
             "again. If the two handlers have different effects, first stop the writers, let both consumers "
             "catch up, and resolve their dead letters and parked events"
         )
-    if plan.reads_again:
-        yield _reading_again_line(app, plan.former_name)
     if plan.left_out:
         yield output.warning_line(
             f"{app.name} does not handle {describe_events(plan.left_out)}; "
@@ -196,25 +165,27 @@ def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
         )
 
 
-def _split_lines(app: Application, plan: SplitPlan) -> Lines:
+def _split_lines(app: Application, plan: RenamePlan) -> Lines:
     yield f"{app.name} takes over {describe_events(plan.taken_over)}, and gets from {plan.former_name}:"
     yield f"  a copy of {count(plan.rows.ids, 'event id')}"
-    yield from _moved_lines(app, plan.rows, plan.offsets_from)
+    yield from _moved_lines(app, plan)
 
-    if plan.offsets_from is None:
-        yield _reading_again_line(app, plan.former_name)
-
-
-def _reading_again_line(app: Application, former_name: str) -> Line:
-    return output.warning_line(
-        f"{former_name} may have skipped some of these events because it had no handler, so {app.name} "
-        "will read the topics again, and apply every such event that has not been applied"
-    )
+    if plan.doubt:
+        yield output.warning_line(
+            f"{plan.doubt}. {app.name} will skip the events that {plan.former_name} has applied, which is "
+            "correct only if their work was moved. For new work, start the consumer without this command"
+        )
 
 
-def _moved_lines(app: Application, rows: FormerRows, offsets_from: StoredGroup | None) -> Lines:
-    yield f"  {count(rows.dead_letters, 'dead letter')}"
-    yield f"  {count(rows.parked, 'parked event')}"
-    yield f"  {count(rows.jobs, 'job')}"
-    if offsets_from is not None:
-        yield f"  the offsets of group {offsets_from.group_id}, to group {_group(app)}"
+def _moved_lines(app: Application, plan: RenamePlan) -> Lines:
+    yield f"  {count(plan.rows.dead_letters, 'dead letter')}"
+    yield f"  {count(plan.rows.parked, 'parked event')}"
+    yield f"  {count(plan.rows.jobs, 'job')}"
+    if plan.offsets_from is not None:
+        yield f"  the offsets of group {plan.offsets_from.group_id}, to group {_group(app)}"
+
+    if plan.reads_again:
+        yield output.warning_line(
+            f"{plan.former_name} may have skipped some of these events because it had no handler, so "
+            f"{app.name} will read the topics again, and apply every such event that has not been applied"
+        )

@@ -167,9 +167,11 @@ def _print(lines: Lines, *, verbatim: bool = False) -> None:
 
 def failure(error: OutboxError) -> CommandResult:
     """Return the result of a command that raised `error`."""
-    details = {"problem": error.problem, "where": error.where, "remedy": as_invoked(error.remedy)}
+    remedy = "\n".join(error.choices) or error.remedy
+    details = {"problem": error.problem, "where": error.where, "remedy": as_invoked(remedy)}
     document = {"error": details, "exit_code": int(error.exit_code)}
-    return CommandResult(document, (), error.exit_code, [error_line(str(error))])
+    first, *choices = error.lines
+    return CommandResult(document, (), error.exit_code, [error_line(first), *map(hint, choices)])
 
 
 def most_important(codes: Iterable[int]) -> int:

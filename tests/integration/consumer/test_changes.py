@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from fixtures.consumer import Bench, create_topic, running, write_effect
+from fixtures.consumer import Bench, create_topic, new_program, running, write_effect
 from outbox_consumers import Consumer
 from outbox_consumers.errors import RenamedConsumer
 from support import pages
@@ -75,9 +75,16 @@ def service(bench: Bench) -> Service:
     return Service(bench)
 
 
+def name_application(monkeypatch: pytest.MonkeyPatch, module_name: str, app: Consumer) -> None:
+    module = ModuleType(module_name)
+    vars(module)["app"] = app
+    monkeypatch.setitem(sys.modules, module_name, module)
+
+
 def test_rename_a_consumer(service: Service, on_app: ApplicationCommands) -> None:
     service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
 
+    new_program()
     invoicing = service.consumer("invoicing", "OrderPlaced")
     for line in blocks("Rename a consumer", "sh")[0].commands():
         service.send("OrderPlaced")
@@ -93,15 +100,14 @@ def test_split_merge_and_move(
     service.run([whole], *types)
 
     billing, payments = (service.load(block.text) for block in blocks("Split a consumer", "python"))
-    module = ModuleType("payments")
-    vars(module)["app"] = payments
-    monkeypatch.setitem(sys.modules, "payments", module)
+    name_application(monkeypatch, "payments", payments)
     for line in blocks("Split a consumer", "sh")[0].commands():
         service.send(*types)
         on_app(billing, line)
     service.run([billing, payments], *types)
     assert service.bench.query("SELECT DISTINCT unknown_types FROM inbox_group") == [({},)]
 
+    new_program()
     with pytest.raises(RenamedConsumer):
         whole.run()
     merged = service.load(blocks("Merge two consumers", "python")[0].text)
@@ -109,6 +115,7 @@ def test_split_merge_and_move(
     service.run([merged], *types)
 
     move, undo = (block.commands()[0] for block in blocks("Move a handler or a topic", "sh"))
+    new_program()
     on_app(merged, undo)
     service.run([billing, payments], *types)
 
@@ -117,17 +124,39 @@ def test_split_merge_and_move(
     service.run([merged, remaining], *types, "OrderRefunded")
 
 
-@pytest.mark.parametrize("page", ["change-events-and-consumers", "consume"])
-def test_add_a_second_consumer(service: Service, page: str) -> None:
+@pytest.mark.parametrize("example", ["imported", "declared", "consume"])
+def test_add_a_consumer(service: Service, example: str) -> None:
     service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
-    (code,) = [code for code in pages.code(f"how-to/{page}", "python") if "distinct_from" in code]
+    imported, _, declared = (block.text for block in blocks("Add a consumer", "python"))
+    (short,) = [code for code in pages.code("how-to/consume", "python") if code.startswith("mail =")]
+    code = {"imported": imported, "declared": declared, "consume": short}[example]
+    if example == "declared":
+        new_program()
 
-    with running(service.load(code, code.split()[0])):
+    with running(service.load(code, "mail" if code is short else "app")):
         until(lambda: service.bench.query("SELECT 1 FROM inbox_group WHERE consumer = 'mail'"))
         service.send("OrderPlaced")
         expected = {3, 4, 5} if "latest" in code else {0, 1, 2, 3, 4, 5}
         until(lambda: expected <= set(service.bench.effects("mail")))
     assert sorted(service.bench.effects("mail")) == sorted(expected)
+
+
+def test_move_part_of_a_handler(
+    service: Service, on_app: ApplicationCommands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
+    service.send("OrderPlaced")
+
+    billing, mail = service.consumer("billing", "OrderPlaced"), service.bench.app("mail")
+    mail.handler("OrderPlaced")(partial(write_effect, consumer="mail"))
+    assert "up to 6 old events" in on_app(mail, "check billing:app")
+    name_application(monkeypatch, "mail", mail)
+    on_app(billing, blocks("Move part of a handler", "sh")[0].commands()[0])
+
+    service.run([billing], "OrderPlaced")
+    with running(mail):
+        until(lambda: mail.counters.processed == 6)
+    assert sorted(service.bench.effects("mail")) == [3, 4, 5, 6, 7, 8]
 
 
 def test_rename_an_event_type(service: Service) -> None:

@@ -51,7 +51,7 @@ def test_duplicates_across_batches_and_inside_one_are_skipped(bench: Bench) -> N
 def test_two_consumers_of_one_database_each_handle_every_event(bench: Bench) -> None:
     bench.send_many(100)
     for name in ("billing", "shipping"):
-        with running(bench.applying(name, distinct_from=["billing"])) as app:
+        with running(bench.applying(name)) as app:
             until(lambda app=app: app.counters.processed == 100)  # type: ignore[misc]
     bench.applied_once("billing")
     bench.applied_once("shipping")

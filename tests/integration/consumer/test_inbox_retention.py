@@ -367,8 +367,8 @@ def test_missing_columns_are_named_and_added(
         complete = conn.execute(columns).fetchall()
         conn.execute(
             "ALTER TABLE inbox DROP discarded_at; ALTER TABLE inbox_group DROP unknown_types,"
-            " DROP ignored_types, DROP handlers, DROP distinct_from, DROP former_names,"
-            " DROP topics, DROP removed_types, DROP split_off"
+            " DROP ignored_types, DROP handlers, DROP former_names,"
+            " DROP topics, DROP history"
         )
 
         refusal = outboxctl(capsys, "inbox", "status", *dsn, code=1)

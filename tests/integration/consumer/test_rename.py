@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -17,13 +17,13 @@ import pytest
 from psycopg.conninfo import make_conninfo
 from psycopg.sql import SQL, Identifier
 
-from fixtures.consumer import QUICK, Bench, partition_inbox, running, write_effect
+from fixtures.consumer import QUICK, Bench, new_program, partition_inbox, running, write_effect
 from fixtures.stack import Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, application, claim, durable
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import retention, row_security, schema
 from outbox_consumers.loop import recent_commits
-from outbox_consumers.loop.consumer_name import ConsumerName
+from outbox_consumers.loop.handler_history import HistoryRecorder
 from outbox_consumers.webhooks import Webhooks, webhook_tables
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
@@ -90,11 +90,20 @@ RENAMINGS: dict[str, tuple[str, dict[str, str]]] = {
 }
 
 
-def named(bench: Bench, name: str, *, rejects: int = -1, parks: int = -1, **settings: Any) -> Consumer:
-    """Return the same consumer under any name. `rejects` and `parks` are the numbers of events that fail."""
+def named(
+    bench: Bench,
+    name: str,
+    *,
+    rejects: int = -1,
+    parks: int = -1,
+    distinct_from: Sequence[str] = (),
+    **settings: Any,
+) -> Consumer:
+    """Return a program's only consumer. `rejects` and `parks` are the numbers of events that fail."""
+    new_program()
     app = bench.app(name, **settings)
 
-    @app.handler("Placed", on_failure="park")
+    @app.handler("Placed", on_failure="park", distinct_from=distinct_from)
     def placed(conn: Any, event: Event) -> None:
         if event.data["n"] == rejects:
             raise Reject("a bug")
@@ -102,6 +111,12 @@ def named(bench: Bench, name: str, *, rejects: int = -1, parks: int = -1, **sett
         write_effect(conn, event)
 
     return app
+
+
+def alone(bench: Bench, name: str, **settings: Any) -> Consumer:
+    """Return a program's only consumer, which records its effects under its own name."""
+    new_program()
+    return bench.applying(name, **settings)
 
 
 def consume(app: Consumer, events: int) -> None:
@@ -143,7 +158,7 @@ def test_a_renaming_and_the_way_back(bench: Bench, on_app: ApplicationCommands) 
     new = named(bench, "invoicing")
     assert printed_step(on_app(new, CHECK, 5)) == rename
     for _ in range(2):
-        with pytest.raises(RenamedConsumer, match=re.escape("app.distinct_from('billing')")):
+        with pytest.raises(RenamedConsumer, match=re.escape('distinct_from=["billing"]')):
             new.run()
 
     planned = on_app.document(new, f"{rename} --dry-run")
@@ -186,7 +201,13 @@ def test_a_script_and_several_workers(bench: Bench, tmp_path: Path) -> None:
 
     bench.send_many(1)
     run("billing", "python billing.py")
-    run("invoicing", printed_step(run("invoicing", "outboxctl consume billing:app --workers 3", 1)))
+    for workers in (1, 3):
+        error = run("invoicing", f"outboxctl consume billing:app --workers {workers}", 7)
+        importing, declaring, renaming, splitting = re.findall("^  - (.*)", error, re.MULTILINE)
+        assert "import it" in importing
+        assert "distinct_from" in declaring
+        assert "--split" in splitting
+    run("invoicing", printed_step(renaming))
     bench.send_many(1)
     run("invoicing", "outboxctl consume billing:app")
     bench.applied_once()
@@ -197,6 +218,7 @@ def test_no_kind_of_renaming_applies_an_event_twice(
     bench: Bench, on_app: ApplicationCommands, tmp_path: Path, kind: str
 ) -> None:
     def deploy(name: str, package: str, replacements: dict[str, str]) -> Consumer:
+        new_program()
         code = SERVICE
         for before, after in replacements.items():
             assert before in code
@@ -240,46 +262,43 @@ def start_once(bench: Bench, app: Consumer) -> None:
 def test_the_rule_needs_neither_events_nor_topics(bench: Bench) -> None:
     future_topics = [f"^{bench.topic}[.]later"]
     start_once(bench, bench.applying("billing"))
-    start_once(bench, bench.applying("shipping", topics=future_topics))
+    start_once(bench, alone(bench, "shipping", topics=future_topics))
 
     with pytest.raises(RenamedConsumer, match=f"Placed from {bench.topic} for the first time, like billing,"):
-        bench.applying("invoicing").run()
+        alone(bench, "invoicing").run()
     with pytest.raises(RenamedConsumer, match="like shipping,"):
-        bench.applying("delivery", topics=future_topics).run()
+        alone(bench, "delivery", topics=future_topics).run()
 
     mail = bench.app("mail")
     mail.handler("Viewed")(write_effect)
     start_once(bench, mail)
     with pytest.raises(RenamedConsumer, match="like billing,"):
-        bench.applying("mail").run()
+        alone(bench, "mail").run()
 
 
 def test_only_one_of_two_new_names_starts(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    record_handlers = ConsumerName.record_handlers
+    record_start = HistoryRecorder.record_start
     recording = threading.Event()
     waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
 
     def record_late(*arguments: Any) -> None:
         recording.set()
         until(lambda: bench.query(waiting), "the second name to wait")
-        record_handlers(*arguments)
+        record_start(*arguments)
 
-    monkeypatch.setattr(ConsumerName, "record_handlers", record_late)
+    monkeypatch.setattr(HistoryRecorder, "record_start", record_late)
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(start_once, bench, bench.applying("billing"))
         assert recording.wait(PATIENCE_SECONDS)
         with pytest.raises(RenamedConsumer):
-            bench.applying("invoicing").run()
+            alone(bench, "invoicing").run()
         first.result()
 
 
-def test_an_inbox_that_stored_fingerprints_still_protects(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_an_upgraded_inbox_still_notices_a_new_name(bench: Bench, on_app: ApplicationCommands) -> None:
     bench.send_many(3)
     consume(named(bench, "billing"), 3)
-    bench.run(
-        "ALTER TABLE inbox_group DROP topics, DROP removed_types, DROP split_off;"
-        """UPDATE inbox_group SET handlers = '{"Placed": {"path": "shop.billing.placed", "digest": "9f"}}'"""
-    )
+    bench.run("ALTER TABLE inbox_group DROP topics, DROP history")
 
     new = named(bench, "invoicing")
     assert "run outboxctl inbox init" in on_app(new, CHECK, 1)
@@ -288,21 +307,28 @@ def test_an_inbox_that_stored_fingerprints_still_protects(bench: Bench, on_app: 
     finish(bench, new)
 
 
-def test_one_of_two_consumers_may_declare_them_distinct(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_only_the_declaration_of_the_new_handler_counts(bench: Bench, on_app: ApplicationCommands) -> None:
     bench.send_many(2)
-    consume(bench.applying("mail", distinct_from=["billing"]), 2)
-    consume(bench.applying("billing"), 2)
-    assert "like billing, mail" in on_app(bench.applying("invoicing"), CHECK, 5)
-    assert "$" in printed_step(on_app(bench.applying("invoicing"), CHECK, 5)), "the former name was guessed"
-    assert "warning" not in on_app(bench.applying("invoicing"), RENAME)
+    consume(alone(bench, "mail", distinct_from=["billing"]), 2)
+    assert "like mail" in on_app(alone(bench, "billing"), CHECK, 5)
+    consume(alone(bench, "billing", distinct_from=["mail"]), 2)
+
+    invoicing = alone(bench, "invoicing")
+    assert "like billing, mail" in on_app(invoicing, CHECK, 5)
+    assert "$" in printed_step(on_app(invoicing, CHECK, 5)), "the former name was guessed"
+    assert "warning" not in on_app(invoicing, RENAME)
+
+    for declared in ([], ["invoicing", "mail"]):
+        with pytest.raises(RenamedConsumer, match="was renamed to invoicing"):
+            alone(bench, "billing", distinct_from=declared).run()
 
 
 @pytest.mark.parametrize("pooler", [False, True])
 def test_a_running_consumer_is_not_renamed(bench: Bench, on_app: ApplicationCommands, pooler: bool) -> None:
     group = {"group.id": bench.topic}
-    new = named(bench, "invoicing", kafka=group)
     bench.send_many(3)
     with running(named(bench, "billing", kafka=group, pooler=pooler)) as old:
+        new = named(bench, "invoicing", kafka=group)
         until(lambda: old.counters.processed == 3)
         assert "running" in on_app(new, RENAME, 7)
         assert "running" in on_app(new, f"{RENAME} --dry-run")
@@ -347,6 +373,7 @@ def test_a_renaming_that_dies_at_its_commit_is_repeated(bench: Bench, on_app: Ap
     finish(bench, named(bench, "billing"))
 
     bench.run("DROP FUNCTION die CASCADE")
+    new = named(bench, "invoicing")
     on_app(new, RENAME)
     finish(bench, new)
     assert new.counters.duplicates == 0
@@ -380,7 +407,7 @@ def test_discarded_events_and_unknown_types_stay_accounted_for(
     bench.send({}, kind="Viewed")
     never_applied = bench.send({"n": 1})
     bench.flush()
-    consume(named(bench, "billing", rejects=1), 2)
+    consume(named(bench, "billing", rejects=1, distinct_from=["invoicing"]), 2)
     on_app(new, discard)
 
     on_app(new, f"{RENAME} --yes")
@@ -396,9 +423,9 @@ def test_a_restricted_role_notices_and_renames(
     role = pipeline_name
     own_roles(bench.server, role)
     bench.run(f"CREATE ROLE {role} LOGIN PASSWORD 'test'; GRANT INSERT ON effect TO {role}")
-    new = named(bench, "invoicing", dsn=make_conninfo(bench.dsn, user=role, password="test"))
     bench.send_many(3)
     consume(named(bench, "billing"), 3)
+    new = named(bench, "invoicing", dsn=make_conninfo(bench.dsn, user=role, password="test"))
 
     with bench.database.connect() as owner:
         schema.apply(owner, schema.steps(roles=[role]) + durable.steps())  # no rights on the table of workers
@@ -419,15 +446,21 @@ def test_forged_rows_of_another_consumer_stop_nobody(bench: Bench) -> None:
     finish(bench, named(bench, "billing"))
     bench.query(
         "INSERT INTO inbox_group"
-        " (consumer, cluster_id, group_id, starts, handlers, split_off, former_names, topics)"
+        " (consumer, cluster_id, group_id, starts, handlers, history, former_names, topics)"
         " SELECT 'mail', cluster_id, forged, starts, forged::jsonb, forged::jsonb, '{billing}', '{^(,NULL}'"
         " FROM inbox_group, unnest(%s::text[]) AS forged RETURNING 1",
-        ["1", '{"Placed": [{}]}', '{"billing": {"topics": 1, "types": [{}]}}'],
+        [
+            "1",
+            "{}",
+            '{"Placed": [{}]}',
+            '{"order": {"Placed": {"starts": {"x": 1}}}}',
+            '{"order": {"Placed": 1}}',
+        ],
     )
     finish(bench, named(bench, "billing"))
-    consume(bench.applying("shipping", distinct_from=["billing", "mail"]), len(bench.sent))
+    consume(alone(bench, "shipping", distinct_from=["billing", "mail"]), len(bench.sent))
     with pytest.raises(RenamedConsumer):
-        bench.applying("stock").run()
+        alone(bench, "stock").run()
 
 
 def from_kafka(bench: Bench, name: str) -> dict[str, Any]:
@@ -452,6 +485,7 @@ def test_a_durable_inbox_is_known_by_its_own_handlers(bench: Bench, on_app: Appl
     with psycopg.connect(bench.dsn) as conn:
         schema.apply(conn, durable.steps())
         new.put(conn, "Placed", {"n": 4}, key="0")
+    new_program()
     on_app(new, printed_step(on_app(new, CHECK, 5)))
     new._new_worker("one", kill=False).run(lambda: new.counters.done == 5)
     assert sorted(bench.effects()) == [0, 1, 2, 3, 4]
@@ -467,10 +501,13 @@ def test_renamed_webhooks_are_not_sent_again(bench: Bench, on_app: ApplicationCo
 
     with pytest.raises(RenamedConsumer):
         new.receive()
-    assert "like billing" in on_app(bench.applying("mail"), CHECK, 5), "webhooks handle every event type"
+    consume(alone(bench, "mail"), 2)  # webhooks are no obstacle for a handler, nor the other way round
     assert "cannot be split" in on_app(new, f"{RENAME} --split", 2)
     assert "cannot be split" in on_app(bench.applying("mail"), f"{RENAME} --split", 2)
     assert on_app.document(new, RENAME)["ids"] == 2
+    assert new._receiver is not None
+    bench.send_many(1)
+    consume(new._receiver, 1)
 
 
 def test_a_name_that_only_claim_uses(bench: Bench, on_app: ApplicationCommands) -> None:

@@ -103,7 +103,7 @@ def test_a_restricted_role_does_all_of_its_own_work(role: str, bench: Bench) -> 
     with pytest.raises(InboxUnusable, match="may not record events in inbox for the consumer 'mail'"):
         bench.applying("mail", dsn=dsn).run()
     assert outboxctl(f"{OWN_ROWS} --consumer mail", bench.dsn, role) == 0
-    with running(bench.applying("mail", dsn=dsn, distinct_from=["billing"])) as app:
+    with running(bench.applying("mail", dsn=dsn)) as app:
         until(lambda: app.counters.processed == 1)
 
 

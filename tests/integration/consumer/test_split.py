@@ -13,10 +13,11 @@ from typing import Any
 import psycopg
 import pytest
 
-from fixtures.consumer import QUICK, Bench, create_topic, running, write_effect
+from fixtures.consumer import QUICK, Bench, create_topic, new_program, running, write_effect
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, durable
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
+from outbox_consumers.loop import recent_commits
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
 from support.waiting import until
@@ -32,9 +33,10 @@ def handling(
     *types: str,
     rejects: Collection[int] = (),
     parks: Collection[int] = (),
+    distinct_from: Collection[str] = (),
     **settings: Any,
 ) -> Consumer:
-    """Return a consumer of these types. `rejects` and `parks` are the numbers of events that fail."""
+    """Return a program's only consumer. `rejects` and `parks` are the numbers of events that fail."""
 
     def handle(conn: Any, event: Event) -> None:
         if event.data["n"] in rejects:
@@ -42,9 +44,10 @@ def handling(
         assert event.data["n"] not in parks
         write_effect(conn, event)
 
+    new_program()
     app = bench.app(name, **settings)
     for event_type in types:
-        app.handler(event_type, on_failure="park")(handle)
+        app.handler(event_type, on_failure="park", distinct_from=distinct_from)(handle)
     app.ignore(*set(TYPES).difference(types))
     return app
 
@@ -145,6 +148,35 @@ def test_each_half_keeps_one_topic_with_the_same_type(bench: Bench, on_app: Appl
     finish(bench, handling(bench, "shop", *TYPES), payments)
 
 
+def test_a_type_that_occurs_in_two_topics_is_protected_in_both(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
+    other = replace(bench, topic=create_topic(bench.server, f"{bench.topic}.payment"))
+    for source in (bench, other):
+        send(source, 1)
+    consume(handling(bench, "shop", *TYPES, topics=[bench.topic, other.topic]), 4)
+
+    on_app(handling(bench, "payments", "Paid"), SPLIT)
+    send(bench, 1)
+    consume(handling(bench, "shop", "Placed", topics=[bench.topic, other.topic]), 1)
+    assert "like shop" in on_app(
+        handling(bench, "payments", "Paid", topics=[bench.topic, other.topic]), CHECK, 5
+    )
+
+
+def test_a_new_consumer_starts_at_the_end_of_its_other_topics(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
+    other = replace(bench, topic=create_topic(bench.server, f"{bench.topic}.payment"), sent=[])
+    for source in (bench, other):
+        send(source, 1)
+    consume(handling(bench, "shop", *TYPES), 2)
+
+    payments = handling(bench, "payments", "Paid", topics=[bench.topic, other.topic], start="latest")
+    on_app(payments, SPLIT)
+    finish(bench, handling(bench, "shop", "Placed"), payments)
+
+
 def test_a_rolling_deployment_under_load(bench: Bench, on_app: ApplicationCommands) -> None:
     """The half that keeps the name is deployed before the command is run, and passes events of the other."""
     old, shop = handling(bench, "shop", *TYPES), handling(bench, "shop", "Placed")
@@ -159,7 +191,7 @@ def test_a_rolling_deployment_under_load(bench: Bench, on_app: ApplicationComman
             assert "will read the topics again" in on_app(payments, f"{SPLIT} --dry-run")
 
         consume(handling(bench, "shop", *TYPES), 1)  # the deployment is rolled back for a while
-        on_app(payments, SPLIT)
+        on_app(handling(bench, "payments", "Paid"), SPLIT)
         with pytest.raises(RenamedConsumer, match="shop still handles Paid"):
             handling(bench, "shop", *TYPES).run()
     finish(bench, shop, payments)
@@ -191,7 +223,7 @@ def test_a_renaming_and_a_split_beside_a_second_consumer_are_undone(
     send(bench, 2)
     oldest = handling(bench, "store", *TYPES)
     consume(oldest, 4)
-    consume(bench.applying("mail", distinct_from=["store"]), 2)
+    consume(bench.applying("mail"), 2)
 
     shop = handling(bench, "shop", *TYPES)
     assert "in common with store" in on_app(shop, "inbox rename billing:app --from mail", 2)
@@ -199,6 +231,7 @@ def test_a_renaming_and_a_split_beside_a_second_consumer_are_undone(
     assert "warning" not in on_app(shop, rename)
     on_app(handling(bench, "payments", "Paid"), SPLIT)
 
+    oldest = handling(bench, "store", *TYPES)
     report = on_app(oldest, "inbox rename billing:app --from shop")
     assert "will not start yet" in report
     (undo,) = re.findall("`(.*?)`", report)
@@ -207,13 +240,14 @@ def test_a_renaming_and_a_split_beside_a_second_consumer_are_undone(
     finish(bench, oldest)
 
 
-def test_both_halves_may_handle_one_type(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_splitting_one_handler_needs_a_confirmation(bench: Bench, on_app: ApplicationCommands) -> None:
     send(bench, 2)
     consume(handling(bench, "shop", *TYPES), 4)
-    mail = bench.applying("mail")
-    on_app(mail, SPLIT)
+    shop, mail = handling(bench, "shop", *TYPES), bench.applying("mail")
+    assert "shop still has a handler for Placed" in on_app(mail, SPLIT, 2)
+    on_app(mail, f"{SPLIT} --yes")
 
-    finish(bench, handling(bench, "shop", *TYPES, distinct_from=["mail"]))
+    finish(bench, shop)
     consume(mail, bench.partitions)
     assert sorted(bench.effects("mail")) == [4, 6, 8]
     assert "like shop," in on_app(handling(bench, "store", "Placed", distinct_from=["mail"]), CHECK, 5)
@@ -232,9 +266,30 @@ def test_splits_that_would_lose_events_are_rejected(bench: Bench, on_app: Applic
     assert "has already run" in on_app(mail, SPLIT, 7)
 
 
+def test_a_process_that_a_split_has_overlooked_stops(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recent_commits, "LOOK_SECONDS", 0.1)
+    send(bench, 1)
+    shop = handling(bench, "shop", *TYPES)
+
+    def split_while_running() -> None:
+        until(lambda: shop.counters.processed == 2)
+        bench.query(
+            "WITH kept AS (UPDATE inbox_group SET history = history #- ARRAY[%s, 'Paid'])"
+            " INSERT INTO inbox_group (consumer, cluster_id, group_id, starts, handlers, history)"
+            " SELECT 'payments', cluster_id, '', starts, handlers, history FROM inbox_group RETURNING 1",
+            bench.topic,
+        )
+        send(bench, 1)
+        until(lambda: not shop.health().alive)
+
+    with pytest.raises(RenamedConsumer), running(shop):
+        split_while_running()
+
+
 def test_the_jobs_of_a_durable_inbox_are_divided(bench: Bench, on_app: ApplicationCommands) -> None:
     def queue(name: str, *types: str) -> DurableInbox:
         kafka = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.{name}"}
+        new_program()
         app = DurableInbox(name, kafka=kafka, topics=[bench.topic], dsn=bench.dsn, retry=QUICK)
         for event_type in types:
             app.handler(event_type)(write_effect)

@@ -44,18 +44,18 @@ common = {"kafka": {"bootstrap.servers": "127.0.0.1:1"}, "topics": ["orders"]}
 mail = Consumer("mail", sessions=connection, **common)
 elsewhere = Consumer("stock", dsn="dbname=another", **common)
 """
-LISTED_CONSUMERS = """
+LISTED_CONSUMER = """
 from outbox_consumers import Consumer
 
-def consumer(name, event_type):
-    kafka = {{"bootstrap.servers": "{kafka}", "group.id": "{topic}." + name}}
-    app = Consumer(name, kafka=kafka, dsn={dsn!r}, topics=["{topic}"])
-    app.handler(event_type)(lambda conn, event: app.stop())
-    return app
-
-billing, mail = consumer("billing", "Placed"), consumer("mail", "Placed")
-billing_without_its_handler = consumer("billing", "Paid")
+kafka = {{"bootstrap.servers": "{kafka}", "group.id": "{topic}.{name}"}}
+app = Consumer("{name}", kafka=kafka, dsn={dsn!r}, topics=["{topic}"])
+app.handler("{event_type}")(lambda conn, event: app.stop())
 """
+LISTED_CONSUMERS = [
+    ("billing", "billing", "Placed"),
+    ("mail", "mail", "Placed"),
+    ("billing_without_its_handler", "billing", "Paid"),
+]
 SKIPPED_TYPES = """
     INSERT INTO inbox_group (consumer, cluster_id, group_id, starts, unknown_types)
     SELECT name, 'cluster', name, '{}', '{"Rated": 0}' FROM unnest(ARRAY['mail', 'stock']) AS name RETURNING 1
@@ -235,17 +235,19 @@ def test_inbox_status_names_the_project_s_consumer_in_a_rewind(project: Project)
 
 @pytest.mark.slow
 def test_consumers_that_are_listed_together_are_distinct(project: Project, bench: Bench) -> None:
-    code = LISTED_CONSUMERS.format(kafka=bench.server.kafka, topic=bench.topic, dsn=bench.dsn)
-    (project.folder / "shop.py").write_text(code)
+    for module, name, event_type in LISTED_CONSUMERS:
+        values = {"kafka": bench.server.kafka, "topic": bench.topic, "dsn": bench.dsn}
+        code = LISTED_CONSUMER.format(name=name, event_type=event_type, **values)
+        (project.folder / f"{module}.py").write_text(code)
     bench.send_many(1)
-    project.manage("consume", "shop:billing")
+    project.manage("consume", "billing:app")
 
-    for listed in (["shop:mail"], ["shop:billing_without_its_handler", "shop:mail"]):  # a renaming, a split
+    for listed in (["mail:app"], ["billing_without_its_handler:app", "mail:app"]):  # a renaming, a split
         project.configure({"CONSUMERS": listed})
-        assert "inbox rename shop:mail --from billing" in project.manage("consume", "shop:mail", code=7)
+        assert "inbox rename mail:app --from billing" in project.manage("consume", "mail:app", code=7)
 
-    project.configure({"CONSUMERS": ["shop:billing", "shop:mail"]})
-    project.manage("consume", "shop:mail")
+    project.configure({"CONSUMERS": ["billing:app", "mail:app"]})
+    project.manage("consume", "mail:app")
     assert bench.query("SELECT consumer FROM inbox ORDER BY 1") == [("billing",), ("mail",)]
 
 

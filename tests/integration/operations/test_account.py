@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from fixtures.consumer import Bench, create_topic, make_bench, running, write_effect
+from fixtures.consumer import Bench, create_topic, make_bench, new_program, running, write_effect
 from fixtures.provision import NewSite
 from fixtures.stack import Database, Stack
 from fixtures.webhooks import REFERENCE, SECRET
@@ -111,6 +111,88 @@ def test_dead_letters_are_reported_until_they_are_retried(shop: Shop) -> None:
     shop.bench.applied_once()
 
 
+def handling(shop: Shop, name: str, *types: str, **settings: Any) -> Consumer:
+    """Return a program's only consumer. It ignores Placed and Paid unless it handles them."""
+    new_program()
+    app = shop.bench.app(name, **settings)
+    for event_type in types:
+        app.handler(event_type)(write_effect)
+    app.ignore(*{"Placed", "Paid"}.difference(types))
+    return app
+
+
+def consume(app: Consumer, events: int) -> Consumer:
+    with running(app):
+        until(lambda: app.counters.processed == events)
+    return app
+
+
+@pytest.mark.core
+def test_events_from_before_a_handler_are_passed_over_until_a_rewind(shop: Shop) -> None:
+    inboxes = ("billing:app", from_file(shop.bench.dsn))
+    shop.write("Paid", "Paid", "Placed")
+    consume(handling(shop, "billing", "Placed"), 1)
+
+    shop.write("Paid")
+    app = handling(shop, "billing", "Placed", "Paid")
+    assert "applied 1  passed over 2  unknown type 0  waiting 1" in shop.audit(app, 4)
+    consume(app, 1)
+    for inbox in inboxes:
+        assert "applied 2  passed over 2" in shop.audit(app, 0, inbox)
+
+    shop.bench.query("DELETE FROM inbox WHERE event_id = %s RETURNING 1", shop.bench.sent[3])
+    for inbox in inboxes:
+        assert "missing: 1 event (read without effect)" in shop.audit(app, 5, inbox)
+
+    shop.on_app(app, "rewind billing:app --to 2020-01-01")
+    assert "waiting: 3 events" in shop.audit(app, 4)
+    consume(handling(shop, "billing", "Placed", "Paid"), 3)
+    assert "applied 4" in shop.audit(app, 0)
+    shop.bench.query("DELETE FROM inbox WHERE event_id = %s RETURNING 1", shop.bench.sent[0])
+    assert "missing: 1 event" in shop.audit(app, 5)
+
+
+@pytest.mark.slow
+def test_a_handler_starts_when_the_old_code_has_given_up_the_partition(shop: Shop) -> None:
+    # The range assignor gives the only partition to the member with the lowest id.
+    kafka = {"partition.assignment.strategy": "range"}
+    new = handling(shop, "billing", "Placed", "Paid", kafka=kafka | {"client.id": "b"})
+    with ExitStack() as deployment:
+        with running(handling(shop, "billing", "Placed", kafka=kafka | {"client.id": "a"})) as old:
+            shop.write("Placed")
+            until(lambda: old.counters.processed == 1)
+            deployment.enter_context(running(new))
+            until(lambda: new.health().healthy)
+            shop.write("Paid", "Placed")
+            until(lambda: old.counters.processed == 2)
+        shop.write("Paid")
+        until(lambda: new.counters.processed == 1)
+    assert "applied 3  passed over 1" in shop.audit(new, 0)
+
+    shop.write("Paid", "Placed")
+    consume(handling(shop, "billing", "Placed"), 1)
+    assert "missing: 1 event" in shop.audit(new, 5), "the rollback has lost an event"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kept", "merged"), [("billing", "mail"), ("mail", "billing")])
+def test_a_merge_keeps_the_start_of_each_handler(shop: Shop, kept: str, merged: str) -> None:
+    shop.write("Paid", "Placed")
+    consume(handling(shop, "billing", "Placed"), 1)
+    with running(handling(shop, "mail", "Paid", start="latest")) as mail:
+        until(lambda: mail.health().healthy)
+        shop.write("Paid", "Placed")
+        until(lambda: mail.counters.processed == 1)
+
+    app = handling(shop, kept, "Placed", "Paid")
+    shop.on_app(app, f"inbox rename billing:app --from {merged}")
+    consume(app, 1)
+    assert "applied 3  passed over 1" in shop.audit(app, 0)
+
+    shop.bench.query("DELETE FROM inbox WHERE event_id = %s RETURNING 1", shop.bench.sent[1])
+    assert "missing: 1 event" in shop.audit(app, 5)
+
+
 def test_a_renamed_type_is_reported_until_its_events_are_read_again(shop: Shop) -> None:
     """The rewind also brings applied events of the former type, which has no handler any more."""
     shop.write("Créé", "Placed", "Créé")
@@ -127,7 +209,9 @@ def test_a_renamed_type_is_reported_until_its_events_are_read_again(shop: Shop) 
 
     with running(renamed()) as app:
         assert until(lambda: gauge(app, "outbox_consumer_unknown_types")) == [1]
-    assert "missing: 2 events (read without effect)" in shop.audit(app, 5)
+    for report in (shop.audit(app, 4), shop.audit(None, 4, from_file(shop.bench.dsn))):
+        assert "unknown_type: 2 events (2 Créé)" in report
+        assert "have a handler now" in report
     assert "have a handler now" in shop.status(4)
 
     shop.follow(app, shop.status(4))
@@ -280,12 +364,14 @@ def test_an_audit_of_code_with_a_moved_handler_advises_the_move(shop: Shop) -> N
     with running(billing), running(mail):
         until(lambda: (billing.counters.processed, mail.counters.processed) == (1, 2))
 
+    new_program()
     moved = shop.bench.applying()
     moved.handler("Rated")(write_effect)
     moved.ignore("Paid")
-    (step,) = re.findall("`(.*?)`", shop.audit(moved, 5))
+    shop.write("Rated")
+    (step,) = re.findall("`(.*?)`", shop.audit(moved, 4))
     shop.on_app(moved, step)
-    shop.audit(moved, 0)
+    shop.audit(consume(moved, 1), 0)
 
 
 def test_an_audit_after_a_split_expects_each_event_at_its_half(shop: Shop) -> None:
@@ -301,6 +387,7 @@ def test_an_audit_after_a_split_expects_each_event_at_its_half(shop: Shop) -> No
             until(lambda: len(bench.query("SELECT 1 FROM effect")) == len(bench.sent))
 
     write_and_apply(bench.applying(topics=[bench.topic, refunds]))
+    new_program()
     halves = bench.applying(), bench.applying("refunds", topics=[refunds])
     shop.on_app(halves[1], "inbox rename billing:app --from billing --split")
     write_and_apply(*halves)
@@ -357,7 +444,7 @@ def test_one_consumer_does_not_hide_what_another_of_the_topic_lacks(shop: Shop) 
     billing = bench.applying()
     billing.handler("Rated")(write_effect)
     with running(billing):
-        with running(bench.applying("shipping", distinct_from=["billing"])) as shipping:
+        with running(bench.applying("shipping")) as shipping:
             until(lambda: shipping.counters.processed == 1)
             until(lambda: gauge(shipping, "outbox_consumer_unknown_types") == [1])
         shop.write("Placed")
@@ -372,7 +459,7 @@ def test_one_consumer_does_not_hide_what_another_of_the_topic_lacks(shop: Shop) 
     states = {one["consumer"]: one["state"] for one in traced["inbox"]}
     assert states == {"billing": "applied", "shipping": "unknown_type"}
 
-    shipping = bench.applying("shipping", distinct_from=["billing"])
+    shipping = bench.applying("shipping")
     shipping.ignore("Rated")
     with running(shipping):
         until(lambda: shipping.counters.processed == 1)

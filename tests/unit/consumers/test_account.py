@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
 from uuid import uuid4
 
 import pytest
 from uuid_utils.compat import uuid7
 
-from outbox_consumers.application.account import ConsumerProgress, Delivery, StateReason, decide
+from outbox_consumers.application.account import (
+    ConsumerProgress,
+    Delivery,
+    HandlerStarts,
+    StateReason,
+    decide,
+)
+from outbox_consumers.loop.stored_groups import HandlerHistory, StoredGroup
 from outbox_consumers.records.subscription import Interest
 
 READ = Delivery((uuid7().bytes,), Interest.HANDLED, b"Placed", "orders", 0, 9, 0)
@@ -37,6 +46,48 @@ def test_an_event_without_an_entry(
     deliveries: list[Delivery], progress: ConsumerProgress, words: str
 ) -> None:
     assert decide(deliveries, (), progress).words == words
+
+
+def with_handler(start: HandlerHistory, **stored: Any) -> ConsumerProgress:
+    """Return the progress of a consumer that has read offsets 0 to 9, and has this handler for Paid."""
+    group = StoredGroup(
+        "billing", "cluster", "billing", {"orders": ["id", [0]]}, frozenset({"orders"}), frozenset({"Paid"}),
+        frozenset(), {("orders", "Paid"): start}, False, [], {}, frozenset(), None,
+    )  # fmt: skip
+    return replace(FROM_ZERO, handlers=HandlerStarts([replace(group, **stored)], {"orders": "id"}))
+
+
+LATE = HandlerHistory("id", {0: 8})
+
+
+@pytest.mark.parametrize(
+    ("delivery", "progress", "words"),
+    [
+        (READ._replace(offset=7), with_handler(LATE), "passed over (before the start)"),
+        (READ._replace(offset=8), with_handler(LATE), "missing (read without effect)"),
+        (READ, with_handler(HandlerHistory()), "passed over (before the start)"),  # not assigned yet
+        (UNREAD, with_handler(HandlerHistory()), "waiting (not read yet)"),
+        (
+            READ._replace(offset=7),
+            with_handler(replace(LATE, topic_id="deleted")),
+            "missing (read without effect)",
+        ),
+        (READ._replace(offset=7), with_handler(LATE, unknown_types={b"Paid": 100}), "unknown type"),
+        (READ._replace(offset=7), with_handler(LATE, unknown_types={b"(other types)": 0}), "unknown type"),
+        (
+            READ._replace(offset=7),
+            with_handler(LATE, unknown_types={b"Paid": 101}),
+            "passed over (before the start)",
+        ),
+        (READ, with_handler(LATE, history={}), "missing (read without effect)"),
+        (EXPIRED, with_handler(LATE), "too old to tell"),
+        (EXPIRED, with_handler(HandlerHistory("id", {0: 0})), "missing (record expired)"),
+    ],
+)
+def test_an_event_is_judged_by_the_start_of_its_handler(
+    delivery: Delivery, progress: ConsumerProgress, words: str
+) -> None:
+    assert decide([delivery._replace(event_type=b"Paid", milliseconds=100)], (), progress).words == words
 
 
 def test_only_an_effect_or_a_decision_is_green() -> None:

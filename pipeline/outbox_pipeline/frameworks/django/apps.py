@@ -12,8 +12,7 @@ from django.db.models.signals import post_migrate
 
 from outbox_connectors.errors import OutboxError
 from outbox_consumers import application
-from outbox_consumers.application.topics import receiver_of
-from outbox_consumers.loop.consumer_name import CONSUMER_LISTS, ConsumerName
+from outbox_consumers.loop.handled_events import CONSUMER_IMPORTS
 from outbox_pipeline.frameworks.django import settings, tables
 
 
@@ -28,13 +27,13 @@ class OutboxConfig(AppConfig):
         checks.register(check_project)
         checks.register(check_driver)
         post_migrate.connect(tables.after_migrate, sender=self)
-        CONSUMER_LISTS.add(load_listed_consumers)
+        CONSUMER_IMPORTS.add(import_listed_consumers)
 
 
-def load_listed_consumers() -> list[ConsumerName]:
-    """Load the Kafka consumers listed in OUTBOX["CONSUMERS"]. Listed consumers need no `distinct_from`."""
-    receivers = [receiver_of(application.load(reference)) for reference in settings.read().consumers]
-    return [receiver._consumer_name(receiver.table) for receiver in receivers if receiver is not None]
+def import_listed_consumers() -> None:
+    """Import the consumers in OUTBOX["CONSUMERS"], so that each of them knows the handlers of the others."""
+    for reference in settings.read().consumers:
+        application.load(reference)
 
 
 def check_project(databases: Sequence[str] | None = None, **_: object) -> list[checks.CheckMessage]:
@@ -53,8 +52,7 @@ def check_project(databases: Sequence[str] | None = None, **_: object) -> list[c
         if databases and takes_tables:
             setting.load_definition()
         code = "E004"
-        for reference in setting.consumers:
-            application.load(reference)
+        import_listed_consumers()
     except OutboxError as error:
         problem = f"{error.where}: {error.problem}" if error.where else error.problem
         return [checks.Error(problem, hint=error.remedy or None, id=f"outbox_pipeline.{code}")]

@@ -1,0 +1,171 @@
+"""Read what `<inbox>_group` stores about each consumer: its groups, and the history of its handlers."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime
+from itertools import product
+from typing import Any, Final, TypeAlias
+from urllib.parse import quote, unquote, unquote_to_bytes
+
+import psycopg
+from psycopg.rows import dict_row
+from psycopg.types.json import Jsonb
+
+from outbox_consumers import sql
+from outbox_consumers.inbox.claims import cursor_of, inbox_incomplete
+from outbox_consumers.loop.handled_events import TopicAndType
+from outbox_consumers.records.subscription import includes_topic
+
+NOT_STARTED: Final = sys.maxsize  # the first offset of a handler that has not read a partition yet
+
+
+@dataclass(frozen=True, slots=True)
+class HandlerHistory:
+    """What a consumer has done with one event type from one topic."""
+
+    topic_id: str = ""
+    starts: Mapping[int, int] = field(default_factory=dict)  # by partition: the lowest offset that it read
+    has_events: bool = False  # whether the type is known to occur in the topic
+    was_removed: bool = False  # whether the consumer has since run without the handler
+    taken_from: str = ""  # the consumer from which `outboxctl inbox rename` took it
+
+    def first_offset(self, topic_id: str, partition: int) -> int:
+        return self.starts.get(partition, NOT_STARTED) if self.topic_id in ("", topic_id) else 0
+
+    def reading_from(self, topic_id: str, offsets: Mapping[int, int]) -> HandlerHistory:
+        """Return the history after the handler has started at these offsets. A start never moves forward."""
+        lower = {number: at for number, at in offsets.items() if at < self.first_offset(topic_id, number)}
+        return replace(self, topic_id=topic_id, starts={**self.starts, **lower}) if lower else self
+
+
+History: TypeAlias = dict[TopicAndType, HandlerHistory]
+
+
+@dataclass(frozen=True, slots=True)
+class StoredGroup:
+    """A row of `<inbox>_group`."""
+
+    consumer: str
+    cluster_id: str
+    group_id: str
+    starts: Mapping[str, Any]  # by topic, for every topic that the group has ever read
+    topics: frozenset[str]  # the names and regular expressions of the last start; empty if not recorded
+    handlers: frozenset[str]  # the event types of the last start
+    awaited_types: frozenset[str]  # taken over from another name since the last start
+    history: History  # the same in all groups of a consumer; without the events that were split off
+    sends_webhooks: bool
+    former_names: Sequence[str]
+    unknown_types: Mapping[bytes, int]  # by type: the lowest timestamp of a skipped record, in milliseconds
+    ignored_types: frozenset[bytes]  # as of the last start
+    lost_since: datetime | None  # set while the group has halted because its database lost commits
+
+    def reads(self, cluster_id: str, topics: Collection[str]) -> bool:
+        """Return whether the group has read one of these topics."""
+        return self.cluster_id == cluster_id and any(topic in self.starts for topic in topics)
+
+    def is_reader_of(self, topic: str) -> bool:
+        """Return whether the group has read a topic and was still subscribed to it when it last started."""
+        return topic in self.starts and (not self.topics or self._subscribes_to(topic))
+
+    def has_handled(self, topic: str, event_type: str) -> bool:
+        """Return whether the consumer has had a handler for these events, and has not split them off."""
+        return (topic, event_type) in self.history or self.handles(topic, event_type)
+
+    def handles(self, topic: str, event_type: str) -> bool:
+        """Return whether the group handled these events at its last start, and has not split them off.
+
+        The history has no entries for a pattern, or for a matching topic that the group has yet to find.
+        """
+        if event_type not in self.handlers:
+            return False
+        if topic in self.starts:
+            return (topic, event_type) in self.history and self.is_reader_of(topic)
+        return self._subscribes_to(topic)
+
+    def _subscribes_to(self, topic: str) -> bool:
+        try:
+            return topic in self.topics or includes_topic(self.topics, topic)
+        except re.error:  # any role of the inbox may have stored the expression
+            return False
+
+
+def groups_of(consumer: str, groups: Iterable[StoredGroup]) -> list[StoredGroup]:
+    """Return the groups that belong to a consumer name."""
+    return [group for group in groups if group.consumer == consumer]
+
+
+def history_of(groups: Iterable[StoredGroup]) -> History:
+    """Return the history of the consumer that has these groups."""
+    return {pair: handler for group in groups for pair, handler in group.history.items()}
+
+
+def current_events(groups: Iterable[StoredGroup]) -> set[TopicAndType]:
+    """Return the topics and types that the groups handled at their last start, and have not split off."""
+    return {pair for group in groups for pair in group.history if group.handles(*pair)}
+
+
+def history_since(began: Sequence[Any]) -> HandlerHistory:
+    """Return the history of a handler that started with its group. `began` is an entry of `starts`."""
+    topic_id, offsets = began
+    return HandlerHistory(topic_id, dict(enumerate(offsets)))
+
+
+def read_groups(conn: psycopg.Connection[Any], table: str) -> list[StoredGroup]:
+    """Read the groups of all consumers of an inbox. Raises InboxUnusable if the table lacks a column."""
+    cursor = psycopg.Cursor(conn, row_factory=dict_row)
+    try:
+        rows = cursor.execute(sql.of(table)["read_groups"], {"webhooks": sql.WEBHOOKS_CONSUMER})
+    except psycopg.errors.UndefinedColumn as error:
+        raise inbox_incomplete(table, error) from None
+
+    groups = []
+    for row in rows:
+        with suppress(AttributeError, KeyError, TypeError, ValueError):  # any role may have written the row
+            groups.append(_group_from(row))
+    return groups
+
+
+def write_history(conn: psycopg.Connection[Any], table: str, consumer: str, history: History) -> None:
+    """Store a consumer's history in the rows of all its groups. The caller must have locked them."""
+    stored: dict[str, dict[str, object]] = {}
+    for (topic, event_type), handler in history.items():
+        fields = asdict(handler) | {"taken_from": encoded(handler.taken_from)}
+        stored.setdefault(encoded(topic), {})[encoded(event_type)] = fields
+    cursor_of(conn).execute(sql.of(table)["write_history"], {"consumer": consumer, "history": Jsonb(stored)})
+
+
+def encoded(name: str) -> str:
+    """Percent-encode a topic, an event type or a name, so that it can be stored in any database encoding."""
+    return quote(name, safe="*")
+
+
+def _group_from(row: dict[str, Any]) -> StoredGroup:
+    for column in ("topics", "handlers", "awaited_types"):
+        row[column] = frozenset(unquote(str(name)) for name in row[column])
+    row["unknown_types"] = {
+        unquote_to_bytes(name): at for name, at in row["unknown_types"].items() if isinstance(at, int)
+    }
+    row["ignored_types"] = frozenset(unquote_to_bytes(str(name)) for name in row["ignored_types"])
+    if row["lost_since"] is not None:
+        row["lost_since"] = datetime.fromtimestamp(row["lost_since"], UTC)
+
+    if row["history"] is None:  # the column was added by an upgrade, and the group has not started since
+        pairs = product(row["starts"], row["handlers"])
+        row["history"] = {pair: history_since(row["starts"][pair[0]]) for pair in pairs}
+    else:
+        row["history"] = {
+            (unquote(topic), unquote(event_type)): _handler_from(stored)
+            for topic, by_type in row["history"].items()
+            for event_type, stored in by_type.items()
+        }
+    return StoredGroup(**row)
+
+
+def _handler_from(stored: Mapping[str, Any]) -> HandlerHistory:
+    starts = {int(number): int(offset) for number, offset in stored["starts"].items()}
+    return replace(HandlerHistory(**stored), starts=starts, taken_from=unquote(stored["taken_from"]))
