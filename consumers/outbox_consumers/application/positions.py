@@ -23,7 +23,7 @@ from outbox_consumers.consumer import Consumer
 from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
-from outbox_consumers.loop.consumer_topics import ConsumerTopics, open_consumer_topics
+from outbox_consumers.loop.consumer_topics import open_consumer_topics
 from outbox_consumers.loop.group_member import Partition, partition_of
 from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType, describe_events
 from outbox_consumers.loop.stored_groups import StoredGroup
@@ -40,52 +40,63 @@ class Resumption:
     # Taken over and not applied yet, but in the consumer's inbox because of an earlier handler or split.
     obsolete: list[UUID] = field(default_factory=list)
     own: list[UUID] = field(default_factory=list)  # for the consumer's other handlers
-    unhandled: list[UUID] = field(default_factory=list)
 
 
 def find_resumption(receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan) -> Resumption:
-    """Find where the consumer must resume after a merge or a split, so that it misses no event.
+    """Find where the consumer must resume, so that it misses none of the events that it takes over.
 
     This reads the backlog of both consumers, or the whole topics if the former name may have skipped events.
     Raises Refused if a handler would then receive events from before its start.
     """
     ours, theirs = read_positions(receiver, plan.own_groups), read_positions(receiver, plan.readers)
+    starts_at_end = not plan.own_groups and receiver._offset_rules.start == "latest"
+    if not (plan.is_split or plan.own_groups or starts_at_end):
+        return Resumption(theirs)
+
     # Offsets in a topic that the consumer has dropped are outdated.
     current = {at: ours[at] for at in ours if any(group.is_reader_of(at[0]) for group in plan.own_groups)}
     result = Resumption(ours | theirs | current)
     too_old: Counter[TopicAndType] = Counter()
 
     with open_topics(receiver) as topics:
-        first = dict(result.positions)
-        for partition, offset in theirs.items():
-            first[partition] = 0 if plan.reads_again else min(offset, first[partition])
-            if offset < topics.offsets[partition].start and not plan.reads_again:
-                result.positions[partition] = first[partition]  # so that the consumer reports the loss
+        held = topics.offsets
+    if starts_at_end:
+        ours = {partition: offsets.stop for partition, offsets in held.items()}
 
-        our_starts = HandlerStarts(plan.own_groups, topics.topic_ids)
-        their_starts = HandlerStarts(plan.readers, topics.topic_ids)
-        for event, we_have_id, they_have_id in _read_events(receiver, conn, topics, first, plan.former_name):
-            topic, number, offset = event.position
-            event_type = (event.raw_type or b"").decode(errors="replace")
-            pair = (topic, ALL_TYPES if receiver._sends_webhooks else event_type)
-            is_theirs = pair in plan.taken_over or pair in plan.common
-            is_ours = pair not in plan.taken_over and receiver._handled.find(*pair) is not None
+    first = dict(result.positions)
+    for partition, offset in theirs.items():
+        first[partition] = 0 if plan.reads_again else min(offset, first[partition])
+        if offset < held[partition].start and not plan.reads_again:
+            result.positions[partition] = first[partition]  # so that the consumer reports the loss
+    wanted = {at: range(max(first[at], held[at].start), held[at].stop) for at in first}
 
-            was_left_out = is_theirs and _was_passed_over(event, theirs, their_starts)
-            if is_theirs and not they_have_id and not was_left_out:
-                result.positions[topic, number] = min(offset, result.positions[topic, number])
-            if offset < result.positions[topic, number] or (is_theirs and they_have_id):
-                continue
+    our_starts = HandlerStarts(plan.own_groups, topics.topic_ids)
+    their_starts = HandlerStarts(plan.readers, topics.topic_ids)
+    for event, we_have_id, they_have_id in _read_events(receiver, conn, plan, wanted):
+        partition, offset = partition_of(event.message), event.position[2]
+        event_type = ALL_TYPES.encode() if receiver._sends_webhooks else event.raw_type or b""
+        pair = (partition[0], event_type.decode(errors="replace"))
+        is_theirs = pair in plan.taken_over or pair in plan.common
+        is_ours = pair not in plan.taken_over and receiver._handled.find(*pair) is not None
 
-            if was_left_out or (is_ours and _was_passed_over(event, ours, our_starts)):
-                too_old[pair] += 1
-            if not is_theirs:
-                (result.own if is_ours else result.unhandled).append(event.id)
-            elif we_have_id and not is_ours:
-                result.obsolete.append(event.id)
+        # Go back to the first event that the former name should have applied.
+        they_passed = is_theirs and _was_passed_over(event, event_type, theirs, their_starts)
+        if is_theirs and not they_have_id and not they_passed:
+            result.positions[partition] = min(offset, result.positions[partition])
+        if offset < result.positions[partition] or (is_theirs and they_have_id):
+            continue
+
+        # The consumer will read this event.
+        we_passed = is_ours and _was_passed_over(event, event_type, ours, our_starts)
+        if they_passed or (we_passed and pair not in plan.to_take_over):
+            too_old[pair] += 1
+        if is_ours and not is_theirs:
+            result.own.append(event.id)
+        elif pair in plan.taken_over and we_have_id:
+            result.obsolete.append(event.id)
 
     if too_old:
-        raise _would_apply_old_events(receiver.name, plan.former_name, too_old)
+        raise _refusal(receiver.name, plan, too_old, adds_topic=not theirs.keys() <= current.keys())
     return result
 
 
@@ -114,43 +125,43 @@ def read_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> dict[Pa
 
 
 def _read_events(
-    receiver: Consumer,
-    conn: psycopg.Connection[Any],
-    topics: ConsumerTopics,
-    first: Mapping[Partition, int],
-    former_name: str,
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, wanted: Mapping[Partition, range]
 ) -> Iterator[tuple[Event, bool, bool]]:
-    """Yield each event from these offsets on, and whether the consumer and the former name have its id."""
-    held = topics.offsets
-    reader = event_reader(receiver, topics)
-    inboxes = [Inbox(name, receiver.table) for name in (receiver.name, former_name)]
-    for records in topics.read({at: range(max(first[at], held[at].start), held[at].stop) for at in first}):
-        events = [reader.identify(record) for record in records]
-        our_ids, their_ids = (inbox.find_handled(OwnStatements(conn), events) for inbox in inboxes)
-        for event in events:
-            if (error := getattr(event, "error", None)) and not isinstance(error, Reject):
-                raise undecodable(event, error)
-            yield event, event._packed_id in our_ids, event._packed_id in their_ids
+    """Yield the events of all types, and whether the consumer and the former name have their ids."""
+    inboxes = [Inbox(name, receiver.table) for name in (receiver.name, plan.former_name)]
+    with open_topics(receiver) as topics:
+        reader = event_reader(receiver, topics)
+        for records in topics.read(wanted):
+            events = [reader.identify(record) for record in records]
+            our_ids, their_ids = (inbox.find_handled(OwnStatements(conn), events) for inbox in inboxes)
+            for event in events:
+                if (error := getattr(event, "error", None)) and not isinstance(error, Reject):
+                    raise undecodable(event, error)
+                yield event, event._packed_id in our_ids, event._packed_id in their_ids
 
 
-def _was_passed_over(event: Event, positions: Mapping[Partition, int], starts: HandlerStarts) -> bool:
-    """Return whether a consumer has passed an event on purpose, because its handler had not started yet."""
+def _was_passed_over(event: Event, kind: bytes, ends: Mapping[Partition, int], starts: HandlerStarts) -> bool:
+    """Return whether a consumer that has read up to `ends` passed an event on purpose, before its handler."""
     partition, offset = partition_of(event.message), event.position[2]
-    first = starts.find(partition, event.raw_type)
-    if offset >= min(positions.get(partition, 0), starts.of_consumer(partition) if first is None else first):
+    first = starts.find(partition, kind)
+    if offset >= ends.get(partition, 0) or (first is not None and offset >= first):
         return False
-    return not starts.was_unknown(partition, offset, event.raw_type, event.message.timestamp()[1])
+    return not starts.was_unknown(partition, offset, kind, event.message.timestamp()[1])
 
 
-def _would_apply_old_events(name: str, former_name: str, events: Counter[TopicAndType]) -> Refused:
-    return Refused(
-        f"{name} would apply {count(events.total(), 'old event')} ({describe_events(events)}) from before "
-        "the start of their handler",
-        choices=[
-            f"let {former_name} and {name} catch up with their previous code, and run this again. "
-            f"If {former_name} has skipped events because it lacked a handler, rewind it first",
-            "if the old events should be applied, rewind the consumer that passed them, and run this again",
-            f"if the events that {former_name} has not applied are not needed, let {name} catch up, and add "
-            f'distinct_from=["{former_name}"] to the new handlers instead of running this command',
-        ],
-    )
+def _refusal(name: str, plan: RenamePlan, events: Counter[TopicAndType], *, adds_topic: bool) -> Refused:
+    former = plan.former_name
+    choices = [
+        f"let {former} and {name} catch up with their previous code, and run this again. "
+        f"If {former} has skipped events because it lacked a handler, rewind it first",
+        "if the handler of these events is new, run this without it, and add it in a later release",
+        'if the old events should be applied, rewind the consumer that passed them, or remove start="latest" '
+        "from a new consumer, and run this again",
+    ]
+    if not adds_topic:  # which it would read from the beginning
+        choices.append(
+            f"if {former} is retired and the events that it has not applied are not needed, let {name} catch "
+            f'up, and add distinct_from=["{former}"] to the moved handlers instead of running this command'
+        )
+    old_events = f"{count(events.total(), 'old event')} ({describe_events(events)})"
+    return Refused(f"{name} would apply {old_events} from before the start of their handler", choices=choices)

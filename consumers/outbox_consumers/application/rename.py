@@ -9,7 +9,8 @@ the event.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
@@ -27,10 +28,8 @@ from outbox_consumers.failures.dead_letter import storable
 from outbox_consumers.inbox import retention, row_security
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.consumer_name import MERGED_SUFFIX, EventsByName
-from outbox_consumers.loop.group_member import Partition
 from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType
 from outbox_consumers.loop.stored_groups import (
-    History,
     StoredGroup,
     current_events,
     encoded,
@@ -51,11 +50,15 @@ _ALL_ROWS: Final[RowSelection] = {"topics": None, "types": None}
 class FormerRows:
     """The numbers of rows that the inbox holds under the former name."""
 
-    ids: int
-    dead_letters: int
-    parked: int
-    jobs: int
-    under_both_names: int  # ids that the new name has claimed too
+    ids: int = 0
+    dead_letters: int = 0
+    parked: int = 0
+    jobs: int = 0
+    under_both_names: int = 0  # ids that the new name has claimed too
+
+    @property
+    def unfinished(self) -> int:
+        return self.dead_letters + self.parked + self.jobs
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,10 +69,12 @@ class RenamePlan:
     rows: FormerRows
     former_groups: Sequence[StoredGroup]
     own_groups: Sequence[StoredGroup]
+    is_split: bool = False
     readers: Sequence[StoredGroup] = ()  # the former groups whose offsets are taken over
     offsets_from: StoredGroup | None = None  # the only one of these, unless it keeps its group id
     doubt: str = ""  # why both consumers may be meant to apply the events
     taken_over: Collection[TopicAndType] = ()  # handled by the former name, and now by the new one
+    to_take_over: Collection[TopicAndType] = ()  # from any name, with this command or a further one
     left_out: Collection[TopicAndType] = ()  # handled by the former name, and not by the new one
     common: Collection[TopicAndType] = ()  # both names have been handling these
     is_level: bool = True  # both names have finished the same events of `common`
@@ -101,6 +106,7 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
         return plan
 
     name = receiver._consumer_name(app.table)
+    obstacles = name.find_obstacles(groups)
     readers, _, new = compare_handlers(receiver, former, own)
     count_taken_over(app, conn, former_name, select_rows(conn, new, own))  # rejects stranded jobs
 
@@ -110,10 +116,11 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
         rows,
         former,
         own,
-        readers,
+        readers=readers,
         offsets_from=None if own and len(readers) > 1 else _find_replaced_group(receiver, readers),
-        doubt=_find_doubt(app.name, former_name, name.find_obstacles(groups)),
+        doubt=_find_doubt(app.name, former_name, obstacles),
         taken_over=new,
+        to_take_over=set().union(*obstacles.values()),
         left_out={pair for pair in current_events(readers) if not name.handled.find(*pair)},
         common=common,
         is_level=not common or _is_level(receiver, conn, own, former, common),
@@ -122,22 +129,16 @@ def plan_rename(app: Application, conn: psycopg.Connection[Any], former_name: st
 
 
 def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
-    """Execute a rename or a merge, and commit. Only the rows of the two names are locked.
-
-    Raises Refused, and leaves the inbox as it was, if a process runs under either name, or if a handler would
-    receive events from before its start.
-    """
+    """Execute a rename or a merge, and commit. See `taking_over`."""
     statements = sql.of(app.table)
-    names = name_parameters(app, plan.former_name) | dict(_ALL_ROWS)
+    names = {**name_parameters(app, plan.former_name), **_ALL_ROWS}
     cursor = cursor_of(conn)
     receiver = receiver_of(app)
 
-    with conn.transaction():
-        lock_groups(app, conn, plan)
+    with taking_over(app, conn, plan) as resumption:
         if receiver is not None and plan.own_groups and plan.former_groups:
-            positions = _merge_groups(receiver, conn, plan)
+            _merge_groups(receiver, conn, plan, resumption)
         else:
-            positions = read_positions(receiver, plan.readers) if receiver else {}
             _move_groups(app, conn, plan)
 
         # Of an event that both names have claimed, only the rows of one may remain.
@@ -148,10 +149,6 @@ def rename(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) ->
             cursor.execute(statements[step], names)
         if _has_workers(app, conn):
             cursor.execute(statements["rename_workers"], names)
-
-        refuse_running(app, conn, plan)
-        if receiver is not None:
-            set_offsets(receiver, positions)
 
 
 def compare_handlers(
@@ -242,18 +239,29 @@ def count_rows(
     return counts
 
 
-def lock_groups(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
-    """Lock the groups of both names. Raises Refused if they have changed since `plan` was made.
+@contextmanager
+def taking_over(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> Iterator[Resumption]:
+    """Run the block in a transaction without time limits. Then set the group's offsets, and commit.
 
-    This disables the time limits of the open transaction.
+    Only the rows of the two names are locked. Raises Refused, and leaves the inbox as it was, if a process
+    runs under either name, or if a handler would receive events from before its start.
     """
-    cursor_of(conn).execute(sql.get("rename_lift_time_limits"))
-    cursor_of(conn).execute(sql.of(app.table)["lock_groups"], {"names": [plan.former_name, app.name]})
+    receiver = receiver_of(app)
+    with conn.transaction():
+        cursor_of(conn).execute(sql.get("rename_lift_time_limits"))
+        cursor_of(conn).execute(sql.of(app.table)["lock_groups"], {"names": [plan.former_name, app.name]})
+        groups = read_groups(conn, app.table)
+        planned = [*plan.former_groups, *plan.own_groups]
+        if groups_of(plan.former_name, groups) + groups_of(app.name, groups) != planned:
+            raise Refused("a consumer was started or renamed in the meantime", remedy="run this again")
 
-    groups = read_groups(conn, app.table)
-    for name, planned in ((plan.former_name, plan.former_groups), (app.name, plan.own_groups)):
-        if groups_of(name, groups) != planned:
-            raise Refused(f"{name} was started or renamed in the meantime", remedy="run this again")
+        resumption = find_resumption(receiver, conn, plan) if receiver else Resumption({})
+        yield resumption
+
+        refuse_running(app, conn, plan)
+        if receiver and resumption.positions:
+            with open_topics(receiver) as topics:
+                topics.commit(resumption.positions, "nothing was changed")
 
 
 def refuse_running(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
@@ -277,43 +285,33 @@ def refuse_running(app: Application, conn: psycopg.Connection[Any], plan: Rename
 
 
 def take_over_handlers(
-    receiver: Consumer,
-    conn: psycopg.Connection[Any],
-    plan: RenamePlan,
-    resumption: Resumption,
-    history: History,
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, resumption: Resumption
 ) -> None:
-    """Add the handlers that the consumer takes over to `history`, and store the result.
+    """Add the handlers that the consumer takes over to its history. A merge adds all others too.
 
     Its next start must have these handlers, and must apply the events that the former name has not applied.
     """
-    received = {
-        pair: replace(handler, was_removed=False, taken_from=plan.former_name)
-        for pair, handler in history_of(plan.former_groups).items()
-        if pair in plan.taken_over
-    }
-    write_history(conn, receiver.table, receiver.name, history | received)
+    ours, theirs = history_of(plan.own_groups), history_of(plan.former_groups)
+    history = ours if plan.is_split else theirs | ours
+    for pair in theirs.keys() & plan.taken_over:
+        history[pair] = replace(theirs[pair], was_removed=False, taken_from=plan.former_name)
+    for pair in plan.common:
+        history[pair] = ours[pair].reading_from(theirs[pair].topic_id, theirs[pair].starts)
+    write_history(conn, receiver.table, receiver.name, history)
 
     types = {event_type for _, event_type in plan.taken_over} - {ALL_TYPES}
     awaited = {encoded(event_type): {"awaited": True} for event_type in types}
     values = {"new": receiver.name, "group": group_of(receiver), "handlers": Jsonb(awaited)}
     cursor_of(conn).execute(sql.of(receiver.table)["rename_await_handlers"], values)
-    _forget_skipped_types(receiver, conn, plan.own_groups, plan.taken_over)
+    _forget_skipped_types(conn, receiver.table, plan.own_groups, plan.taken_over)
 
     reason = f"taken over from {plan.former_name}"
     retention.forget(conn, receiver.table, receiver.name, reason, ids=resumption.obsolete)
 
 
-def set_offsets(receiver: Consumer, positions: Mapping[Partition, int]) -> None:
-    """Set the offsets of the consumer's group. Raises Refused if the group has members."""
-    if positions:
-        with open_topics(receiver) as topics:
-            topics.commit(positions, "nothing was changed")
-
-
 def _forget_skipped_types(
-    app: Application,
     conn: psycopg.Connection[Any],
+    table: str,
     groups: Sequence[StoredGroup],
     applied: Collection[TopicAndType],
 ) -> None:
@@ -321,7 +319,7 @@ def _forget_skipped_types(
     for group in groups:
         types = {kind for _, kind in applied if all((topic, kind) in applied for topic in group.starts)}
         values = {"consumer": group.consumer, "types": [stored_name(kind.encode()) for kind in types]}
-        cursor_of(conn).execute(sql.of(app.table)["unknown_types_remove"], values)
+        cursor_of(conn).execute(sql.of(table)["unknown_types_remove"], values)
 
 
 def _has_workers(app: Application, conn: psycopg.Connection[Any]) -> bool:
@@ -362,8 +360,7 @@ def _is_level(
 ) -> bool:
     """Return whether both consumers have equal offsets and no unfinished work for the `common` events."""
     for name in (receiver.name, former[0].consumer):
-        rows = count_rows(receiver, conn, name, select_rows(conn, common, own))
-        if rows.dead_letters or rows.parked or rows.jobs:
+        if count_rows(receiver, conn, name, select_rows(conn, common, own)).unfinished:
             return False
 
     ours, theirs = (read_positions(receiver, groups) for groups in (own, former))
@@ -374,13 +371,11 @@ def _is_level(
 
 
 def _merge_groups(
-    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan
-) -> dict[Partition, int]:
-    """Combine the groups and the handlers of both names, and return the offsets at which to resume."""
-    resumption = find_resumption(receiver, conn, plan)
-
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, resumption: Resumption
+) -> None:
+    """Combine the groups and the handlers of both names."""
     # Delete the former name's data about the events that the consumer's own handlers are responsible for.
-    _forget_skipped_types(receiver, conn, plan.former_groups, current_events(plan.own_groups))
+    _forget_skipped_types(conn, receiver.table, plan.former_groups, current_events(plan.own_groups))
     values = {
         **name_parameters(receiver, plan.former_name),
         **select_rows(conn, {*plan.taken_over, *plan.common}),
@@ -388,11 +383,8 @@ def _merge_groups(
     }
     cursor_of(conn).execute(sql.of(receiver.table)["rename_drop_others"], values)
 
-    ours, theirs = history_of(plan.own_groups), history_of(plan.former_groups)
-    both = {pair: ours[pair].reading_from(theirs[pair].topic_id, theirs[pair].starts) for pair in plan.common}
     _move_groups(receiver, conn, plan)
-    take_over_handlers(receiver, conn, plan, resumption, theirs | ours | both)
-    return resumption.positions
+    take_over_handlers(receiver, conn, plan, resumption)
 
 
 def _move_groups(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:

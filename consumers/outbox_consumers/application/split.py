@@ -1,9 +1,9 @@
 """Move some event types or topics to another consumer. The original consumer keeps the rest.
 
-The inbox does not store the type of an applied event, so the receiving consumer gets a copy of all ids. The
-copy omits the other events that the receiving consumer has yet to read. Dead letters, parked events and jobs
-move to the consumer that handles them. As in a rename, the tables are updated in one transaction, and the
-group's offsets are set just before the commit. An interrupted split can be repeated.
+The receiving consumer gets a copy of the ids of the events that it takes over. The inbox does not store the
+type of an applied event, so the types are read from Kafka. Dead letters, parked events and jobs move to the
+consumer that handles them. As in a rename, the tables are updated in one transaction, and the group's offsets
+are set just before the commit. An interrupted split can be repeated.
 
 The two consumers cannot simply share one name, because parked events, jobs and unknown types are stored by
 name.
@@ -12,20 +12,23 @@ name.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import psycopg
 from psycopg.types.json import Jsonb
 
-from outbox_connectors.errors import Failed, Refused, UsageError
+from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
+from outbox_connectors.shared.clients.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.application import Application, rename
-from outbox_consumers.application.positions import find_resumption
 from outbox_consumers.application.rename import RenamePlan
-from outbox_consumers.application.topics import group_of, open_topics, receiver_of
+from outbox_consumers.application.topics import event_reader, group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
-from outbox_consumers.inbox.claims import cursor_of
+from outbox_consumers.errors import MissingTopic
+from outbox_consumers.inbox.claims import Inbox, OwnStatements, cursor_of
+from outbox_consumers.loop.consumer_topics import open_consumer_topics
 from outbox_consumers.loop.handled_events import describe_events, find_defined
 from outbox_consumers.loop.offsets import starts_in
 from outbox_consumers.loop.stored_groups import (
@@ -38,12 +41,12 @@ from outbox_consumers.loop.stored_groups import (
 )
 
 
-def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan | None:
+def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str) -> RenamePlan:
     """Plan to split `app` off from `former_name`, without changing anything.
 
-    Returns None if the split is already done. Raises UsageError or Failed if there is nothing for `app` to
-    take over. Raises Refused if `app` has already handled these events, uses the same group as `former_name`,
-    or could not run the jobs. Raises InboxUnusable in the same cases as `plan_rename`.
+    The plan is empty if the split is already done. Raises UsageError or Failed if there is nothing for `app`
+    to take over. Raises Refused if `app` has already handled these events, uses the same group as
+    `former_name`, or cannot take the unfinished events. Raises InboxUnusable as `plan_rename` does.
     """
     receiver = _receiver_to_split(app)
     groups = rename.read_all_groups(app, conn, former_name)
@@ -57,10 +60,11 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
     received = [pair for pair, handler in history_of(own).items() if handler.taken_from == former_name]
 
     # A release may also add handlers for events that the other consumer keeps. Those are not moved.
-    moved = name.find_obstacles(groups).get(former_name)
+    obstacles = name.find_obstacles(groups)
+    moved = obstacles.get(former_name)
     is_awaited = any(event_type in group.awaited_types for group in own for _, event_type in received)
     if received and not moved and (is_awaited or not new):
-        return None
+        return RenamePlan(former_name, rename.FormerRows(), [], own, is_split=True)
     if not new:
         raise _nothing_to_take_over(app.name, former_name, has_handled=bool(shared))
 
@@ -68,36 +72,38 @@ def plan_split(app: Application, conn: psycopg.Connection[Any], former_name: str
     taken_over = new - distinct if moved else new
     copies = {pair for pair in new if any(other.find(*pair) for other in find_defined(former_name))}
     kept = taken_over & (distinct | copies)
+    if kept and rename.count_rows(app, conn, former_name, rename.select_rows(conn, kept, own)).unfinished:
+        raise Refused(
+            f"{former_name} has unfinished events of {describe_events(kept)}, which both consumers need",
+            remedy="let it finish them, retry or discard the failed ones, and run this again",
+        )
 
     # A topic that is only added for other handlers is read from its beginning.
     topics = {topic for topic, _ in {*(moved or new), *current_events(own)}}
+    readers = [replace(one, starts={t: one.starts[t] for t in topics & one.starts.keys()}) for one in readers]
     return RenamePlan(
         former_name,
         rename.count_taken_over(app, conn, former_name, rename.select_rows(conn, taken_over, own)),
         former,
         own,
-        [replace(one, starts={t: one.starts[t] for t in topics & one.starts.keys()}) for one in readers],
+        is_split=True,
+        readers=readers,
         offsets_from=readers[0] if len(readers) == 1 else None,
         doubt=f"{former_name} still has a handler for {describe_events(kept)}" if kept else "",
         taken_over=taken_over,
+        to_take_over=set().union(*obstacles.values()),
         reads_again=len(readers) > 1 or rename.may_have_skipped(readers, taken_over),
     )
 
 
 def split(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
-    """Execute a split and commit. Only the rows of the two names are locked.
-
-    Raises Refused, and leaves the inbox as it was, if a process runs under either name, or if a handler would
-    receive events from before its start.
-    """
+    """Execute a split and commit. See `rename.taking_over`."""
     receiver = _receiver_to_split(app)
     statements = sql.of(app.table)
 
-    with conn.transaction():
-        rename.lock_groups(app, conn, plan)
-        resumption = find_resumption(receiver, conn, plan)
+    with rename.taking_over(app, conn, plan) as resumption:
         _add_group(receiver, conn, plan)
-        rename.take_over_handlers(receiver, conn, plan, resumption, history_of(plan.own_groups))
+        rename.take_over_handlers(receiver, conn, plan, resumption)
 
         former_history = history_of(plan.former_groups)
         kept = {pair: handler for pair, handler in former_history.items() if pair not in plan.taken_over}
@@ -107,14 +113,11 @@ def split(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> 
         values = {
             **rename.name_parameters(app, plan.former_name),
             **rename.select_rows(conn, plan.taken_over, plan.own_groups),
-            "unread": [*resumption.own, *resumption.unhandled],
+            "others": PackedIds.of(_find_other_ids(receiver, conn, plan)),
         }
         cursor_of(conn).execute(statements["rename_drop_repeated"], values)
         for step in ("rename_sort_again", "rename_split_rows", "rename_split_claims", "rename_copy_window"):
             cursor_of(conn).execute(statements[step], values)
-
-        rename.refuse_running(app, conn, plan)
-        rename.set_offsets(receiver, resumption.positions)
 
 
 def _receiver_to_split(app: Application) -> Consumer:
@@ -149,6 +152,24 @@ def _nothing_to_take_over(name: str, former_name: str, *, has_handled: bool) -> 
         f"{former_name} does not handle any event type of {name} from the same topic",
         remedy=f"check --from; if {name} only handles new events, start it without this command",
     )
+
+
+def _find_other_ids(receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan) -> list[bytes]:
+    """Read the former name's topics, and return the ids of its events that are not taken over.
+
+    Copies of these ids would make the consumer's other handlers skip events, also after a later rewind.
+    """
+    inbox, settings = Inbox(plan.former_name, receiver.table), receiver._settings
+    ids: set[bytes] = set()
+    for topic in sorted({topic for group in plan.former_groups for topic in group.starts}):
+        moved = {event_type.encode() for its_topic, event_type in plan.taken_over if its_topic == topic}
+        with suppress(AccessDenied, MissingTopic), open_consumer_topics(settings, [topic]) as topics:
+            reader = event_reader(receiver, topics)
+            for records in topics.read(topics.offsets):
+                events = [reader.identify(record) for record in records]
+                claimed = inbox.find_handled(OwnStatements(conn), events)
+                ids |= claimed.difference(event._packed_id for event in events if event.raw_type in moved)
+    return list(ids)
 
 
 def _add_group(receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:

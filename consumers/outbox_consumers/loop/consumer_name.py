@@ -95,10 +95,8 @@ class ConsumerName:
 
         # A consumer of several topics has each handler for all of them, but most types occur in only one.
         occurring = {pair for group in groups for pair, past in group.history.items() if past.has_events}
-        located_types = {event_type for _, event_type in occurring}
-        absent = {
-            pair for pair in new - occurring if pair[1] in located_types and not pair[0].startswith("^")
-        }
+        located = {event_type for _, event_type in occurring}
+        absent = {(topic, kind) for topic, kind in new - occurring if kind in located and topic[:1] != "^"}
 
         obstacles: dict[str, set[TopicAndType]] = {}
         for group in groups:
@@ -140,7 +138,7 @@ class ConsumerName:
 
     def _require_awaited_handlers(self, own: Iterable[StoredGroup]) -> None:
         for group in own:
-            if missing := group.awaited_types & {kind for _, kind in group.history} - self.handled.types:
+            if missing := (group.awaited_types & {kind for _, kind in group.history}) - self.handled.types:
                 raise RenamedConsumer(
                     f"{self.name} has taken over {some_of(sorted(missing))}, "
                     "but this code has no handler for these events and would skip them",
@@ -157,7 +155,7 @@ class ConsumerName:
                     "so both would apply these events",
                     choices=[
                         f"if this is old code, deploy {self.name} without these handlers",
-                        f"to move the handlers back, stop both consumers and run `{undo}`",
+                        f"to move the handlers to {self.name} again, stop both consumers and run `{undo}`",
                         *self._describe_sharing({other: moved}),
                     ],
                 )
@@ -167,10 +165,10 @@ class ConsumerName:
         detail = ""
         if len(likely) == 1 and (defined := find_defined(likely[0])):
             is_kept = any(handled.find(*pair) for handled in defined for pair in events)
-            detail = ", which uses the same function" if is_kept else ", which no longer handles them"
+            detail = f" ({likely[0]} {'uses the same function' if is_kept else 'no longer handles them'})"
         return RenamedConsumer(
             f"{self.name} handles {describe_events(events)} for the first time, "
-            f"like {', '.join(likely)}{detail}, and could apply these events twice",
+            f"like {', '.join(likely)}, and could apply these events twice{detail}",
             choices=[*self._describe_sharing(obstacles), *self._describe_moves(likely, groups)],
         )
 

@@ -114,6 +114,8 @@ class HistoryRecorder:
         with self._bookkeeping.transaction() as transaction:
             conn = transaction.cursor.connection
             history = history_of(self.name.lock_groups(conn))
+            if self._history.keys() - history.keys():  # do not restore what a split has removed meanwhile
+                self.name.examine(conn)
             history |= changed(history)
             write_history(conn, self.name.table, self.name.name, history)
         self._history = history

@@ -30,7 +30,7 @@ class HandlerHistory:
 
     topic_id: str = ""
     starts: Mapping[int, int] = field(default_factory=dict)  # by partition: the lowest offset that it read
-    has_events: bool = False  # whether the type is known to occur in the topic
+    has_events: bool = False  # false until the type occurs, for a consumer that has several topics
     was_removed: bool = False  # whether the consumer has since run without the handler
     taken_from: str = ""  # the consumer from which `outboxctl inbox rename` took it
 
@@ -156,7 +156,9 @@ def _group_from(row: dict[str, Any]) -> StoredGroup:
 
     if row["history"] is None:  # the column was added by an upgrade, and the group has not started since
         pairs = product(row["starts"], row["handlers"])
-        row["history"] = {pair: history_since(row["starts"][pair[0]]) for pair in pairs}
+        row["history"] = {
+            pair: replace(history_since(row["starts"][pair[0]]), has_events=True) for pair in pairs
+        }
     else:
         row["history"] = {
             (unquote(topic), unquote(event_type)): _handler_from(stored)
@@ -168,4 +170,5 @@ def _group_from(row: dict[str, Any]) -> StoredGroup:
 
 def _handler_from(stored: Mapping[str, Any]) -> HandlerHistory:
     starts = {int(number): int(offset) for number, offset in stored["starts"].items()}
-    return replace(HandlerHistory(**stored), starts=starts, taken_from=unquote(stored["taken_from"]))
+    taken_from = unquote(stored["taken_from"])
+    return HandlerHistory(stored["topic_id"], starts, stored["has_events"], stored["was_removed"], taken_from)

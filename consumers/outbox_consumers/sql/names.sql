@@ -185,7 +185,7 @@ WHERE consumer IN (%(old)s, %(old_parked)s, %(new)s, %(new_parked)s)
   AND queue IS NOT NULL AND state IN ('waiting', 'ready', 'later', 'leased')
 
 -- name: rename_split_claims
--- Copy the old name's ids to the new name, except those of other events that the new name has yet to read.
+-- Copy the old name's ids to the new name, except those of events that are not taken over.
 -- The id of an unfinished event only belongs to the name that has the event.
 WITH unfinished AS (
     SELECT event_id, consumer, topic, event_type FROM {dead_letter} WHERE consumer IN (%(old)s, %(new)s)
@@ -204,7 +204,7 @@ SELECT event_id, %(new)s, received_at, discarded_at
 FROM {inbox} AS claim
 WHERE consumer = %(old)s
   AND NOT EXISTS (SELECT FROM unfinished WHERE event_id = claim.event_id AND consumer IN (%(old)s, %(old_parked)s))
-  AND NOT EXISTS (SELECT FROM unnest(%(unread)s::uuid[]) AS unread (event_id) WHERE unread.event_id = claim.event_id)
+  AND NOT EXISTS (SELECT FROM unnest(%(others)s::uuid[]) AS other (event_id) WHERE other.event_id = claim.event_id)
 ON CONFLICT DO NOTHING
 
 -- name: rename_split_rows

@@ -14,7 +14,7 @@ from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.application import Application
 from outbox_consumers.application.check import examine_name
 from outbox_consumers.application.positions import find_resumption
-from outbox_consumers.application.rename import FormerRows, RenamePlan, plan_rename, refuse_running, rename
+from outbox_consumers.application.rename import RenamePlan, plan_rename, refuse_running, rename
 from outbox_consumers.application.split import plan_split, split
 from outbox_consumers.application.topics import group_of, receiver_of
 from outbox_consumers.errors import RenamedConsumer
@@ -24,7 +24,6 @@ from outbox_pipeline.cli.options import dry_run_option, yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
 from outbox_pipeline.servers import Connection
 
-_NO_ROWS: Final = FormerRows(ids=0, dead_letters=0, parked=0, jobs=0, under_both_names=0)
 _UNCHANGED: Final = "nothing was changed"
 
 
@@ -62,17 +61,13 @@ def rename_(
         with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
             plan = (plan_split if is_split else plan_rename)(app, conn, former_name)
         document = _document(app, former_name, plan)
-        if plan is None:
-            done = f"{app.name} has already taken over these events from {former_name}"
-            return CommandResult(document, [done, _UNCHANGED])
         if plan.is_empty:
-            return CommandResult(
-                document, [f"{former_name} has already been renamed to {app.name}", _UNCHANGED]
-            )
+            done = "has already taken over these events from" if is_split else "has already been renamed from"
+            return CommandResult(document, [f"{app.name} {done} {former_name}", _UNCHANGED])
 
         invocation.show(CommandResult(None, (_split_lines if is_split else _rename_lines)(app, plan)))
         if dry_run:
-            return CommandResult(document, _dry_run_lines(app, conn, plan, is_split=is_split))
+            return CommandResult(document, _dry_run_lines(app, conn, plan))
 
         refuse_running(app, conn, plan)
         if plan.doubt or plan.left_out or not plan.is_level:
@@ -81,15 +76,13 @@ def rename_(
         (split if is_split else rename)(app, conn, plan)
 
         with redirect_stdout(sys.stderr):
-            lines = list(_result_lines(app, conn, reference, plan, is_split=is_split))
+            lines = list(_result_lines(app, conn, reference, plan))
         return CommandResult(document | {"applied": True}, lines)
 
 
-def _result_lines(
-    app: Application, conn: Connection, reference: str, plan: RenamePlan, *, is_split: bool
-) -> Lines:
+def _result_lines(app: Application, conn: Connection, reference: str, plan: RenamePlan) -> Lines:
     result = f"{plan.former_name} is now {app.name}"
-    if is_split:
+    if plan.is_split:
         result = f"{app.name} has taken over these events from {plan.former_name}"
 
     try:
@@ -98,9 +91,9 @@ def _result_lines(
         yield f"{result}: the consumer will not start yet, because {refusal.lines[0]}"
         yield from refusal.lines[1:]
     else:
-        yield f"{result}: start {'both consumers with their new code' if is_split else 'the consumer'}"
+        yield f"{result}: start {'both consumers with their new code' if plan.is_split else 'the consumer'}"
 
-    if is_split:
+    if plan.is_split:
         yield output.hint(f"if outbox.yaml has watch.groups, make sure that it lists {_group(app)}")
     elif plan.offsets_from is not None:
         former_group = plan.offsets_from.group_id
@@ -114,17 +107,14 @@ def _group(app: Application) -> str | None:
     return group_of(receiver) if receiver else None
 
 
-def _document(app: Application, former_name: str, plan: RenamePlan | None) -> dict[str, Any]:
-    former_group = plan.offsets_from.group_id if plan and plan.offsets_from else None
+def _document(app: Application, former_name: str, plan: RenamePlan) -> dict[str, Any]:
+    former_group = plan.offsets_from.group_id if plan.offsets_from else None
     names = {"consumer": app.name, "from": former_name, "group": _group(app), "offsets_from": former_group}
-    return {**names, **asdict(plan.rows if plan else _NO_ROWS), "applied": False}
+    return {**names, **asdict(plan.rows), "applied": False}
 
 
-def _dry_run_lines(
-    app: Application, conn: Connection, plan: RenamePlan, *, is_split: bool
-) -> list[str | Line]:
-    receiver = receiver_of(app)
-    if receiver and plan.readers and (is_split or plan.own_groups):
+def _dry_run_lines(app: Application, conn: Connection, plan: RenamePlan) -> list[str | Line]:
+    if receiver := receiver_of(app):
         find_resumption(receiver, conn, plan)  # raises Refused if old events would be applied
 
     try:
@@ -167,7 +157,7 @@ def _rename_lines(app: Application, plan: RenamePlan) -> Lines:
 
 def _split_lines(app: Application, plan: RenamePlan) -> Lines:
     yield f"{app.name} takes over {describe_events(plan.taken_over)}, and gets from {plan.former_name}:"
-    yield f"  a copy of {count(plan.rows.ids, 'event id')}"
+    yield f"  a copy of the ids of these events, out of {count(plan.rows.ids, 'event id')}"
     yield from _moved_lines(app, plan)
 
     if plan.doubt:

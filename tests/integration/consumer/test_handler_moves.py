@@ -240,18 +240,51 @@ def test_a_split_takes_over_only_the_handlers_that_were_moved(shop: Shop) -> Non
 
 
 @pytest.mark.slow
-def test_copied_ids_do_not_hide_events_from_a_later_move(shop: Shop) -> None:
-    mail = Code("mail", "Paid:mail Received")
-    shop.run(BILLING, mail, Code("payments", "Paid Shipped"))
-    shop.run(BILLING, Code("payments", "Paid Shipped"))
+@pytest.mark.parametrize("when", ["in the same release", "later"])
+def test_other_handlers_of_the_receiver_get_the_old_events(shop: Shop, when: str) -> None:
+    giver = Code("payments", "Paid Received")
+    shop.run(BILLING, Code("payments", "Paid Shipped Received"))
 
-    first = [Code("billing", "Placed Shipped"), PAYMENTS, mail]
-    shop.take_over(first[0], first)
-    shop.run(first[0], program=first)
+    widest = Code("billing", "Placed Shipped Paid:billing Received:billing")
+    taker = Code("billing", "Placed Shipped") if when == "later" else widest
+    shop.take_over(taker, [giver])
+    shop.run(taker, giver)
+    shop.command(shop.build(widest), "rewind billing:app --to 2020-01-01")
+    shop.finish(widest, giver)
 
-    second = [Code("billing", "Placed Shipped Paid:mail"), PAYMENTS, Code("mail", "Received")]
-    shop.take_over(second[0], second)
-    shop.finish(*second)
+
+@pytest.mark.slow
+@pytest.mark.parametrize("receiver", ["existing", "new", "renamed"])
+def test_a_move_does_not_give_old_events_to_a_new_handler(shop: Shop, receiver: str) -> None:
+    others = [Code("shipping", "Received")] if receiver == "new" else []
+    shop.run(Code("shipping", "Shipped Received" if others else "Shipped"))
+    shop.send()
+    if receiver == "existing":
+        shop.run(Code("mail", "Paid"))
+    else:
+        shop.send()
+
+    own = "Paid " if receiver == "existing" else ""
+    final = Code("mail", f"{own}Shipped Placed:mail", start="latest")
+    assert "add it in a later release" in shop.take_over(final, others, exit_code=7)
+
+    first = replace(final, handlers=f"{own}Shipped")
+    shop.take_over(first, others)
+    shop.run(first)
+    shop.finish(final, *others, without=shop.expected([MAIL]))
+
+
+@pytest.mark.slow
+def test_the_ids_of_a_removed_handler_do_not_hide_events_from_a_move(shop: Shop) -> None:
+    mail = Code("mail", "Placed:mail Received")
+    shop.run(Code("billing", "Placed Paid"), mail)
+    shop.run(Code("billing", "Placed Paid"))
+    shop.run(Code("billing", "Paid"))
+    shop.bench.run("DELETE FROM effect WHERE consumer = 'Placed'")
+
+    release = [Code("billing", "Paid Placed:mail"), Code("mail", "Received")]
+    shop.command(shop.build(release[0], release), "inbox rename billing:app --from mail --split")
+    shop.finish(*release)
 
 
 @pytest.mark.slow

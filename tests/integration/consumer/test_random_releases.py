@@ -43,7 +43,7 @@ class Model:
     numbers: count[int] = field(default_factory=count)
     positions: dict[tuple[str, str], int] = field(default_factory=dict)  # by consumer and topic
     has_handled: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-    has_copied_ids: set[str] = field(default_factory=set)
+    has_merged: set[str] = field(default_factory=set)  # and thereby got ids of events that it does not handle
     allowed_from: dict[str, int] = field(default_factory=dict)  # by effect
     due_from: dict[str, int] = field(default_factory=dict)
     due: set[Effect] = field(default_factory=set)
@@ -79,7 +79,8 @@ class Model:
         moved = release[taker].types - (self.release[taker].types if taker in self.release else set())
         self.has_handled[taker] |= moved if split else self.has_handled[giver]
         self.has_handled[giver] -= moved if split else set(TOPICS)
-        self.has_copied_ids.add(taker)
+        if not split:
+            self.has_merged.add(taker)
         for topic in TOPICS.values() if not split else ():
             if (giver, topic) in self.positions:
                 self.positions.setdefault((taker, topic), 0)
@@ -125,7 +126,7 @@ def add_handler(model: Model) -> None:
     starts_at_end = name not in model.release and code.start == "latest"
     first = end if starts_at_end else model.positions.get((name, topic), 0)
     model.allowed_from[effect] = first
-    model.due_from[effect] = end if name in model.has_copied_ids and topic not in code.topics else first
+    model.due_from[effect] = end if name in model.has_merged and topic not in code.topics else first
 
     declared = replace(code, distinct_from={**code.distinct_from, event_type: retired})
     model.release = with_handlers(model.release | {name: declared}, name, [*model.handlers_of(name), effect])

@@ -242,7 +242,14 @@ def test_a_renaming_and_a_split_beside_a_second_consumer_are_undone(
 
 def test_splitting_one_handler_needs_a_confirmation(bench: Bench, on_app: ApplicationCommands) -> None:
     send(bench, 2)
-    consume(handling(bench, "shop", *TYPES), 4)
+    consume(handling(bench, "shop", *TYPES, rejects=(0,)), 4)
+    shop, mail = handling(bench, "shop", *TYPES), bench.applying("mail")
+    assert "which both consumers need" in on_app(mail, f"{SPLIT} --yes", 7)
+
+    on_app(shop, f"dead-letters retry --dsn {from_file(bench.dsn)}")
+    with running(handling(bench, "shop", *TYPES)):
+        until(lambda: len(bench.effects()) == 4)
+
     shop, mail = handling(bench, "shop", *TYPES), bench.applying("mail")
     assert "shop still has a handler for Placed" in on_app(mail, SPLIT, 2)
     on_app(mail, f"{SPLIT} --yes")
