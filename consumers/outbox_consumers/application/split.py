@@ -179,8 +179,10 @@ def _add_group(receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePl
         for topic in {topic for group in plan.readers for topic in group.starts}:
             starts[topic] = min(group.starts[topic] for group in plan.readers if topic in group.starts)
 
+    awaited = {event_type for group in plan.former_groups for event_type in group.awaited_types}
     values = {
         **rename.name_parameters(receiver, plan.former_name),
+        "passed_on": Jsonb({encoded(kind): {} for _, kind in plan.taken_over if kind in awaited}),
         "cluster": topics.listing.cluster_id,
         "group": group_of(receiver),
         "starts": Jsonb(starts),

@@ -138,7 +138,7 @@ class ConsumerName:
 
     def _require_awaited_handlers(self, own: Iterable[StoredGroup]) -> None:
         for group in own:
-            if missing := (group.awaited_types & {kind for _, kind in group.history}) - self.handled.types:
+            if missing := group.awaited_types - self.handled.types:
                 raise RenamedConsumer(
                     f"{self.name} has taken over {some_of(sorted(missing))}, "
                     "but this code has no handler for these events and would skip them",

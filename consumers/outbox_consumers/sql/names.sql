@@ -53,7 +53,11 @@ SELECT
 -- name: rename_add_group
 -- Add the group of a name that takes over some events, or add their topics to its row.
 -- The name is in use again, so it is no longer a former name of the other consumer.
-WITH released AS (UPDATE {group} SET former_names = array_remove(former_names, %(new)s::text) WHERE consumer = %(old)s)
+-- The other consumer also stops awaiting the handlers that it passes on.
+WITH released AS (
+    UPDATE {group} SET former_names = array_remove(former_names, %(new)s::text), handlers = handlers || %(passed_on)s
+    WHERE consumer = %(old)s
+)
 INSERT INTO {group} AS known (consumer, cluster_id, group_id, starts, topics, rewind_to)
 SELECT %(new)s, %(cluster)s, %(group)s, %(starts)s, %(subscription)s::text[], min(rewind_to) FROM {group} WHERE consumer = %(old)s
 ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE

@@ -165,6 +165,15 @@ def test_a_move_is_undone_before_the_new_code_has_started(shop: Shop) -> None:
 
 
 @pytest.mark.slow
+def test_a_consumer_starts_without_a_handler_that_it_has_passed_on(shop: Shop) -> None:
+    wider, refunds = Code("billing", "Placed Refunded"), Code("refunds", "Refunded")
+    shop.run(wider)
+    for taker in (refunds, wider, refunds):
+        shop.take_over(taker, [BILLING])
+    shop.finish(BILLING, refunds)
+
+
+@pytest.mark.slow
 def test_a_declaration_covers_only_its_own_handler(shop: Shop) -> None:
     mail = Code("mail", "Placed:mail Shipped", {"Placed": ["billing"]})
     billing = Code("billing", "Placed", {"Placed": ["mail"]})

@@ -6,6 +6,7 @@ for the events that its consumer had not read when the handler was added, wherev
 
 from __future__ import annotations
 
+import logging
 import random
 from collections import defaultdict
 from collections.abc import Callable
@@ -21,6 +22,8 @@ from support.releases import TOPICS, Code, Effect, Shop
 from support.run_length import SEED, sized, soak_timeout
 
 Release: TypeAlias = dict[str, Code]
+
+log = logging.getLogger(__name__)  # pytest shows the steps of a sequence that fails
 
 STEPS: Final = sized(14, 25)
 MAX_CONSUMERS: Final = 4
@@ -45,6 +48,7 @@ class Model:
     has_handled: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     has_merged: set[str] = field(default_factory=set)  # and thereby got ids of events that it does not handle
     allowed_from: dict[str, int] = field(default_factory=dict)  # by effect
+    started_at: dict[str, int] = field(default_factory=dict)
     due_from: dict[str, int] = field(default_factory=dict)
     due: set[Effect] = field(default_factory=set)
 
@@ -52,6 +56,7 @@ class Model:
         """Let a consumer catch up. It must start, apply what is due, and apply nothing twice or too early."""
         release = release or self.release
         code = release[name]
+        log.warning("after %d events, run %s", len(self.shop.sent), code)
         self.shop.run(code, program=list(release.values()))
 
         end = len(self.shop.sent)
@@ -72,6 +77,7 @@ class Model:
         """Run `inbox rename`. The code must be rejected before, unless it gets no new type."""
         program = list(release.values())
         step = f"inbox rename billing:app --from {giver}" + " --split" * split
+        log.warning("%s, with %s", step, release[taker])
         if release[taker].types - self.has_handled[taker]:
             self.shop.rejection(release[taker], program)
         self.shop.command(self.shop.build(release[taker], program), f"{step} --yes")
@@ -91,7 +97,7 @@ class Model:
         codes = [self.release[name] for name in names if name in self.release]
         for code in codes:
             starts = [
-                (TOPICS[kind], self.allowed_from[effect]) for one in codes for kind, effect in one.effects
+                (TOPICS[kind], self.started_at[effect]) for one in codes for kind, effect in one.effects
             ]
             if any(
                 self.positions[code.name, topic] < start for topic, start in starts if topic in code.topics
@@ -125,7 +131,9 @@ def add_handler(model: Model) -> None:
     ]
     starts_at_end = name not in model.release and code.start == "latest"
     first = end if starts_at_end else model.positions.get((name, topic), 0)
-    model.allowed_from[effect] = first
+    # A handler that is added again cannot be told from one that was rolled back, so a move fills the gap.
+    model.allowed_from[effect] = 0 if event_type in model.has_handled[name] else first
+    model.started_at[effect] = first
     model.due_from[effect] = end if name in model.has_merged and topic not in code.topics else first
 
     declared = replace(code, distinct_from={**code.distinct_from, event_type: retired})
@@ -185,7 +193,8 @@ def finish_or_roll_back(model: Model, before: Release, taker: str, giver: str) -
     if has_started and taker in before and model.chance.random() < 0.5:  # its old code skips events
         model.run(taker, before)
     model.take_over(before, giver, taker, split=taker in before)
-    model.run(giver)
+    for name in sorted(before.keys() & {giver, taker}):
+        model.run(name)
 
 
 def run_some_consumer(model: Model) -> None:
