@@ -71,7 +71,7 @@ class Ledger:
         if event.place not in ("unread", "skipped"):
             return event.place
         if event.type in self.handles:
-            return "waiting" if event.place == "unread" else "missing"
+            return "waiting" if event.place == "unread" else "unknown_type"
         return "passed_over" if event.type in (*self.ignores, "Paid") else "unknown_type"
 
 
@@ -241,7 +241,7 @@ def test_the_account_equals_the_ledger_after_each_step(deployment: Deployment) -
     deployment.discard("parked")
     ledger.handles.add("Created")
     steps = deployment.compare()
-    assert len({ledger.state(event) for event in ledger.events}) == 7
+    assert len({ledger.state(event) for event in ledger.events}) == 6
     deployment.compare_traces()
 
     # The dead letters are retried too early, and fail again.
@@ -255,7 +255,7 @@ def test_the_account_equals_the_ledger_after_each_step(deployment: Deployment) -
     steps = deployment.compare()
     assert deployment.status()["unknown_types"] == ["Created", "Rated"]
 
-    deployment.run(steps["read_without_effect"])
+    deployment.run(steps["unknown_type"])
     ledger.move("skipped", "unread")
     deployment.compare()
     assert deployment.status()["unknown_types"] == ["Rated"]
