@@ -164,7 +164,9 @@ class HandlerStarts:
 
     def has_skipped(self, event_type: bytes | None) -> bool:
         """Return whether the consumer ignored a type at its last start, or has skipped it as unknown."""
-        return any(event_type in {*group.ignored_types, *group.unknown_types} for group in self.groups)
+        return any(
+            event_type in group.ignored_types or event_type in group.unknown_types for group in self.groups
+        )
 
     def was_unknown(
         self, partition: Partition, offset: int, event_type: bytes | None, timestamp: int

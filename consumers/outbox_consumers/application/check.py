@@ -133,7 +133,7 @@ def find_old_events(app: Application, own: Sequence[StoredGroup]) -> dict[Partit
     `own` lists its stored groups. Offsets in Kafka are not considered, because that needs another privilege.
     """
     receiver = receiver_of(app)
-    if receiver is None or (not own and receiver._offset_rules.start == "latest"):
+    if receiver is None or receiver._offset_rules.starts_at_end(is_new=not own):
         return {}
 
     known_topics = {topic for group in own for topic in group.starts}

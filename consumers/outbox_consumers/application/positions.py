@@ -49,7 +49,7 @@ def find_resumption(receiver: Consumer, conn: psycopg.Connection[Any], plan: Ren
     Raises Refused if a handler would then receive events from before its start.
     """
     ours, theirs = read_positions(receiver, plan.own_groups), read_positions(receiver, plan.readers)
-    starts_at_end = not plan.own_groups and receiver._offset_rules.start == "latest"
+    starts_at_end = receiver._offset_rules.starts_at_end(is_new=not plan.own_groups)
     if not (plan.is_split or plan.own_groups or starts_at_end):
         return Resumption(theirs)
 

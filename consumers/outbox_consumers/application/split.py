@@ -174,7 +174,7 @@ def _find_other_ids(receiver: Consumer, conn: psycopg.Connection[Any], plan: Ren
 
 def _add_group(receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
     with open_topics(receiver) as topics:
-        is_latest = not plan.own_groups and receiver._offset_rules.start == "latest"
+        is_latest = receiver._offset_rules.starts_at_end(is_new=not plan.own_groups)
         starts = starts_in(topics.topic_ids, topics.offsets, latest=True) if is_latest else {}
         for topic in {topic for group in plan.readers for topic in group.starts}:
             starts[topic] = min(group.starts[topic] for group in plan.readers if topic in group.starts)

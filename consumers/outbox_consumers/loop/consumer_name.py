@@ -69,10 +69,9 @@ class ConsumerName:
         self.lock_groups(conn)
         self.examine(conn, topics)
 
-    def lock_groups(self, conn: psycopg.Connection[Any]) -> list[StoredGroup]:
-        """Lock and return the consumer's groups. Waits for an `outboxctl inbox rename` that is under way."""
+    def lock_groups(self, conn: psycopg.Connection[Any]) -> None:
+        """Lock the rows of the consumer's groups. Waits for an `outboxctl inbox rename` that is under way."""
         cursor_of(conn).execute(sql.of(self.table)["lock_groups"], {"names": [self.name]})
-        return groups_of(self.name, read_groups(conn, self.table))
 
     def examine(self, conn: psycopg.Connection[Any], topics: Collection[str] = ()) -> None:
         """Raise RenamedConsumer if the consumer must not start. Writes nothing."""
@@ -96,7 +95,8 @@ class ConsumerName:
         # A consumer of several topics has each handler for all of them, but most types occur in only one.
         occurring = {pair for group in groups for pair, past in group.history.items() if past.has_events}
         located = {event_type for _, event_type in occurring}
-        absent = {(topic, kind) for topic, kind in new - occurring if kind in located and topic[:1] != "^"}
+        elsewhere = {pair for pair in new - occurring if pair[1] in located}
+        absent = {pair for pair in elsewhere if not pair[0].startswith("^")}  # a pattern has no history
 
         obstacles: dict[str, set[TopicAndType]] = {}
         for group in groups:

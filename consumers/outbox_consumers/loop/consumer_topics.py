@@ -13,7 +13,6 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
-from outbox_connectors.shared.clients.watermarks import fetch_watermarks
 from outbox_consumers.errors import MissingTopic
 from outbox_consumers.loop.group_member import Partition, partition_of
 from outbox_consumers.loop.kafka_settings import connection_settings
@@ -23,6 +22,7 @@ from outbox_consumers.loop.offsets import (
     first_offset,
     is_committed_in,
     read_committed_offsets,
+    read_held_offsets,
     read_offsets_at,
     with_topic_id,
 )
@@ -69,11 +69,7 @@ class ConsumerTopics:
         self.listing = listing
         described = listing.describe(names, REQUEST_SECONDS)
         self.topic_ids = {name: topic_id for name, (topic_id, _) in described.items()}
-        self.offsets = {
-            (name, number): range(*fetch_watermarks(client, name, number, REQUEST_SECONDS))
-            for name, (_, count) in sorted(described.items())
-            for number in range(count)
-        }
+        self.offsets = read_held_offsets(client, described)
 
     def read_offsets_from(self, moment: datetime) -> dict[Partition, range]:
         """Return each partition's range of offsets, starting at the first record at or after `moment`."""

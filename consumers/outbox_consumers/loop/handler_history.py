@@ -26,8 +26,10 @@ from outbox_consumers.loop.stored_groups import (
     HandlerHistory,
     History,
     encoded,
+    groups_of,
     history_of,
     history_since,
+    read_groups,
     write_history,
 )
 
@@ -57,7 +59,7 @@ class HistoryRecorder:
 
         `topics` lists the existing topics that it reads. `new_starts` has its start in those that are new.
         """
-        history = history_of(self.name.lock_groups(conn))
+        history = self._lock_history(conn)
         for pair, handler in history.items():
             history[pair] = replace(handler, was_removed=handler.was_removed or pair[1] not in self._types)
 
@@ -85,10 +87,11 @@ class HistoryRecorder:
             offsets.setdefault(position.topic, {})[position.partition] = position.offset
 
         def lower(history: History) -> History:
-            handlers = {pair: history.get(pair, HandlerHistory()) for pair in product(offsets, self._types)}
-            return {
-                pair: one.reading_from(topic_ids[pair[0]], offsets[pair[0]]) for pair, one in handlers.items()
-            }
+            lowered = {}
+            for topic, event_type in product(offsets, self._types):
+                handler = history.get((topic, event_type), HandlerHistory())
+                lowered[topic, event_type] = handler.reading_from(topic_ids[topic], offsets[topic])
+            return lowered
 
         self._update(lower)
 
@@ -107,13 +110,17 @@ class HistoryRecorder:
         routed: str = event._route.event_type
         return routed if routed in self._types else (event.raw_type or b"").decode(errors="replace")
 
+    def _lock_history(self, conn: psycopg.Connection[Any]) -> History:
+        self.name.lock_groups(conn)
+        return history_of(groups_of(self.name.name, read_groups(conn, self.name.table)))
+
     def _update(self, changed: Callable[[History], History]) -> None:
         if changed(self._history).items() <= self._history.items():
             return
 
         with self._bookkeeping.transaction() as transaction:
             conn = transaction.cursor.connection
-            history = history_of(self.name.lock_groups(conn))
+            history = self._lock_history(conn)
             if self._history.keys() - history.keys():  # do not restore what a split has removed meanwhile
                 self.name.examine(conn)
             history |= changed(history)

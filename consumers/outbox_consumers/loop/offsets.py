@@ -46,6 +46,10 @@ class OffsetRules:
     def __post_init__(self) -> None:
         require_choice("start", self.start, Start)
 
+    def starts_at_end(self, *, is_new: bool) -> bool:
+        """Return whether a consumer skips the existing records. `start` applies only to its first start."""
+        return is_new and self.start == "latest"
+
 
 @dataclass(slots=True)
 class Offsets:
@@ -75,10 +79,10 @@ class Offsets:
         self._starts = known or {}
 
         new = listing.describe([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
-        held = _read_held_offsets(client, new)
+        held = read_held_offsets(client, new)
 
         # "latest" applies only to a new group: one with no row in our table and no offsets in Kafka.
-        latest = known is None and self.rules.start == "latest"
+        latest = self.rules.starts_at_end(is_new=known is None)
         if latest and new:
             committed = read_committed_offsets(client, [TopicPartition(*partition) for partition in held])
             latest = all(current.offset < 0 for current in committed)
@@ -105,7 +109,7 @@ class Offsets:
         topics = listing.describe({current.topic for current in assigned}, REQUEST_SECONDS)
         self.topic_ids.update({name: topic_id for name, (topic_id, _) in topics.items()})
         if new := {name: topic for name, topic in topics.items() if name not in self._starts}:
-            self._store_starts(starts_in(self.topic_ids, _read_held_offsets(client, new), latest=False))
+            self._store_starts(starts_in(self.topic_ids, read_held_offsets(client, new), latest=False))
 
         starts, resumed = [], []
         recreated = set()
@@ -200,10 +204,11 @@ def describe_old_events(consumer: str, held: Mapping[tuple[str, int], range]) ->
     return f"{consumer} is new to {some_of(topics)}, and will first read up to {events}"
 
 
-def _read_held_offsets(client: Consumer, topics: dict[str, tuple[str, int]]) -> dict[tuple[str, int], range]:
+def read_held_offsets(client: Consumer, topics: dict[str, tuple[str, int]]) -> dict[tuple[str, int], range]:
+    """Return the offsets that each partition holds. `topics` has the id and partition count of each topic."""
     return {
         (name, number): range(*fetch_watermarks(client, name, number, REQUEST_SECONDS))
-        for name, (_, partitions) in topics.items()
+        for name, (_, partitions) in sorted(topics.items())
         for number in range(partitions)
     }
 

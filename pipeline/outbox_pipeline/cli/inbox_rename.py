@@ -59,13 +59,15 @@ def rename_(
 
     with consumer_database.open_inbox_session(app.dsn.value, "inbox rename", app.table) as conn:
         with redirect_stdout(sys.stderr):  # this may load the other consumers of a Django project
-            plan = (plan_split if is_split else plan_rename)(app, conn, former_name)
+            plan = plan_split(app, conn, former_name) if is_split else plan_rename(app, conn, former_name)
         document = _document(app, former_name, plan)
         if plan.is_empty:
             done = "has already taken over these events from" if is_split else "has already been renamed from"
             return CommandResult(document, [f"{app.name} {done} {former_name}", _UNCHANGED])
 
-        invocation.show(CommandResult(None, (_split_lines if is_split else _rename_lines)(app, plan)))
+        invocation.show(
+            CommandResult(None, _split_lines(app, plan) if is_split else _rename_lines(app, plan))
+        )
         if dry_run:
             return CommandResult(document, _dry_run_lines(app, conn, plan))
 
@@ -73,7 +75,10 @@ def rename_(
         if plan.doubt or plan.left_out or not plan.is_level:
             invocation.confirm(f"Let {app.name} take over from {former_name}?", "this change", yes=yes)
         output.print_progress("moving the rows, in one transaction")
-        (split if is_split else rename)(app, conn, plan)
+        if is_split:
+            split(app, conn, plan)
+        else:
+            rename(app, conn, plan)
 
         with redirect_stdout(sys.stderr):
             lines = list(_result_lines(app, conn, reference, plan))
