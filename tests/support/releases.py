@@ -86,10 +86,13 @@ class Shop:
 
     def build(self, code: Code, program: Sequence[Code] = ()) -> Consumer:
         """Define the consumers of a new process, and return the one of `code`."""
+        return self._build_all([code], program)[0]
+
+    def _build_all(self, versions: Sequence[Code], program: Sequence[Code] = ()) -> list[Consumer]:
         new_program()
         for other in program:
             self._define(other)
-        return self._define(code)
+        return [self._define(code) for code in versions]
 
     def _define(self, code: Code) -> Consumer:
         topics = sorted(self.topics[topic] for topic in code.topics)
@@ -121,18 +124,16 @@ class Shop:
 
     def run(self, *versions: Code, program: Sequence[Code] = ()) -> None:
         """Start consumers of one program, send some events, and stop them when they have caught up."""
-        new_program()
-        for other in program:
-            self._define(other)
-        apps = [self._define(code) for code in versions]
-
         with ExitStack() as stack:
-            for app in apps:
+            for app in self._build_all(versions, program):
                 self._require_start(app)
                 stack.enter_context(running(app))
-                until(lambda app=app: app.health().healthy, f"{app.name} to start")  # type: ignore[misc]
+                self._await_start(app)
             self.send()
             until(lambda: all(map(self._has_caught_up, versions)))
+
+    def _await_start(self, app: Consumer) -> None:
+        until(lambda: app.health().healthy, f"{app.name} to start")
 
     def _require_start(self, app: Consumer) -> None:
         """Fail at once if `check` predicts a rejection, instead of waiting for the consumer."""
@@ -163,9 +164,8 @@ class Shop:
         if self.bench.query("SELECT 1 FROM inbox_dead_letter"):
             self.command(self.build(versions[0]), f"dead-letters retry --dsn {from_file(self.bench.dsn)}")
 
-        new_program()
         with ExitStack() as stack:
-            for app in [self._define(code) for code in versions]:
+            for app in self._build_all(versions):
                 self._require_start(app)
                 stack.enter_context(running(app))
             self.send()

@@ -404,6 +404,9 @@ def test_a_merge_does_not_go_back_in_a_topic_that_the_other_name_has_dropped(sho
     shop.bench.run("DELETE FROM effect WHERE consumer = 'Paid'")
     shop.finish(merged, without=before_the_start)
 
+    ((starts,),) = shop.bench.query("SELECT starts -> %s::text -> 1 FROM inbox_group", shop.bench.topic)
+    assert starts == [0, 0, 0], "the audit would pass over the other name's early events"
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["back", "merge"])
