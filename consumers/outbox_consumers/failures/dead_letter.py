@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from base64 import b64decode, b64encode
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -67,18 +68,18 @@ class DeadLetterLimiter:
     """Counts handled events and dead letters, to stop a consumer that exceeds its DeadLetterLimit."""
 
     WINDOW: Final = 1000
-    MIN_DEAD_LETTERS: Final = 50  # below that the ratio is not checked
 
     def __init__(self, limit: DeadLetterLimit) -> None:
         self._limit = limit
         self._in_a_row = 0
-        self._good = self._bad = 0.0
+        self._events = 0  # handled events and dead letters, since the start
+        self._recent: deque[int] = deque()  # the numbers of the dead letters among the last WINDOW events
 
     def note_handled(self, events: int) -> None:
         """Count successfully handled events. Any success resets the count of consecutive dead letters."""
         if events:
             self._in_a_row = 0
-            self._note(events, 0)
+            self._advance(events)
 
     def check(self) -> None:
         """Raise TooManyDeadLetters if the limit on consecutive dead letters, or on their ratio, is hit."""
@@ -87,26 +88,21 @@ class DeadLetterLimiter:
                 f"{self._in_a_row} events in a row became dead letters",
                 remedy="fix the handler or its dependencies, then restart the consumer; no event is lost",
             )
-        if self._bad >= self.MIN_DEAD_LETTERS and self._bad / (self._good + self._bad) > self._limit.ratio:
+        if len(self._recent) > self._limit.ratio * self.WINDOW:
             raise TooManyDeadLetters(
-                f"more than {self._limit.ratio:.0%} of the recent events became dead letters",
+                f"more than {self._limit.ratio:.0%} of the last {self.WINDOW} events became dead letters",
                 remedy="fix the handler or its dependencies, then restart the consumer; no event is lost",
             )
 
     def note_dead_letter(self) -> None:
         self._in_a_row += 1
-        self._note(0, 1)
+        self._advance(1)
+        self._recent.append(self._events)
 
-    def _note(self, good: int, bad: int) -> None:
-        """Count handled events (`good`) and dead letters (`bad`) for the ratio.
-
-        Both counts are halved whenever their sum exceeds twice WINDOW, so that older events weigh less.
-        """
-        self._good += good
-        self._bad += bad
-        while self._good + self._bad > 2 * self.WINDOW:
-            self._good /= 2
-            self._bad /= 2
+    def _advance(self, events: int) -> None:
+        self._events += events
+        while self._recent and self._recent[0] <= self._events - self.WINDOW:
+            self._recent.popleft()
 
 
 class DeadLetterCopy(Protocol):

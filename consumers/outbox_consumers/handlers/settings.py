@@ -18,7 +18,7 @@ class DeadLetterLimit:
     """Dead letter thresholds at which the consumer assumes a systemic failure and stops.
 
     `in_a_row` is the maximum number of consecutive dead letters. `ratio` is the maximum fraction of dead
-    letters among roughly the last thousand events. It applies only once at least 50 of them are dead letters.
+    letters among the last thousand events, so with 0.5 the consumer stops after 501, also just after a start.
     """
 
     in_a_row: int = 100
