@@ -14,6 +14,7 @@ consecutive events in a queue. All methods but `_make_attempts`, `_claim`, `has_
 from __future__ import annotations
 
 import logging
+import math
 import random
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -282,6 +283,10 @@ class Dispatcher:
         if self._unparking:
             self._tables.parked.renew(statements, [taken.parked for taken in self._unparking.values()])
         self.parked_count = self._tables.parked.count(statements)
+        self.outage.end()
+
+        # If no event is parked, there is nothing to search for until the next count.
+        self._next_unpark = min(self._next_unpark, began_at) if self.parked_count.events else math.inf
 
         # Counting is slow if very many events are parked, so it is then done less often.
         pause = max(UNPARK_SECONDS, 20 * (time.monotonic() - began_at))
