@@ -16,9 +16,10 @@ from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from itertools import starmap
+from operator import attrgetter, methodcaller
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -73,19 +74,27 @@ def _foreign_json(value: Any) -> str:
 
 
 def _jsonable(value: Any) -> object:
-    if isinstance(value, Decimal | UUID):
-        return str(value)
-    if isinstance(value, date | time):
-        return value.isoformat()
-    if isinstance(value, Enum):
-        return value.value
-    if isinstance(value, set | frozenset):
-        return list(value)
-    if _is_foreign(type(value)):
-        return json.loads(_foreign_json(value))
-    if is_payload_class(type(value)):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+    cls: type = type(value)
+    return _converter_of(cls)(value)
+
+
+@lru_cache(maxsize=1024)
+def _converter_of(cls: Any) -> Callable[[Any], object]:
+    """Return a function that converts an instance of `cls` to a value that the json module can encode."""
+    if issubclass(cls, Decimal | UUID):
+        return str
+    if issubclass(cls, date | time):
+        return methodcaller("isoformat")
+    if issubclass(cls, Enum):
+        return attrgetter("value")
+    if issubclass(cls, set | frozenset):
+        return list
+    if _is_foreign(cls):
+        return lambda value: json.loads(_foreign_json(value))
+    if is_payload_class(cls):
+        names = [field.name for field in dataclasses.fields(cls)]
+        return lambda value: {name: getattr(value, name) for name in names}
+    raise TypeError(f"Object of type {cls.__name__} is not JSON serializable")
 
 
 # Created once, because json.dumps creates an encoder for every call that has options.
