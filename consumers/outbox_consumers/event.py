@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from confluent_kafka import Message
 
@@ -118,10 +118,16 @@ class Event(Generic[Data]):
         causation_id: str | None = None,
         topic: str = "test",
         partition: int = 0,
-        offset: int = 0,
+        offset: int | None = None,
     ) -> None:
-        """Build an event for a unit test. `aggregate_id` is an alias of `key`, as in the writer's API."""
+        """Build an event for a unit test. `aggregate_id` is an alias of `key`, as in the writer's API.
+
+        Without `id` and `offset`, the event gets a new id, so it is not a duplicate of another event.
+        """
         type, data = type_and_data(type, data)
+        if id is None and offset is None:
+            id = uuid4()
+        offset = offset or 0
         packed = id.bytes if id and id.int else position_id(topic, partition, offset)
         record: Headers = [
             (ID_HEADER, str(UUID(bytes=packed)).encode()),

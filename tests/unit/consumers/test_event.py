@@ -88,3 +88,8 @@ def test_a_test_builds_an_event_as_a_handler_sees_it() -> None:
     assert (event.occurred_at, event.headers, event.attempt) == (moment, {"tenant": "a"}, 1)
     assert Event("Gone").data is None
     assert Event("Raw", b"\x00").payload == b"\x00"
+
+
+def test_events_that_a_test_builds_are_different_unless_they_have_the_same_position() -> None:
+    assert Event("Placed", {}).id != Event("Placed", {}).id
+    assert Event("Placed", {}, offset=0).id == Event("Placed", {}, offset=0).id
