@@ -117,5 +117,5 @@ def test_the_accepted_releases_are_documented_and_can_be_installed() -> None:
     for package, (lowest, newest) in SUPPORTED.items():
         assert f"| {package} | {'.'.join(map(str, lowest))} | {newest[0]}.{newest[1]}.x |" in page
     required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    lowest, (major, minor) = SUPPORTED["psycopg"]
-    assert f"psycopg>={'.'.join(map(str, lowest))},<{major}.{minor + 1}" in required
+    lowest, _ = SUPPORTED["psycopg"]
+    assert f"psycopg>={'.'.join(map(str, lowest))}" in required

@@ -11,7 +11,7 @@ from psycopg.errors import IdleInTransactionSessionTimeout
 
 from outbox_consumers.errors import InboxUnusable, NoConnection, Reject, Stopped
 from outbox_consumers.failures.dead_letter import FailureHistory
-from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
+from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient, unwrapped
 from outbox_consumers.handlers.routes import DEFAULT_ATTEMPTS, OnFailure
 
 TRANSIENT_FAILURES_BEFORE_PARKING: Final = 3
@@ -41,7 +41,7 @@ def classify_or_raise(error: Exception, *, connected: bool) -> Failure:
     """
     if isinstance(error, InboxUnusable | Stopped):
         raise error
-    if isinstance(error, NoConnection):
+    if isinstance(unwrapped(error), NoConnection):
         return Failure(FailureKind.OUTAGE, error)
     if is_transient(error, connected=connected):
         return Failure(FailureKind.TRANSIENT if connected else FailureKind.OUTAGE, error)
@@ -54,7 +54,7 @@ def classify_attempt_or_raise(error: Exception) -> Failure:
     An idle-in-transaction timeout means that the handler was too slow. It must not be classified as an
     outage, because the event would then be retried forever.
     """
-    if isinstance(error, IdleInTransactionSessionTimeout):
+    if isinstance(unwrapped(error), IdleInTransactionSessionTimeout):
         return Failure(FailureKind.EVENT, error)
     return classify_or_raise(error, connected=True)
 

@@ -32,15 +32,19 @@ from psycopg.adapt import AdaptersMap
 from psycopg.rows import tuple_row
 from psycopg.sql import Composable
 
-from outbox_consumers.errors import HandlerInterrupted
+from outbox_consumers.errors import HandlerInterrupted, UsageError
 from outbox_consumers.handlers.executor import run_blocking
-from outbox_consumers.handlers.statements import BoundStatement, Script
+from outbox_consumers.handlers.statements import BoundStatement, Script, StatementKind, kind_of
+from outbox_consumers.handlers.versions import SUPPORTED
 from outbox_consumers.inbox.own_pipelines import own_pipeline
 
 _NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
 
 # These belong to one thread or task, because several may share a connection.
 _NOT_SENDING: Final = ContextVar("not_sending", default=False)  # `pgconn` is read, but not used for I/O
+_UNBOUND: Final = ContextVar(
+    "unbound", default=False
+)  # a cursor is being created, and must not keep `pgconn`
 _SYNCED: Final = ContextVar("synced", default=False)  # the pipeline that is ending has sent its last Sync
 
 
@@ -51,6 +55,22 @@ def _set(flag: ContextVar[bool]) -> Iterator[None]:
         yield
     finally:
         flag.reset(token)
+
+
+def require_psycopg_internals() -> None:
+    """Raise UsageError if psycopg lacks one of the undocumented attributes that this module relies on."""
+    missing = set()
+    for conn in (psycopg.Connection(_NOT_CONNECTED), psycopg.AsyncConnection(_NOT_CONNECTED)):
+        missing |= {name for name in ("_prepared", "lock", "wait") if not hasattr(conn, name)}
+    if not hasattr(psycopg.AsyncCursor, "_pgconn"):
+        missing.add("_pgconn")
+
+    if missing:
+        major, minor = SUPPORTED["psycopg"][1]
+        raise UsageError(
+            f"handlers cannot use psycopg {psycopg.__version__}, which lacks {', '.join(sorted(missing))}",
+            remedy=f"upgrade outbox-pipeline, or run pip install 'psycopg<{major}.{minor + 1}'",
+        )
 
 
 class ConnectionOwner(Protocol):
@@ -167,6 +187,8 @@ class _GuardedConnection(SharingConnection):
 
     @property
     def pgconn(self) -> pq.abc.PGconn:
+        if _UNBOUND.get():
+            return _NOT_CONNECTED
         if not (self.owner.begun or _NOT_SENDING.get() or self.pooled is None):
             self._begin_blocking()
         return super().pgconn
@@ -320,7 +342,9 @@ class _AsyncCursor(psycopg.AsyncCursor[Any]):
 
     async def _execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
         await self.connection.borrow()
-        _inspect(self, query)
+        # Beginning here keeps the guard independent of `wait`. SET and LOCK may precede the guard.
+        if kind_of(_inspect(self, query)) is StatementKind.PLAIN:
+            await self.connection.ensure_begun()
         with _set(_NOT_SENDING):  # a tracer may convert the statement to text
             return await super().execute(_decoded(query), *arguments, **options)
 
@@ -503,10 +527,12 @@ class AsyncHandlerConnection(_GuardedConnection, psycopg.AsyncConnection[Any]):
             with _set(_NOT_SENDING):
                 return super().cursor(name, binary=binary, row_factory=row_factory, **options)
 
-        # The cursor's constructor reads from the connection, which must not choose a pooled one yet.
+        # The cursor's constructor reads from the connection, which must not choose a pooled one yet. It gets
+        # a dead `pgconn`: if a later psycopg kept that, statements would fail instead of joining the
+        # transaction of another event.
         self.pooled = self.owner.template
         try:
-            with _set(_NOT_SENDING):
+            with _set(_UNBOUND):
                 cursor = self.cursor_factory(self, row_factory=row_factory)
         finally:
             self.pooled = self.owner.pooled

@@ -7,15 +7,15 @@ from contextlib import contextmanager
 from typing import Final
 
 from outbox_consumers.errors import InboxUnusable, NoConnection, Reject, Skip, Stopped
-from outbox_consumers.handlers.retry import is_database_error, is_transient
+from outbox_consumers.handlers.retry import is_database_error, is_transient, unwrapped
 
 # A temporary error comes before Reject, as in middleware: the next attempt shows whether Reject remains.
 _PRECEDENCE: Final[tuple[Callable[[Exception], bool], ...]] = (
     lambda error: isinstance(error, Stopped | InboxUnusable),
-    lambda error: isinstance(error, NoConnection),
+    lambda error: isinstance(unwrapped(error), NoConnection),
     lambda error: is_transient(error, connected=True),
     lambda error: isinstance(error, Reject),
-    is_database_error,  # the transaction can tell whether it has lost its connection
+    lambda error: is_database_error(unwrapped(error)),  # the transaction knows if it has lost its connection
 )
 
 

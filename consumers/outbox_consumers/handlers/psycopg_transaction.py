@@ -30,12 +30,14 @@ from outbox_consumers.handlers.connection import (
     AsyncOwnConnection,
     HandlerConnection,
     OwnConnection,
+    require_psycopg_internals,
     send,
 )
 from outbox_consumers.handlers.cursor_factories import CursorFactories
 from outbox_consumers.handlers.database import Database, require_commit
 from outbox_consumers.handlers.executor import CANCEL_SECONDS, run_blocking, wait_until_done
 from outbox_consumers.handlers.pool import Pool
+from outbox_consumers.handlers.retry import unwrapped
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.silent_connections import shut_down
 from outbox_consumers.handlers.statements import (
@@ -64,7 +66,11 @@ _LEAVE_SECONDS: Final = 0.5  # for a task to leave a dead socket
 
 
 def psycopg_transactions(database: Database, pool: Pool) -> NewTransaction:
-    """Return a factory for transactions that use the connections of a pool."""
+    """Return a factory for transactions that use the connections of a pool.
+
+    Raises UsageError if handlers cannot work with the installed psycopg.
+    """
+    require_psycopg_internals()
     opening = local_settings(database) if database.pooler else ()
     settings = TransactionSettings(opening, idle_timeout=database.idle_timeout)
     return partial(PsycopgTransaction, pool, settings, factories=CursorFactories(database, pool))
@@ -72,6 +78,7 @@ def psycopg_transactions(database: Database, pool: Pool) -> NewTransaction:
 
 def savepoints_in(conn: object) -> NewTransaction:
     """Return a factory for transactions that are savepoints on a test's connection."""
+    require_psycopg_internals()
     if not isinstance(conn, psycopg.Connection):
         raise UsageError(
             "test() needs a psycopg connection, which is what the consumer's handlers receive",
@@ -317,7 +324,7 @@ class PsycopgTransaction(HandlerTransaction):
 
     def explain(self, error: BaseException) -> Exception | None:
         lost_unused = not self.begun and self._pooled is not None and self._pooled.closed
-        if lost_unused and isinstance(error, psycopg.OperationalError):  # a task had chosen it
+        if lost_unused and isinstance(unwrapped(error), psycopg.OperationalError):  # a task had chosen it
             return no_connection(error)
         return super().explain(error)
 

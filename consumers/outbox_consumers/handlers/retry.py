@@ -7,9 +7,10 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.errors import PipelineAborted
 
+from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.clients.drivers import sqlstate_of
 from outbox_connectors.shared.service import backoff
-from outbox_consumers.errors import NoConnection, NotDelivered, ReadOnlyDatabase, UsageError
+from outbox_consumers.errors import NoConnection, NotDelivered, ReadOnlyDatabase, Reject, Skip, UsageError
 
 # SQLSTATEs of errors that do not depend on the event. psycopg's classes do not separate them: 25P03 and 25P04
 # are InternalErrors, the others OperationalErrors (PostgreSQL docs, appendix A; psycopg 3.3).
@@ -83,7 +84,10 @@ def is_transient(error: BaseException, *, connected: bool = False) -> bool:
 
     Pass `connected=True` if our own connection still works. A client-side error is then attributed to the
     handler, and is not transient. Examples are too many parameters or a failure of another connection.
+
+    An application's exception is transient if it wraps a transient error (see `unwrapped`).
     """
+    error = unwrapped(error)
     if isinstance(error, ReadOnlyDatabase | NotDelivered | NoConnection):
         return True
     if not is_database_error(error):
@@ -95,6 +99,22 @@ def is_transient(error: BaseException, *, connected: bool = False) -> bool:
         # Raised by the client: the connection is lost. PipelineAborted only follows another error.
         return isinstance(error, psycopg.OperationalError) and not isinstance(error, PipelineAborted)
     return state in TRANSIENT_SQLSTATES or state[:2] in TRANSIENT_CLASSES or _is_stale_plan(error)
+
+
+def unwrapped(error: BaseException) -> BaseException:
+    """Return the error that the application has wrapped with `raise ... from`, or else `error` itself.
+
+    The search stops at a database error. It also stops at Reject, Skip and this library's errors, which keep
+    their meaning whatever has caused them. An error that was only raised while another was being handled
+    has no `__cause__`, and is returned unchanged.
+    """
+    seen = {id(error)}
+    while error.__cause__ is not None and id(error.__cause__) not in seen:
+        if is_database_error(error) or isinstance(error, Reject | Skip | OutboxError):
+            break
+        error = error.__cause__
+        seen.add(id(error))
+    return error
 
 
 def is_database_error(error: BaseException) -> bool:

@@ -31,7 +31,7 @@ from outbox_consumers.errors import (
 )
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.exception_groups import unwrapping_groups
-from outbox_consumers.handlers.retry import is_database_error, is_transient
+from outbox_consumers.handlers.retry import is_database_error, is_transient, unwrapped
 from outbox_consumers.handlers.routes import Route, generator_refused
 from outbox_consumers.handlers.statements import (
     CLOSE_GUARD,
@@ -195,6 +195,7 @@ class HandlerTransaction(ABC):
         A lost connection becomes NoConnection, which counts as an outage. If the handler had been idle for
         too long, it becomes IdleInTransactionSessionTimeout instead, which uses up an attempt.
         """
+        error = error if isinstance(error, ConnectionError) else unwrapped(error)
         if not self.begun or not (is_database_error(error) or isinstance(error, ConnectionError)):
             return None
         if self.refusal is not None:  # the driver's error only follows from it

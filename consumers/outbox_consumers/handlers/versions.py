@@ -3,7 +3,8 @@
 The exactly-once guarantee depends on how these libraries begin and end transactions. A release series is
 therefore listed only after it passes the differential test, which `scripts/try-libraries` runs. A newer
 version only causes a warning, because an error would stop the whole application that imports the consumer.
-Even with an untested version, PostgreSQL prevents a handler from committing without claiming its event.
+A consumer does not start, however, if psycopg lacks an attribute that a handler's connection relies on (see
+`connection.require_psycopg_internals`).
 """
 
 from __future__ import annotations

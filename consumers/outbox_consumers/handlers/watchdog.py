@@ -38,6 +38,7 @@ from outbox_consumers.errors import HandlerInterrupted
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.handlers.database import Database
 from outbox_consumers.handlers.executor import CANCEL_SECONDS
+from outbox_consumers.handlers.retry import unwrapped
 from outbox_consumers.handlers.silent_connections import Connection, SilentConnections, shut_down
 from outbox_consumers.handlers.transaction import HandlerTransaction, Stopwatch
 from outbox_consumers.processes.health import Stall
@@ -94,7 +95,7 @@ class RunningAttempt:
         """Raise the timeout error if the attempt has timed out, replacing any `error` that it caused."""
         if self.timeout is None or error is self.timeout or isinstance(error, KeyboardInterrupt):
             return
-        if error is None or sqlstate_of(error) != LockNotAvailable.sqlstate:
+        if error is None or sqlstate_of(unwrapped(error)) != LockNotAvailable.sqlstate:
             raise self.timeout from error
 
     def enforce_limit(self, database: Database, now: float) -> None:

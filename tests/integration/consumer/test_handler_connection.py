@@ -147,6 +147,20 @@ def test_looking_at_the_connection_begins_nothing(jobs_db: JobDatabase) -> None:
     assert (statuses, jobs_db.states()) == (["IDLE"], {})
 
 
+def test_an_asynchronous_handler_can_choose_serializable(jobs_db: JobDatabase) -> None:
+    durable, levels = new_inbox(jobs_db.dsn), []
+
+    @durable.handler("Work", max_attempts=1)
+    async def work(conn: AsyncConn, event: Event) -> None:
+        await conn.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        levels.append(await (await conn.execute("SHOW transaction_isolation")).fetchone())
+        await conn.execute(INSERT, [event.id])
+
+    jobs_db.add_jobs(1)
+    finish(jobs_db, durable)
+    assert (levels, jobs_db.states()) == ([("serializable",)], {})
+
+
 # -- Timeouts.idle ---------------------------------------------------------------------------------------
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import psycopg
 import pytest
 from psycopg import errors
 from psycopg.pq import DiagnosticField
 
-from outbox_consumers import RetryStrategy
-from outbox_consumers.errors import ReadOnlyDatabase, UsageError
+from outbox_consumers import Reject, RetryStrategy, Skip
+from outbox_consumers.errors import HandlerInterrupted, ReadOnlyDatabase, UsageError
 from outbox_consumers.handlers.retry import is_transient
 
 
@@ -77,3 +79,26 @@ def test_transient_errors(error: Exception) -> None:
 )
 def test_permanent_errors(error: Exception) -> None:
     assert not is_transient(error)
+
+
+def raised_from(error: Exception, *causes: Exception) -> Exception:
+    for outer, inner in pairwise((error, *causes)):
+        outer.__cause__ = inner
+    return error
+
+
+def test_a_transient_error_is_found_through_several_wrappers() -> None:
+    assert is_transient(raised_from(RuntimeError(), LookupError(), errors.LockNotAvailable()))
+
+
+@pytest.mark.parametrize(
+    "outer", [Reject("no"), Skip(), HandlerInterrupted("too slow"), errors.UniqueViolation()]
+)
+def test_an_error_with_its_own_meaning_hides_a_transient_cause(outer: Exception) -> None:
+    assert not is_transient(raised_from(outer, errors.QueryCanceled()))
+    assert not is_transient(raised_from(RuntimeError(), outer))
+
+
+def test_errors_that_cause_each_other_are_not_transient() -> None:
+    first, second = RuntimeError(), LookupError()
+    assert not is_transient(raised_from(first, second, first))

@@ -1,0 +1,138 @@
+"""A database error that a repository layer raises again as its own exception."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+import psycopg
+import pytest
+
+from fixtures.consumer import Bench, running
+from outbox_consumers import Consumer, Event, Reject, RetryStrategy, Skip, Timeouts
+from support.orms import ONE_OF_EACH, Orm, opened
+from support.waiting import until
+
+ONCE: Final = RetryStrategy(max_attempts=1, wait=0.05, exponential_wait=0)
+WRITE: Final = "INSERT INTO effect (event_id, consumer) VALUES ('{}', 'billing')"
+DEADLOCK: Final = "DO $$ BEGIN RAISE deadlock_detected; END $$"
+
+Execute = Callable[[str], object]
+
+
+class RepositoryError(Exception):
+    pass
+
+
+def in_repository(execute: Execute, statement: str) -> None:
+    try:
+        execute(statement)
+    except Exception as error:
+        raise RepositoryError("the operation failed") from error
+
+
+def consumer(
+    bench: Bench, orm: Orm | None, work: Callable[[Execute, Event], None], **settings: Any
+) -> Consumer:
+    """Return a consumer that gives each event one attempt, and send it one event."""
+    bench.send_many(1)
+    if orm is None:
+        app = bench.app(retry=ONCE, **settings)
+        app.handler("Placed", on_failure="dead_letter")(lambda conn, event: work(conn.execute, event))
+        return app
+
+    def placed(held: Any, event: Event) -> None:
+        work(lambda statement: orm.execute(held, statement), event)
+
+    app = bench.app(retry=ONCE, sessions=orm.sessions, **settings)
+    app.handler("Placed", on_failure="dead_letter")(orm.handler(placed))
+    return app
+
+
+def outcome(app: Consumer) -> str:
+    with running(app):
+        until(lambda: app.counters.processed + app.counters.dead_letters == 1)
+    return "dead letter" if app.counters.dead_letters else "done"
+
+
+@pytest.mark.parametrize("name", [None, *ONE_OF_EACH])
+def test_a_locked_table_and_a_lost_connection_use_up_no_attempt(bench: Bench, name: str | None) -> None:
+    calls = []
+
+    def work(execute: Execute, event: Event) -> None:
+        calls.append(event.id)
+        if len(calls) == 3:
+            migration.rollback()
+            in_repository(execute, "SELECT pg_terminate_backend(pg_backend_pid())")
+        in_repository(execute, WRITE.format(event.id))
+
+    with psycopg.connect(bench.dsn) as migration, opened(name or "sync psycopg", bench.dsn) as orm:
+        migration.execute("LOCK TABLE effect")
+        assert outcome(consumer(bench, orm if name else None, work, timeouts=Timeouts(lock=0.1))) == "done"
+    assert len(calls) == 4
+    bench.applied_once()
+
+
+@pytest.mark.slow
+def test_a_lock_that_outlasts_the_handler_s_time_limit_uses_up_no_attempt(bench: Bench) -> None:
+    calls = []
+
+    def work(execute: Execute, event: Event) -> None:
+        calls.append(event.id)
+        if len(calls) == 2:
+            migration.rollback()
+        in_repository(execute, WRITE.format(event.id))
+
+    with psycopg.connect(bench.dsn) as migration, opened("sync psycopg", bench.dsn) as orm:
+        migration.execute("LOCK TABLE effect")
+        assert outcome(consumer(bench, orm, work, timeouts=Timeouts(lock=60, handler=1))) == "done"
+    bench.applied_once()
+
+
+def violate_a_constraint(execute: Execute, event: Event) -> None:
+    in_repository(execute, "INSERT INTO inbox (event_id) VALUES (NULL)")
+
+
+def fail_while_handling_a_deadlock(execute: Execute, event: Event) -> None:
+    try:
+        execute(DEADLOCK)
+    except psycopg.Error:
+        _ = event.data["no such field"]
+
+
+def stay_idle_too_long(execute: Execute, event: Event) -> None:
+    execute("SELECT 1")
+    time.sleep(1.5)
+    in_repository(execute, "SELECT 1")
+
+
+def run_too_long(execute: Execute, event: Event) -> None:
+    in_repository(execute, "SELECT pg_sleep(60)")
+
+
+def raise_after_a_deadlock(verdict: Exception) -> Callable[[Execute, Event], None]:
+    def work(execute: Execute, event: Event) -> None:
+        try:
+            in_repository(execute, DEADLOCK)
+        except RepositoryError as error:
+            raise verdict from error
+
+    return work
+
+
+@pytest.mark.parametrize(
+    ("work", "timeouts", "expected"),
+    [
+        pytest.param(violate_a_constraint, Timeouts(), "dead letter", id="a permanent error"),
+        pytest.param(fail_while_handling_a_deadlock, Timeouts(), "dead letter", id="an unrelated error"),
+        pytest.param(stay_idle_too_long, Timeouts(idle=0.5), "dead letter", id="the idle time-out"),
+        pytest.param(run_too_long, Timeouts(handler=0.5), "dead letter", id="the time limit"),
+        pytest.param(raise_after_a_deadlock(Reject("no")), Timeouts(), "dead letter", id="Reject"),
+        pytest.param(raise_after_a_deadlock(Skip()), Timeouts(), "done", id="Skip"),
+    ],
+)
+def test_other_errors_keep_their_meaning(
+    bench: Bench, work: Callable[[Execute, Event], None], timeouts: Timeouts, expected: str
+) -> None:
+    assert outcome(consumer(bench, None, work, timeouts=timeouts)) == expected
