@@ -146,9 +146,8 @@ class ConsumerTopics:
 
     def refuse_members(self, group: str) -> None:
         """Raise Refused if a group has members."""
-        answers = self.listing.admin.describe_consumer_groups([group], request_timeout=REQUEST_SECONDS)
         try:
-            members = answers[group].result().members
+            members = self.listing.describe_group(group, REQUEST_SECONDS).members
         except KafkaException as error:
             if error.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
                 return

@@ -54,6 +54,9 @@ SECOND_ROUND_SECONDS: Final = 5.0
 # A new client is tried after this many checks without a connection, RETRY_SECONDS apart. A working client
 # connects again within 10 s (reconnect.backoff.max.ms).
 RECONNECT_CHECKS: Final = 4
+# How long a static member waits for the broker to release its id. With group.protocol=consumer, that
+# happens when the last session times out, by default after 45 s (group.consumer.session.timeout.ms).
+RELEASE_SECONDS: Final = 90.0
 NEW_CLIENT_SECONDS: Final = 2.0  # how long the loop waits for the new client's first response
 
 # Error codes of librdkafka that mean missing rights. Other errors are only logged.
@@ -152,6 +155,7 @@ class GroupMember:
         self._can_interrupt_rebalance = is_static and self._incremental and not self._consumer_protocol
         self._was_assigned = False  # whether the present client has had an assignment
         self._check_owners_at = math.inf  # see `_finish_interrupted_rebalance`
+        self._id_held_since = math.inf  # see `_wait_for_instance_id`
         self._fetching = False  # stays true after an exception, which may have lost records
         self._fatal: Failed | None = None  # set in a callback, raised by the next fetch
         self._next_check = 0.0
@@ -238,7 +242,7 @@ class GroupMember:
         """
         topics = {*self._first_topics, *(topic for topic, _ in self._stored)}
         try:
-            unowned = self._listing.find_unowned(self._settings["group.id"], topics, CHECK_SECONDS * 2)
+            unowned = self._listing.find_unowned(self._settings["group.id"], topics, RETRY_SECONDS)
         except KafkaException as error:
             log.info("cannot check now whether every partition has an owner: %s", error.args[0].str())
             self._check_owners_at = time.monotonic() + RETRY_SECONDS
@@ -511,6 +515,8 @@ class GroupMember:
         """Raise fatal and authorization errors, schedule a check for offset errors, and log the rest."""
         code = error.code()
         if code == KafkaError._FATAL or error.fatal():
+            if self._wait_for_instance_id(error):
+                return
             raise FencedConsumer(
                 f"Kafka removed this member from the group: {error.str()}",
                 remedy="check whether another process uses the same group.instance.id",
@@ -528,6 +534,26 @@ class GroupMember:
             self._counters.evictions += 1
         if code != KafkaError._PARTITION_EOF:
             self._kafka_log.report(logging.WARNING, error.name(), f"Kafka: {error.str()}")
+
+    def _wait_for_instance_id(self, error: KafkaError) -> bool:
+        """Schedule a new client if another session holds this member's static id. Return whether it did.
+
+        With group.protocol=consumer, the broker rejects a new member while its predecessor's session lasts.
+        The predecessor may be a process that was killed, or a client that this process has replaced.
+        """
+        if KafkaError(KafkaError.UNRELEASED_INSTANCE_ID).str() not in error.str():  # the code is _FATAL
+            return False
+
+        now = time.monotonic()
+        if self._id_held_since == math.inf:
+            self._id_held_since = now
+            log.warning(
+                "group.instance.id %s is held by an earlier session, or by another running process; "
+                "trying to join for up to %d s",
+                self._settings["group.instance.id"], RELEASE_SECONDS,
+            )  # fmt: skip
+        self._rejoin_at = min(self._rejoin_at, now + RETRY_SECONDS)
+        return now - self._id_held_since < RELEASE_SECONDS
 
     def _denied(self, error: KafkaError, topic: str | None) -> Unreachable:
         if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
@@ -557,6 +583,7 @@ class GroupMember:
         may_be_repeated = self._can_interrupt_rebalance and not self._was_assigned
         self._check_owners_at = time.monotonic() + SECOND_ROUND_SECONDS if may_be_repeated else math.inf
         self._was_assigned = True
+        self._id_held_since = math.inf
         if not names:
             return
 

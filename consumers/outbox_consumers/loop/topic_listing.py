@@ -8,9 +8,10 @@ from datetime import timedelta
 from typing import Any, Final
 
 from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException, TopicCollection
-from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
+from confluent_kafka.admin import AdminClient, ConfigResource, ConsumerGroupDescription, ResourceType
 
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.clients.group_descriptions import describing_groups
 from outbox_connectors.shared.clients.kafka_refusals import (
     CONNECTION_TIME_LIMIT,
     check_advertised_addresses,
@@ -46,8 +47,12 @@ class TopicListing:
         self._seconds = seconds
         self.reasons: list[KafkaError] = []  # the errors of failed connections
         reporting = {"log_level": 0, "error_cb": self.reasons.append}
+        self._settings = CONNECTION_TIME_LIMIT | connection_settings(kafka) | reporting
+        self.admin = self._new_client()
+
+    def _new_client(self) -> AdminClient:
         try:
-            self.admin = AdminClient(CONNECTION_TIME_LIMIT | connection_settings(kafka) | reporting)
+            return AdminClient(self._settings)
         except (KafkaException, ValueError, TypeError, SystemError) as error:
             raise refused_client(error, self.where) from None
 
@@ -99,12 +104,23 @@ class TopicListing:
                     raise
         return by_name
 
+    def describe_group(self, group: str, seconds: float) -> ConsumerGroupDescription:
+        """Return a group's state and members. Raises KafkaException on failure, or after `seconds`."""
+        with describing_groups(self.admin, [group]) as answers:
+            if wait(answers.values(), seconds).done:
+                description: ConsumerGroupDescription = answers[group].result()
+                return description
+            self.admin.poll(0)  # runs the error callback
+
+        self.admin = self._new_client()  # the old client is closed
+        raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
+
     def find_unowned(self, group: str, topics: Collection[str], seconds: float) -> list[tuple[str, int]]:
         """Return the partitions of `topics` that the group's last rebalance left unassigned.
 
         The result is empty during a rebalance. Raises KafkaException if a request fails.
         """
-        answer = self.admin.describe_consumer_groups([group], request_timeout=seconds)[group].result()
+        answer = self.describe_group(group, seconds)
         if answer.state is not ConsumerGroupState.STABLE:
             return []
 

@@ -20,15 +20,18 @@ from support.waiting import until
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.parametrize("instance_id", [None, "one"])
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_a_consumer_replaces_clients_that_have_forgotten_the_brokers(
-    bench: Bench, protocol: str, monkeypatch: pytest.MonkeyPatch
+    bench: Bench, protocol: str, instance_id: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox_consumers.loop.topic_listing.CONNECTION_TIME_LIMIT", FORGETFUL_CLIENT)
     bench.send_many(5)
     bench.flush()
     with kafka_proxy(bench.server.kafka) as proxy:
         kafka = {"bootstrap.servers": proxy.address, "group.protocol": protocol, **FORGETFUL_CLIENT}
+        if instance_id:
+            kafka["group.instance.id"] = instance_id
         with running(bench.applying(kafka=kafka)) as app:
             until(lambda: len(bench.effects()) == 5, "the first events")
 

@@ -13,6 +13,7 @@ from typing import Any
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, KafkaError, KafkaException
 
 from outbox_connectors.definition import Kafka
+from outbox_connectors.shared.clients.group_descriptions import describing_groups
 from outbox_pipeline.reconciliation.hanging_transactions import TransactionFinder
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.kafka import Administrator, ClientPool, PerCluster, open_administrator
@@ -215,11 +216,11 @@ class KafkaSource:
             return ()
         with clients.admins.borrow(lambda: open_administrator(self._kafka, clock=self._clock)) as admin:
             admin.forget_reasons()
-            described = admin.client.describe_consumer_groups(list(self._groups))
-            return tuple(
-                self._read_group(admin, name, described[name], reader)
-                for name, reader in clients.groups.items()
-            )
+            with describing_groups(admin.client, self._groups) as described:
+                return tuple(
+                    self._read_group(admin, name, described[name], reader)
+                    for name, reader in clients.groups.items()
+                )
 
     def _read_group(
         self, admin: Administrator, name: str, described: Future[Any], reader: OffsetReader
