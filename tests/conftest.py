@@ -79,10 +79,6 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.enable()
 
-    # `Consumer.run` freezes objects too, but does not unfreeze them in a process that had frozen some before.
-    # The Kafka clients of earlier tests would then never be collected, and a worker would keep hundreds.
-    gc.freeze = lambda: None
-
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.get_closest_marker("linux"):

@@ -75,7 +75,6 @@ from outbox_consumers.processes.fleet import (
     Fleet,
     Role,
     can_fork,
-    rare_collections,
     require_supported_process,
     run_role,
     stopping_within,
@@ -353,10 +352,10 @@ class Consumer:
         On shutdown, the consumer finishes its current transaction and leaves the group. If that has not
         happened 45 seconds after a signal, the process exits with code 70.
 
-        If `workers` is more than 1, each worker is a child process that is restarted if it exits. Workers
-        beyond the number of partitions stay idle. With `listen` (host and port), the first worker serves
-        health and metrics on that port, and the other workers use the following ports. On macOS, where
-        forking is not safe, there is only one worker.
+        If `workers` is more than 1, each worker is a forked process that is restarted if it exits. Workers
+        beyond the number of partitions stay idle. A group.instance.id gets the suffix ".1", ".2" and so on.
+        With `listen` (host and port), the first worker serves health and metrics on that port, and the other
+        workers use the following ports. On macOS, where forking is not safe, there is only one worker.
 
         Raises Unreachable, InboxUnusable, ReadOnlyDatabase, RenamedConsumer or Failed if the consumer cannot
         start, and FencedConsumer if Kafka removes it from the group permanently. If the database becomes
@@ -374,7 +373,7 @@ class Consumer:
 
             if self._orm is not None:
                 self._orm.before_fork()
-            roles = {f"{self.name}-{number}": self._role() for number in range(1, workers + 1)}
+            roles = {f"{self.name}-{number}": self._role(number) for number in range(1, workers + 1)}
             Fleet(roles, lambda name: None, STOP_SECONDS, listen).run(self._stop)
 
     async def run_async(self) -> None:
@@ -401,8 +400,15 @@ class Consumer:
         async with self._embedded().running():
             yield
 
-    def _role(self) -> Role:
-        return Role(lambda name: self._consume_alone(self._stop), self.stop, self._monitored())
+    def _role(self, worker: int | None = None) -> Role:
+        """Return what a process runs. `worker` is the number of a forked worker."""
+
+        def run(name: str) -> None:
+            if worker and self._settings.get("group.instance.id"):  # members with one id fence each other
+                self._settings["group.instance.id"] = f"{self._settings['group.instance.id']}.{worker}"
+            self._consume_alone(self._stop)
+
+        return Role(run, self.stop, self._monitored())
 
     def _check(self) -> None:
         require_supported_process()
@@ -418,11 +424,7 @@ class Consumer:
 
         If the consumer does not stop in time after a signal, the process exits.
         """
-        with (
-            stopping_within(STOP_SECONDS, stop.set),
-            rare_collections(20 * self._batch_size),
-            self._state.run(),
-        ):
+        with stopping_within(STOP_SECONDS, stop.set), self._state.run():
             self._consume(Host(stop.is_set))
 
     def _consume(self, host: Host) -> None:

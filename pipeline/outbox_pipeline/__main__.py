@@ -18,7 +18,8 @@ COLLECTION_OBJECTS = 10_000
 def main() -> None:
     """Run `outboxctl` and exit."""
     trace_crashes()
-    gc.set_threshold(COLLECTION_OBJECTS)
+    if "consume" not in sys.argv:  # that command runs the application, which has its own use of memory
+        gc.set_threshold(COLLECTION_OBJECTS)
     interruption = Interruption()
     try:
         interruption.watch()

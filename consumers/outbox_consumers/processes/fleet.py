@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import multiprocessing
 import os
@@ -25,6 +24,7 @@ from outbox_connectors.shared.service.health_port import Monitored, open_health_
 from outbox_connectors.shared.service.signals import STOP_SIGNALS, Stopping, require_posix, trace_crashes
 from outbox_connectors.shared.service.supervisor import ProcessExit, Supervisor
 from outbox_consumers.errors import ReadOnlyDatabase, Unreachable, UsageError
+from outbox_consumers.processes.queued_logs import QueuedLogs
 
 log = logging.getLogger("outbox_consumers")
 
@@ -80,6 +80,7 @@ class Fleet:
         self._on_exit = on_exit  # called with the name of a process that was killed or crashed
         self._grace = grace
         self._count = 0
+        self._logs = QueuedLogs()
 
     def run(self, stop: threading.Event) -> None:
         """Run the child processes until `stop` is set or SIGTERM or SIGINT arrives, then stop them.
@@ -104,7 +105,7 @@ class Fleet:
         member = self._places[place]
         member.name = f"{self._run}/{place}.{self._count}"
         member.error = None
-        return _run_child, (member.role, member.name, member.listen, os.getpid(), channel)
+        return _run_child, (member.role, member.name, member.listen, os.getpid(), channel, self._logs)
 
     def ask_to_stop(self, process: BaseProcess, channel: Connection | None) -> None:
         process.terminate()
@@ -212,7 +213,9 @@ def stopping_within(grace: float, stop: Callable[[], None]) -> Iterator[None]:
         ended.set()
 
 
-def _run_child(role: Role, name: str, listen: Address | None, parent: int, channel: Connection) -> None:
+def _run_child(
+    role: Role, name: str, listen: Address | None, parent: int, channel: Connection, logs: QueuedLogs
+) -> None:
     trace_crashes()
     random.seed()  # otherwise all children of one parent would draw the same delays
     stop_requested = threading.Event()
@@ -221,7 +224,7 @@ def _run_child(role: Role, name: str, listen: Address | None, parent: int, chann
         return stop_requested.is_set() or os.getppid() != parent
 
     threading.Thread(target=_stop_when_requested, args=(stopping, role.stop), daemon=True).start()
-    with Stopping(stop_requested.set):
+    with logs.listening(), Stopping(stop_requested.set):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # blocked by the supervisor at its start
         try:
             run_role(role, name, listen)
@@ -244,28 +247,3 @@ def _described(code: int) -> str:
         return signal.Signals(-code).name
     except ValueError:
         return f"signal {-code}"
-
-
-@contextmanager
-def rare_collections(objects: int) -> Iterator[None]:
-    """Run Python's garbage collector less often inside the block.
-
-    The collector runs only after `objects` new objects, instead of Python's default of 700. A batch holds
-    about ten small objects per event, so the default would scan them several times per batch without freeing
-    anything. In a measurement, that slowed reading a record's headers from 0.9 to 2.1 microseconds.
-
-    This does nothing outside the main thread, because the consumer is then embedded in another program.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = gc.get_threshold()
-    frozen = gc.get_freeze_count()
-    gc.set_threshold(max(objects, before[0]), *before[1:])
-    gc.freeze()
-    try:
-        yield
-    finally:
-        if not frozen:
-            gc.unfreeze()
-        gc.set_threshold(*before)

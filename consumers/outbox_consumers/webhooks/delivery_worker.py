@@ -39,12 +39,10 @@ from outbox_consumers.inbox.claims import OwnStatements
 from outbox_consumers.inbox.key_order import SORT_AT_ONCE
 from outbox_consumers.loop.embedded import Host
 from outbox_consumers.processes.counters import LatencyHistogram
-from outbox_consumers.processes.fleet import rare_collections
 from outbox_consumers.processes.health import ProcessState
 from outbox_consumers.webhooks.delivery_policy import (
     FIRST_LIMIT,
     START_AT_ONCE,
-    TOTAL_LIMIT,
     AttemptOutcome,
     AttemptResult,
     DeliveryPolicy,
@@ -61,7 +59,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("outbox_consumers")
 
 PRUNE_SECONDS: Final = 10.0
-_OBJECTS_PER_REQUEST: Final = 100
 _LOGGED_BYTES: Final = 300  # length of the response excerpt in log messages; the delivery log has more
 PRUNE_AT_ONCE: Final = 1000
 
@@ -194,7 +191,7 @@ class DeliveryWorker(RegisteredWorker):
 
     def run_in(self, host: Host) -> None:
         """Deliver webhooks until `stopping` returns True, then finish and record the in-flight requests."""
-        with self._client, rare_collections(_OBJECTS_PER_REQUEST * TOTAL_LIMIT):
+        with self._client:
             super().run_in(host)
 
     def _work_once(self, stopping: Callable[[], bool]) -> None:

@@ -30,7 +30,6 @@ from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import retention
 from outbox_consumers.loop.offsets import first_offset
 from outbox_consumers.loop.stored_groups import StoredGroup, current_events, groups_of, read_groups
-from outbox_consumers.processes.fleet import rare_collections
 from outbox_consumers.records.subscription import Interest, Subscription
 from outbox_consumers.sql import WEBHOOKS_CONSUMER
 from outbox_pipeline.cli.consumer_database import AuditedConsumer, explaining_inbox_errors
@@ -247,8 +246,7 @@ class DeliveredEvents:
         """Recount the events until none is waiting or missing, or until `seconds` have passed."""
         deadline = time.monotonic() + seconds
         while True:
-            with rare_collections(20 * EVENTS_PER_QUERY):
-                result = self._make_account()
+            result = self._make_account()
             unsettled = result.count(EventState.WAITING) + result.count(EventState.MISSING)
             if not unsettled or time.monotonic() >= deadline:
                 return result
