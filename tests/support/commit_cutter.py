@@ -16,7 +16,8 @@ from typing import Literal, TypeAlias
 
 Where: TypeAlias = Literal["before", "after"]
 
-COMMIT = b"COMMIT\0"  # the text of the query, and the tag of the answer
+COMMIT = b"COMMIT\0"  # the tag of the answer
+SENT_COMMIT = re.compile(rb"COMMIT;?\0")  # asyncpg adds the semicolon
 PREPARED = re.compile(rb"(_pg3_\w+)\0COMMIT\0")  # psycopg prepares what it has seen five times
 
 
@@ -102,7 +103,7 @@ class _Link:
                 return
             if named := PREPARED.search(data):
                 self._prepared = b"\0" + named[1] + b"\0"
-            if COMMIT in data or self._prepared in data:
+            if SENT_COMMIT.search(data) or self._prepared in data:
                 where = self._cutter.take()
                 if where == "before":
                     return

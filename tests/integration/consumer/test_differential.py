@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import psycopg
@@ -27,6 +28,7 @@ from outbox_consumers.durable import Job
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError
 from outbox_consumers.inbox import job_tables, schema
 from support import session_classes
+from support.asyncpg_setups import SETUPS, asyncpg_sessions
 from support.ordinary_handlers import CASES, EVENTS, TABLES, Case, Conn, for_batches
 from support.orms import ONE_OF_EACH, ORMS, Orm, opened
 from support.waiting import PATIENCE_SECONDS, until
@@ -38,6 +40,7 @@ ONCE: Final = RetryStrategy(max_attempts=1, wait=0.05, exponential_wait=0)
 SETTINGS: Final[dict[str, dict[str, Any]]] = {
     "concurrency": {"concurrency": 8, "pool_size": 1},
     "concurrency, parked": {"concurrency": 8, "pool_size": 2},
+    "pooler": {"pooler": True},
 }
 READ: Final = (
     "SELECT handler, 'outcome', n, seen FROM outcome ORDER BY place",
@@ -265,6 +268,22 @@ def test_handlers_behave_as_in_the_usual_transaction_of_their_orm(bench: Bench, 
         assert len(cases) >= 20
         wanted, found = orm_reference(bench, orm, cases), ORM_PATHS[path](bench, cases, path, orm)
     assert {name: found.get(name) for name in cases} == {name: wanted.get(name) for name in cases}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setup", SETUPS[1:])
+def test_handlers_on_asyncpg_behave_the_same_with_a_pooler_or_a_tracer(
+    bench: Bench, tmp_path: Path, setup: str
+) -> None:
+    bench.run(TABLES)
+    with asyncpg_sessions(setup, bench.dsn, tmp_path) as (orm, spans):
+        wanted = orm_reference(bench, orm, orm.cases)
+        found = consumer(bench, orm.cases, "pooler" if setup == "PgBouncer" else "default", orm)
+    assert {name: found.get(name) for name in orm.cases} == {name: wanted.get(name) for name in orm.cases}
+
+    statements = [str(dict(span.attributes or {})) for span in spans.get_finished_spans()]
+    is_traced = any("CLOSE outbox_guard" in one and "COMMIT;" in one for one in statements)
+    assert is_traced == (setup == "OpenTelemetry")
 
 
 @pytest.mark.parametrize(

@@ -380,7 +380,7 @@ def test_a_lost_connection_to_a_replica_is_replaced(bench: Bench, sessions: obje
     assert app.counters.processed == 1
 
 
-def test_a_session_may_only_read_on_another_engine(
+def test_a_handler_may_only_read_on_another_engine_of_the_test_s_session(
     database: Database, new_database: Callable[[Stack], Database]
 ) -> None:
     other = new_database(database.server)
@@ -400,7 +400,7 @@ def test_a_session_may_only_read_on_another_engine(
         sessions = sessionmaker(orm.sessions.kw["bind"], binds=binds)
         app = Consumer("billing", kafka={"bootstrap.servers": "-"}, topics=["-"], sessions=sessions)
         app.handler("Placed")(placed)
-        with orm.sessions() as held:
+        with sessions() as held:
             (error,) = app.test([Event("Placed", {"n": n}, offset=n) for n in (0, 1)], held).errors
             assert held.scalars(select(sqlalchemy_handlers.Outcome.seen)).all() == ["7"]
     assert "writes to another engine" in str(error)

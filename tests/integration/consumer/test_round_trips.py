@@ -5,7 +5,9 @@ With the database a network hop away, they decide the speed.
 
 from __future__ import annotations
 
+import asyncio
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -15,6 +17,7 @@ from itertools import pairwise
 from statistics import mode
 from typing import Any, Final
 
+import asyncpg
 import psycopg
 import pytest
 from django.db.backends.postgresql.base import DatabaseWrapper
@@ -33,6 +36,7 @@ from outbox_connectors.definition_file import loading
 from outbox_consumers import DurableInbox, Event, Job, Timeouts
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.inbox import job_tables, schema
+from outbox_consumers.loop.dispatcher import UNPARK_SECONDS
 from outbox_pipeline import outbox
 from outbox_pipeline.provision import tables
 from support.kept_sessions import query
@@ -52,7 +56,7 @@ HANDLERS: Final = {
     "sync psycopg": 3,
     "async psycopg": 3,
     "sync psycopg2": 5,  # the driver sends BEGIN and COMMIT itself
-    "async asyncpg": 5,  # the same
+    "async asyncpg": 3,
 }
 
 
@@ -146,10 +150,51 @@ def test_an_event(bench: Bench, wire: Wire, kind: str) -> None:
     assert wire.between(MARK) == HANDLERS[kind]
 
 
+class OwnConnection(asyncpg.Connection):
+    """An application's class of connections."""
+
+
+class Bypass:
+    """Forwards everything to a connection, but sends one kind of statement past its subclasses."""
+
+    def __init__(self, conn: OtherBegin) -> None:
+        vars(self)["conn"] = conn
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.conn, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self.conn, name, value)
+
+    def execute(self, statement: str) -> Any:
+        kind = asyncpg.Connection if statement.startswith(self.conn.bypassing) else type(self.conn)
+        return kind.execute(self.conn, statement)
+
+
+class OtherBegin(OwnConnection):
+    """Stands for a later asyncpg, which sends a statement without calling `execute` of a subclass."""
+
+    bypassing = "BEGIN"
+
+    def transaction(self, **options: Any) -> Any:
+        transaction: Any = super().transaction(**options)
+        transaction._connection = Bypass(self)
+        return transaction
+
+
+class OtherCommit(OtherBegin):
+    bypassing = "COMMIT"
+
+
 @pytest.mark.matrix
-@pytest.mark.parametrize(("may_use_plpgsql", "round_trips"), [(True, 5), (False, 6)])
-def test_asyncpg_gets_the_settings_and_the_guard(site: Site, may_use_plpgsql: bool, round_trips: int) -> None:
-    """They are sent as one DO block, unless the role may not run one."""
+@pytest.mark.parametrize(
+    ("connection_class", "may_use_plpgsql", "round_trips"),
+    [(OwnConnection, False, 3), (OtherBegin, True, 5), (OtherCommit, True, 5), (OtherCommit, False, 6)],
+)
+def test_asyncpg_gets_the_settings_and_the_guard(
+    site: Site, connection_class: type, may_use_plpgsql: bool, round_trips: int
+) -> None:
+    """They are sent with BEGIN if the driver allows it, or else as one DO block if the role may run one."""
     database = site.database
     role = f"role_{uuid7().hex}"
     lock_timeouts = set()
@@ -161,6 +206,7 @@ def test_asyncpg_gets_the_settings_and_the_guard(site: Site, may_use_plpgsql: bo
             lock_timeouts.add(await session.scalar(text("SHOW lock_timeout")))
             pooled = await (await session.connection()).get_raw_connection()
             assert pooled.driver_connection is not None
+            assert connection_class in type(pooled.driver_connection).__mro__
             try:
                 await pooled.driver_connection.execute("COMMIT")
             except Exception as error:
@@ -177,7 +223,9 @@ def test_asyncpg_gets_the_settings_and_the_guard(site: Site, may_use_plpgsql: bo
         if not may_use_plpgsql:
             admin.execute("REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
 
-        sessions = stack.enter_context(opened("async asyncpg", dsn)).sessions
+        sessions = stack.enter_context(
+            opened("async asyncpg", dsn, connect_args={"connection_class": connection_class})
+        ).sessions
         jobs = [Job("Work", key=str(number)) for number in range(EVENTS)]
         work(wire, commits_once, jobs, dsn="", sessions=sessions, timeouts=Timeouts(lock=77))
 
@@ -185,6 +233,36 @@ def test_asyncpg_gets_the_settings_and_the_guard(site: Site, may_use_plpgsql: bo
     assert refusals == ['unrecognized configuration parameter "a handler must not commit"']
     assert len(query(database.conninfo, "SELECT FROM written")) == EVENTS
     assert wire.between(MARK) == round_trips
+
+
+def test_an_asyncpg_connection_from_before_the_start_is_replaced(bench: Bench, wire: Wire) -> None:
+    async def serve() -> None:
+        async with database["sessions"]() as session:
+            await session.execute(text("SELECT 'a request'"))
+        async with app.running():
+            await asyncio.to_thread(until, lambda: app.counters.processed == EVENTS)
+        await database["sessions"].kw["bind"].dispose()
+
+    with ExitStack() as stack:
+        function, database = handler(stack, wire, "async asyncpg", pool_size=1, max_overflow=0)
+        app = bench.app(**database)
+        app.handler("Placed")(function)
+        bench.send_many(EVENTS)
+        asyncio.run(serve())
+    assert wire.between(MARK) == HANDLERS["async asyncpg"]
+
+
+def test_an_idle_consumer_does_not_search_for_parked_events(bench: Bench, wire: Wire) -> None:
+    def sent(text: bytes) -> int:
+        return sum(text in request for requests in [*wire.proxy.requests.values()] for request in requests)
+
+    app = bench.app(dsn=wire.dsn)
+    app.handler("Placed")(inserts)
+    bench.send_many(1)
+    with running(app):
+        until(lambda: app.counters.processed == 1)
+        time.sleep(2 * UNPARK_SECONDS)
+    assert sent(b"SKIP LOCKED") == 0
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "sync psycopg"])

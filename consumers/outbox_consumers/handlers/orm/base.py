@@ -111,10 +111,13 @@ class OrmTransaction(HandlerTransaction):
 
         def work() -> None:
             self._begin()
-            self._run_script([*first, "COMMIT"] if self._may_commit_first() else first)
-            self._commit_in_orm()
+            self._commit_after(first)
 
         await self._run_io(work)
+
+    def _commit_after(self, first: Script) -> None:
+        self._run_script([*first, "COMMIT"] if self._may_commit_first() else first)
+        self._commit_in_orm()
 
     async def _commit_nothing(self) -> None:
         await self._run_io(self._commit_in_orm)
@@ -139,13 +142,14 @@ class OrmTransaction(HandlerTransaction):
         if not self._guarded:
             self._raw = self._connect()
             self._guarded = True
-            self._run_script(self._opening_statements())
+            self._open((*self._settings.opening, OPEN_GUARD))
         elif self._status() == Status.IDLE:
             raise self.ended_by_handler()
         self._note_activity()
 
-    def _opening_statements(self) -> tuple[str, ...]:
-        return *self._settings.opening, OPEN_GUARD
+    def _open(self, statements: tuple[str, ...]) -> None:
+        """Execute the first statements of the transaction."""
+        self._run_script(statements)
 
     def _sends_by_libpq(self) -> bool:
         raw = self._raw

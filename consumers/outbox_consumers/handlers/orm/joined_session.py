@@ -16,9 +16,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
 from copy import copy
 from functools import cache
-from typing import Any, Final, Protocol
+from operator import methodcaller
+from typing import Any, Final, Protocol, TypeAlias
 
 from sqlalchemy import Connection, Engine, event, inspect
 from sqlalchemy.exc import InvalidRequestError
@@ -26,6 +28,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
 from outbox_consumers.errors import TransactionEndedByHandler, UsageError, warn_once
+from outbox_consumers.handlers.orm.schema_maps import SchemaMaps
 
 _MOST_FLUSHES: Final = 100  # as in Session.commit: a listener of a flush may add objects
 _QUEUES: Final = (list, set, dict, deque)
@@ -33,17 +36,23 @@ _QUEUES: Final = (list, set, dict, deque)
 MUST_BE_AWAITED: Final = ("execute", "scalar", "scalars", "merge", "delete", "rollback", "run_sync")
 _OTHER_COROUTINES: Final = ("commit", "connection", "flush", "get", "refresh", "stream")
 
+ChooseBind: TypeAlias = Callable[[Session], Engine | Connection]  # asks a session about the same statement
+
 
 class SessionOwner(Protocol):
     """The interface through which a session uses the transaction that it joins."""
 
     coroutines: list[Coroutine[Any, Any, Any]]
     refusal: Exception | None  # fails the attempt even if the handler catches it
+    schema_maps: SchemaMaps
 
-    def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
+    def connection_for(
+        self, bind: Engine | Connection, choose: ChooseBind, *, to_keep: bool
+    ) -> Engine | Connection:
         """Return the connection for a statement that the session would send to `bind`.
 
-        The first call may wait for the engine's pool, and begins the transaction of the event.
+        The first call may wait for the engine's pool, and begins the transaction of the event. `to_keep` is
+        true if the connection is handed to the application.
         """
 
     def note_connection(self, connection: Connection) -> None:
@@ -56,6 +65,17 @@ class SessionOwner(Protocol):
         """Called before the handler closes the session. Uncommitted changes make the attempt fail."""
 
 
+def _restoring_schemas(name: str) -> Any:
+    """Return an override for a method of Session that may switch the connection to a tenant's schemas."""
+
+    def call(self: JoinedSession, *arguments: Any, **options: Any) -> Any:
+        is_constructed = hasattr(self, "outbox_owner")
+        with self.outbox_owner.schema_maps.restored() if is_constructed else nullcontext():
+            return getattr(super(JoinedSession, self), name)(*arguments, **options)
+
+    return call
+
+
 class JoinedSession(Session):
     """A base class that is inserted between the application's session class and Session."""
 
@@ -66,6 +86,14 @@ class JoinedSession(Session):
     outbox_deleted: list[object] | None = None  # objects that the real commit detaches
     _queues: dict[object, object] | None = None  # at the last `commit`, unless they were emptied since
     _emptied: tuple[dict[object, object], ...] = ()
+
+    execute, scalar, scalars, flush = map(_restoring_schemas, ("execute", "scalar", "scalars", "flush"))
+
+    def connection(self, bind_arguments: Any = None, execution_options: Any = None) -> Connection:
+        if bind := (bind_arguments or {}).get("bind"):  # SQLAlchemy would not call `get_bind`
+            bind = self.outbox_owner.connection_for(bind, methodcaller("get_bind"), to_keep=True)
+            bind_arguments = {"bind": bind}
+        return super().connection(bind_arguments, execution_options)
 
     def begin(self, nested: bool = False) -> Any:
         transaction = super().begin(nested=nested)
@@ -255,7 +283,11 @@ def joined_class(base: type[Session]) -> type[JoinedSession]:
         bind = base.get_bind(self, *arguments, **options)  # the application chooses first
         if self.outbox_names_bind or not hasattr(self, "outbox_owner"):
             return bind
-        return self.outbox_owner.connection_for(bind)
+
+        to_keep = not arguments and "clause" not in options  # a flush passes its mapper by position
+        return self.outbox_owner.connection_for(
+            bind, lambda other: other.get_bind(*arguments, **options), to_keep=to_keep
+        )
 
     bases = (JoinedSession,) if base is Session else (base, JoinedSession)
     return type(base.__name__, bases, {"get_bind": get_bind})

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from copy import copy
+from importlib import import_module
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, event
@@ -18,6 +19,7 @@ from outbox_connectors.shared.clients.drivers import join_transaction
 from outbox_connectors.shared.clients.drivers.protocol import not_postgresql
 from outbox_consumers.errors import UsageError
 from outbox_consumers.handlers.executor import Call, Executor
+from outbox_consumers.handlers.orm import asyncpg_scripts
 from outbox_consumers.handlers.orm.base import libpq_dsn
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
 from outbox_consumers.handlers.orm.joined_session import JoinedSession, joined_async_class, joined_class
@@ -33,6 +35,8 @@ class SqlAlchemy:
     """Creates a session for each attempt. During the attempt, a scoped session refers to that session."""
 
     connection_per_thread = False
+    sends_scripts = False
+    bind: Engine | Connection | None = None  # set when a run or a test starts
 
     def __init__(self, sessions: Any) -> None:
         self._maker = getattr(sessions, "session_factory", sessions)
@@ -55,8 +59,7 @@ class SqlAlchemy:
     @property
     def engine(self) -> Engine:
         """The engine of the sessions. It is looked up lazily, because `configure` may set it later."""
-        bind = self._bind()
-        engine = getattr(bind, "sync_engine", bind)
+        engine = self._sync_bind()
         if not isinstance(engine, Engine):
             raise UsageError(
                 "the sessions are not bound to one engine",
@@ -111,12 +114,16 @@ class SqlAlchemy:
         An asynchronous connection works only in the event loop that created it. If the consumer runs its own
         event loop, the pool is therefore emptied before and after the run.
         """
-        engine = self._engine = self.engine
+        engine = self._engine = self.bind = self.engine
         if isinstance(engine.pool, StaticPool | SingletonThreadPool):
             raise UsageError(
                 f"the engine has a {type(engine.pool).__name__}, which shares one connection between callers",
                 remedy="leave out poolclass=",
             )
+
+        if engine.dialect.driver == "asyncpg":
+            asyncpg_scripts.install(engine)
+            executor.run_in_loop(self._test_scripts)
 
         if not (self.asynchronous and executor.owns_loop):
             yield
@@ -130,6 +137,10 @@ class SqlAlchemy:
             yield
         finally:
             executor.run_in_loop(dispose)
+
+    async def _test_scripts(self, call: Call) -> None:
+        async with import_module("sqlalchemy.ext.asyncio").AsyncSession() as session:  # needs greenlet
+            self.sends_scripts = await session.run_sync(lambda _: asyncpg_scripts.works_with(self._engine))
 
     def transaction(self, settings: TransactionSettings, limit: ConnectionLimit) -> SqlalchemyTransaction:
         return SqlalchemyTransaction(self, self._engine, settings, limit)
@@ -154,12 +165,14 @@ class SqlAlchemy:
             raise UsageError(f"test() cannot use the session: {error}") from error
         join_transaction(held, "test()")  # flushes a session, and refuses autocommit mode
         self._find_flask_app()
+        self.bind = self._sync_bind()
 
+        session = held if isinstance(held, Session) else None
         try:
-            yield lambda asynchronous: SqlalchemyTransaction(self, connection, IN_A_TEST, ConnectionLimit(1))
+            yield lambda _: SqlalchemyTransaction(self, connection, IN_A_TEST, ConnectionLimit(1), session)
         finally:
-            if isinstance(held, Session):
-                held.expire_all()  # so that the test sees what the handlers have changed
+            if session is not None:
+                session.expire_all()  # so that the test sees what the handlers have changed
 
     def before_fork(self) -> None:
         self.engine.dispose(close=not self.asynchronous)
@@ -183,6 +196,10 @@ class SqlAlchemy:
 
         with self._flask_context(), self._scoped.registry.set_to(session):
             yield
+
+    def _sync_bind(self) -> Any:
+        bind = self._bind()
+        return getattr(bind, "sync_connection", None) or getattr(bind, "sync_engine", bind)
 
     def _bind(self) -> Any:
         if self._uses_flask:  # whose sessions look their engine up in the current app

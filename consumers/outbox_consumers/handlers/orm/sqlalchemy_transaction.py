@@ -13,12 +13,13 @@ import logging
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from psycopg.pq import TransactionStatus as Status
 from sqlalchemy import Connection, Engine, event, util
 from sqlalchemy.engine.default import DefaultDialect
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
+from sqlalchemy.orm import Session
 
 from outbox_connectors.shared.clients.drivers import UserTransaction, join_transaction, sqlstate_of
 from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
@@ -31,11 +32,13 @@ from outbox_consumers.errors import (
 )
 from outbox_consumers.event import Event
 from outbox_consumers.handlers.executor import wait_until_done
+from outbox_consumers.handlers.orm import asyncpg_scripts
 from outbox_consumers.handlers.orm.base import OrmTransaction, is_overridden, log_failed_callback
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
-from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession, overrides
+from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, ChooseBind, JoinedSession, overrides
+from outbox_consumers.handlers.orm.schema_maps import SchemaMaps, differ_only_in_schemas
 from outbox_consumers.handlers.routes import Route
-from outbox_consumers.handlers.statements import TransactionSettings, as_one_statement, writes
+from outbox_consumers.handlers.statements import Script, TransactionSettings, as_one_statement, writes
 from outbox_consumers.handlers.transaction import OuterTransactionLost, no_connection, used_afterwards
 
 log = logging.getLogger("outbox_consumers")
@@ -50,6 +53,11 @@ class SessionSource(Protocol):
     """A factory for the sessions that handlers receive."""
 
     asynchronous: bool
+    sends_scripts: bool  # with asyncpg's BEGIN and COMMIT, on the connections that the engine opens now
+
+    @property
+    def bind(self) -> Engine | Connection | None:
+        """What the sessions are bound to. In a test, that may be a connection or nothing."""
 
     def new_session(self) -> Any:
         """Return a JoinedSession, or an AsyncSession around one."""
@@ -72,16 +80,23 @@ class SqlalchemyTransaction(OrmTransaction):
         source: Engine | Connection,
         settings: TransactionSettings,
         limit: ConnectionLimit,
+        test_session: Session | None = None,
     ) -> None:
+        """`source` is the consumer's engine, or the connection of a test."""
         super().__init__(settings, asynchronous=sessions.asynchronous)
         self.coroutines: list[Coroutine[Any, Any, Any]] = []
+        self.schema_maps = SchemaMaps(sessions.bind or source)
         self._sessions = sessions
         self._source = source
+        self._test_session = test_session
+        self._replaced: Engine | Connection | None = None  # by a test's connection, for the next statement
         self._limit = limit
         self._request: Future[None] | None = None  # for permission to take a connection
         self._given = sessions.new_session()  # what the handler receives
         self._session: JoinedSession = self._given.sync_session if self.asynchronous else self._given
         self._session.outbox_owner = self
+        if sessions.bind is None:  # a test of an application that binds its sessions at startup
+            self._session.bind = source
         self._scope = ExitStack()
         self._connection: Any = None
         self._outermost: Any = None  # the Connection's transaction, or a savepoint in that of a test
@@ -96,10 +111,13 @@ class SqlalchemyTransaction(OrmTransaction):
 
     # -- For the session
 
-    def connection_for(self, bind: Engine | Connection) -> Engine | Connection:
+    def connection_for(
+        self, bind: Engine | Connection, choose: ChooseBind, *, to_keep: bool
+    ) -> Engine | Connection:
         """Begin the transaction if necessary, and return its connection. This may wait for the engine's pool.
 
-        If `bind` belongs to another engine, it is returned unchanged.
+        If `bind` is an engine for another database, it is returned unchanged. A test uses only its own
+        connection, or another engine that the test's session would choose for the statement.
         """
         if not self._running:
             raise used_afterwards("session")
@@ -109,12 +127,28 @@ class SqlalchemyTransaction(OrmTransaction):
                 remedy="await each statement before starting the next",
             )
 
-        if not self._is_ours(bind):
-            return bind
+        is_ours = self._is_ours(bind)
+        if not is_ours:
+            if not self._in_test:
+                return bind
+            chosen = choose(self._test_session) if self._test_session else self._source
+            if chosen not in (self._source, self._source.engine):
+                return chosen
+
         if not self._joined:
             self._join()
         connection: Connection = self._connection
+        self._replaced = None if is_ours else bind
+        if bind is not connection and not self.schema_maps.choose(connection, bind, to_keep=to_keep):
+            self._refuse_unknown_schemas()
         return connection
+
+    def _refuse_unknown_schemas(self) -> None:
+        self.refusal = UsageError(
+            "a handler uses session.connection() with several values of schema_translate_map at once",
+            remedy="call session.execute() instead, or commit the session before you change the tenant",
+        )
+        raise self.refusal
 
     def note_connection(self, connection: Connection) -> None:
         """Allow only reads on a connection from another engine, such as a replica. It is never committed."""
@@ -122,12 +156,12 @@ class SqlalchemyTransaction(OrmTransaction):
             return
         if connection.dialect.name == "postgresql":
             connection.exec_driver_sql("SET TRANSACTION READ ONLY")
-        event.listen(connection, "before_cursor_execute", self._refuse_write)
+        _listen_to_statements(connection, self._refuse_write)
 
-    def _refuse_write(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
+    def _refuse_write(self, bind: Engine | Connection, cursor: object, statement: str, *_: object) -> None:
         if self._running and writes(statement):
             self.refusal = UsageError(
-                f"a handler's session writes to another engine ({connection.engine.url.database}), "
+                f"a handler's session writes to another engine ({bind.engine.url.database}), "
                 "outside the event's transaction",
                 remedy="use that engine only for reading, and move the write to a job or another consumer",
             )
@@ -146,6 +180,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 self._raw = None
                 self._guarded = False
         self._joined = self._wrote = False
+        self.schema_maps.note_session_end()
 
     def note_close(self) -> None:
         """Fail the attempt if the handler closes its session with uncommitted changes.
@@ -164,9 +199,13 @@ class SqlalchemyTransaction(OrmTransaction):
         return bool(self._wrote or session.new or session.dirty or session.deleted)
 
     def _is_ours(self, bind: Engine | Connection) -> bool:
-        if self._in_test:  # which may have an engine of its own
-            return isinstance(bind, Connection) or bind.url == self._source.engine.url
-        return bind is self._source or bind is self._connection
+        """Return whether the statements for `bind` belong in the event's transaction."""
+        home = self._sessions.bind
+        if bind is home or bind is self._connection:
+            return True
+        if not (isinstance(bind, Engine) and isinstance(home, Engine)):
+            return self._in_test
+        return differ_only_in_schemas(bind, home)
 
     def _join(self) -> None:
         self._beginning = True
@@ -191,8 +230,22 @@ class SqlalchemyTransaction(OrmTransaction):
             raise used_afterwards("session")
         self._joined = True
 
-    def _before_statement(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
+    def _before_statement(
+        self,
+        connection: Connection,
+        cursor: object,
+        statement: str,
+        parameters: object,
+        context: Any,
+        *_: object,
+    ) -> None:
         if self._running and not self._beginning:
+            replaced, self._replaced = self._replaced, None
+            if replaced is not None:  # as a running consumer would
+                self._refuse_write(replaced, cursor, statement)
+            if self.schema_maps.is_ambiguous(context):
+                self._refuse_unknown_schemas()
+
             self._inspect(statement)
             self._wrote = self._wrote or writes(statement)
 
@@ -313,7 +366,7 @@ class SqlalchemyTransaction(OrmTransaction):
         """
         if self._connection is None:
             self._connection = self._source if isinstance(self._source, Connection) else self._check_out()
-            event.listen(self._connection, "before_cursor_execute", self._before_statement)
+            _listen_to_statements(self._connection, self._before_statement)
             self._adapter = join_transaction(self._connection, "sessions=", allow_autocommit=True)
             if self._adapter.autocommit:
                 raise UsageError(
@@ -359,12 +412,21 @@ class SqlalchemyTransaction(OrmTransaction):
     def _statements(self) -> UserTransaction:
         return self._adapter
 
-    def _opening_statements(self) -> tuple[str, ...]:
-        """Combine the opening statements for asyncpg, which can send only one statement along with BEGIN."""
-        statements = super()._opening_statements()
+    def _open(self, statements: tuple[str, ...]) -> None:
+        """On asyncpg, send the statements with BEGIN if possible, or else as one statement after it."""
+        pooled = self._connection.connection
+        if self._sends_scripts():
+            if asyncpg_scripts.begin(pooled, ";".join(statements)):
+                return
+        elif self._sessions.sends_scripts and not self._in_test:
+            pooled.invalidate(soft=True)  # it was opened before the consumer started; the pool replaces it
+
         if self._connection.dialect.driver == "asyncpg" and self._settings.may_use_plpgsql:
-            return (as_one_statement(statements),)
-        return statements
+            statements = (as_one_statement(statements),)
+        super()._open(statements)
+
+    def _sends_scripts(self) -> bool:
+        return self._sessions.sends_scripts and not self._in_test and asyncpg_scripts.has_mixin(self._raw)
 
     def _run_script_by_cursor(self, statements: Sequence[str]) -> None:
         pooled = self._connection.connection
@@ -383,20 +445,35 @@ class SqlalchemyTransaction(OrmTransaction):
         has_listener = bool(connection.dispatch.commit)  # also one of its engine, or of all engines
         return has_listener or is_overridden(connection.dialect, DefaultDialect, "do_commit")
 
+    def _commit_after(self, first: Script) -> None:
+        if not self._sends_scripts() or self._has_commit_hook():
+            super()._commit_after(first)
+            return
+
+        script = ";".join(cast("Sequence[str]", first))
+        if not asyncpg_scripts.commit(self._raw, script, self._commit_connection):
+            raise CommitNotConfirmed("asyncpg did not send the consumer's statements with its COMMIT")
+        self._call_after_commit()
+
     def _commit_in_orm(self) -> None:
-        """Commit, or release the savepoint in a test, and then call the listeners of `after_commit`.
-
-        `_commit` may have sent COMMIT already. An exception raised by a listener is only logged.
-        """
+        """Commit, unless `_commit` has sent COMMIT already, and call the listeners of `after_commit`."""
         if self.begun:
-            if self._in_test:
-                while (savepoint := self._connection.get_nested_transaction()) is not self._outermost:
-                    savepoint.commit()
-            self._outermost.commit()
-            # asyncpg turns a nested transaction into a savepoint.
-            if not self._in_test and self._status() != Status.IDLE:
-                raise CommitNotConfirmed("the connection is still in a transaction after its commit")
+            self._commit_connection()
+        self._call_after_commit()
 
+    def _commit_connection(self) -> None:
+        """Commit, or release the savepoint in a test."""
+        if self._in_test:
+            while (savepoint := self._connection.get_nested_transaction()) is not self._outermost:
+                savepoint.commit()
+        self._outermost.commit()
+
+        # asyncpg turns a nested transaction into a savepoint.
+        if not self._in_test and self._status() != Status.IDLE:
+            raise CommitNotConfirmed("the connection is still in a transaction after its commit")
+
+    def _call_after_commit(self) -> None:
+        """Call the listeners of `after_commit`. An exception raised by a listener is only logged."""
         self._outermost = None
         try:
             self._session.call_after_commit(flushed=self._flushed)
@@ -428,7 +505,9 @@ class SqlalchemyTransaction(OrmTransaction):
         if connection is None:
             return
         if self._in_test:
-            event.remove(connection, "before_cursor_execute", self._before_statement)
+            self.schema_maps.reset()
+            with suppress(InvalidRequestError):  # it was not added
+                event.remove(connection, "before_cursor_execute", self._before_statement)
             self._roll_back_savepoint(connection)
             return
 
@@ -456,6 +535,16 @@ class SqlalchemyTransaction(OrmTransaction):
                     return
         except SQLAlchemyError as error:
             raise OuterTransactionLost from error
+
+
+def _listen_to_statements(connection: Connection, listener: Callable[..., None]) -> None:
+    try:
+        event.listen(connection, "before_cursor_execute", listener)
+    except InvalidRequestError:  # "No such event", from a bug that SQLAlchemy 2.0.38 has fixed
+        raise UsageError(
+            "this release of SQLAlchemy cannot run handlers on an engine from execution_options()",
+            remedy="pip install 'SQLAlchemy>=2.0.38'",
+        ) from None
 
 
 def _execute(pooled: Any, text: str) -> None:

@@ -1,0 +1,320 @@
+"""Which connection a handler's session uses if it has several engines: in a consumer, and in `app.test`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any, Final
+
+import pytest
+import sqlalchemy
+from packaging.version import Version
+from sqlalchemy import Column, Engine, Integer, MetaData, Table, func, insert, select
+from sqlalchemy import event as events
+from sqlalchemy.ext.asyncio import async_sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+
+from fixtures.consumer import Bench, running
+from fixtures.stack import Database, Stack
+from outbox_consumers import Consumer, Event, RetryStrategy
+from outbox_consumers.inbox import schema
+from support.kept_sessions import query
+from support.orms import Orm, opened
+from support.waiting import until
+
+ONCE: Final = RetryStrategy(max_attempts=1, wait=0.05, exponential_wait=0)
+TABLES: Final = """
+CREATE TABLE invoice (n int);
+CREATE SCHEMA acme CREATE TABLE invoice (n int);
+CREATE SCHEMA zenith CREATE TABLE invoice (n int)
+"""
+INVOICE: Final = Table("invoice", MetaData(), Column("n", Integer))
+WHERE_AM_I: Final = select(func.current_database())
+DRIVERS: Final = ("sync psycopg", "async asyncpg")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Invoice(Base):
+    __tablename__ = "invoice"
+    n: Mapped[int] = mapped_column(primary_key=True)
+
+
+class RoutingSession(Session):
+    """Uses the engine in `info`, as a session for tenants or replicas does."""
+
+    def get_bind(self, *arguments: Any, **options: Any) -> Any:
+        return self.info.get("engine") or super().get_bind(*arguments, **options)
+
+
+def engine_of(orm: Orm) -> Engine:
+    bind = orm.sessions.kw["bind"]
+    engine: Engine = getattr(bind, "sync_engine", bind)
+    return engine
+
+
+def routing(orm: Orm) -> Any:
+    if orm.asynchronous:
+        return async_sessionmaker(orm.sessions.kw["bind"], sync_session_class=RoutingSession)
+    return sessionmaker(orm.sessions.kw["bind"], class_=RoutingSession)
+
+
+def with_tables(database: Database) -> Database:
+    with database.connect() as conn:
+        schema.apply(conn, schema.steps())
+        conn.execute(TABLES)
+    return database
+
+
+def invoices(dsn: str) -> dict[str, list[int]]:
+    return {
+        name: sorted(n for (n,) in query(dsn, f"TABLE {name}.invoice"))
+        for name in ("public", "acme", "zenith")
+    }
+
+
+def write(session: Session, engine: Engine | None, n: int) -> None:
+    session.info["engine"] = engine
+    session.execute(insert(INVOICE).values(n=n))
+
+
+def for_tenant(engine: Engine, name: str) -> Engine:
+    return engine.execution_options(schema_translate_map={None: name})
+
+
+# -- A running consumer ----------------------------------------------------------------------------------
+
+
+def consume(bench: Bench, orm: Orm, function: Callable[[Session, Event], None], count: int = 1) -> list[str]:
+    """Handle the events with one attempt each, and return the errors of the dead letters."""
+    app = bench.app(dsn="", sessions=routing(orm), retry=ONCE)
+    app.handler("Placed", on_failure="dead_letter")(orm.handler(function))
+    bench.send_many(count, keys=1)
+    with running(app):
+        until(lambda: app.counters.processed + app.counters.dead_letters == count)
+    return [error for (error,) in bench.query("SELECT error FROM inbox_dead_letter")]
+
+
+@pytest.mark.parametrize("name", DRIVERS)
+def test_the_engines_of_tenants_write_in_the_event_s_transaction(bench: Bench, name: str) -> None:
+    bench.run(TABLES)
+    with opened(name, bench.dsn, pool_size=1, max_overflow=0) as orm:
+
+        def placed(session: Session, event: Event) -> None:
+            n = event.data["n"]
+            write(session, None, n)
+            write(session, for_tenant(engine_of(orm), "acme"), 10 + n)
+            write(session, None, 20 + n)
+            write(session, for_tenant(engine_of(orm), "zenith"), 30 + n)
+            if n == 1:
+                raise LookupError
+
+        assert len(consume(bench, orm, placed, count=3)) == 1
+    assert invoices(bench.dsn) == {"public": [0, 2, 20, 22], "acme": [10, 12], "zenith": [30, 32]}
+
+
+def test_schemas_that_a_handler_sets_on_its_connection_are_kept(bench: Bench) -> None:
+    def placed(session: Session, event: Event) -> None:
+        session.connection(execution_options={"schema_translate_map": {None: "acme"}})
+        write(session, None, 1)
+        write(session, for_tenant(engine_of(orm), "zenith"), 2)
+        write(session, None, 3)
+
+    bench.run(TABLES)
+    with opened("sync psycopg", bench.dsn) as orm:
+        assert consume(bench, orm, placed) == []
+    assert invoices(bench.dsn) == {"public": [], "acme": [1, 3], "zenith": [2]}
+
+
+def listen_once_before_insert(listener: Callable[[], object]) -> None:
+    events.listen(Invoice, "before_insert", lambda *_: listener(), once=True)
+
+
+def reads_another_tenant_in_a_flush(session: Session, acme: Engine, zenith: Engine) -> None:
+    listen_once_before_insert(lambda: session.execute(select(INVOICE), bind_arguments={"bind": zenith}))
+    session.bind_mapper(Invoice, acme)
+    session.add(Invoice(n=1))
+
+
+def keeps_the_connection_of_a_tenant(session: Session, acme: Engine, zenith: Engine) -> None:
+    connection = session.connection(bind_arguments={"bind": acme})
+    session.scalar(select(INVOICE), bind_arguments={"bind": zenith})
+    connection.execute(insert(INVOICE).values(n=1))
+
+
+def sends_text_on_the_connections_of_two_tenants(session: Session, acme: Engine, zenith: Engine) -> None:
+    """As `outbox.add` does."""
+    for engine in (acme, zenith):
+        session.connection(bind_arguments={"bind": engine}).exec_driver_sql("SELECT 1")
+    with session.begin_nested():
+        write(session, acme, 1)
+
+
+def commits_between_the_connections_of_two_tenants(session: Session, acme: Engine, zenith: Engine) -> None:
+    session.connection(bind_arguments={"bind": zenith}).execute(select(INVOICE))
+    session.commit()
+    session.connection(bind_arguments={"bind": acme}).execute(insert(INVOICE).values(n=1))
+
+
+def keeps_the_connections_of_two_tenants(session: Session, acme: Engine, zenith: Engine) -> None:
+    connection = session.connection(bind_arguments={"bind": acme})
+    session.connection(bind_arguments={"bind": zenith})
+    connection.execute(insert(INVOICE).values(n=1))
+
+
+def takes_another_connection_in_a_flush(session: Session, acme: Engine, zenith: Engine) -> None:
+    listen_once_before_insert(lambda: session.connection(bind_arguments={"bind": zenith}))
+    session.bind_mapper(Invoice, acme)
+    session.add(Invoice(n=1))
+
+
+@pytest.mark.parametrize(
+    ("work", "is_rejected"),
+    [
+        (reads_another_tenant_in_a_flush, False),
+        (keeps_the_connection_of_a_tenant, False),
+        (sends_text_on_the_connections_of_two_tenants, False),
+        (commits_between_the_connections_of_two_tenants, False),
+        (keeps_the_connections_of_two_tenants, True),
+        (takes_another_connection_in_a_flush, True),
+    ],
+)
+def test_a_row_reaches_its_tenant_or_is_rejected(
+    bench: Bench, work: Callable[[Session, Engine, Engine], None], is_rejected: bool
+) -> None:
+    bench.run(TABLES)
+    with opened("sync psycopg", bench.dsn) as orm:
+        acme, zenith = (for_tenant(engine_of(orm), name) for name in ("acme", "zenith"))
+        errors = consume(bench, orm, lambda session, event: work(session, acme, zenith))
+
+    assert ["several values of schema_translate_map" in error for error in errors] == [True] * is_rejected
+    assert invoices(bench.dsn) == {"public": [], "acme": [] if is_rejected else [1], "zenith": []}
+
+
+@pytest.mark.parametrize("other", ["database", "pool", "isolation level"])
+def test_a_consumer_may_only_read_on_another_engine(
+    bench: Bench, new_database: Callable[[Stack], Database], other: str
+) -> None:
+    bench.run(TABLES)
+    target = with_tables(new_database(bench.server)) if other == "database" else bench.database
+    read = []
+
+    with opened("sync psycopg", bench.dsn) as orm, opened("sync psycopg", target.conninfo) as second:
+        engine = engine_of(second)
+        if other == "isolation level":
+            engine = engine_of(orm).execution_options(isolation_level="AUTOCOMMIT")
+
+        def placed(session: Session, event: Event) -> None:
+            session.info["engine"] = engine
+            read.append(session.scalar(WHERE_AM_I))
+            write(session, engine, 1)
+
+        (error,) = consume(bench, orm, placed)
+
+    if other == "isolation level" and Version(sqlalchemy.__version__) < Version("2.0.38"):
+        assert "pip install 'SQLAlchemy>=2.0.38'" in error
+        return
+    assert read == [target.name]
+    assert "writes to another engine" in error
+    assert invoices(target.conninfo) == {"public": [], "acme": [], "zenith": []}
+
+
+# -- app.test ---------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=DRIVERS)
+def development_and_test(
+    request: pytest.FixtureRequest, database: Database, new_database: Callable[[Stack], Database]
+) -> Iterator[tuple[Orm, Orm]]:
+    """The application's engine, which must not connect, and the engine of a test, for `database`."""
+    with ExitStack() as stack:
+        development, test = (
+            stack.enter_context(opened(request.param, with_tables(one).conninfo))
+            for one in (new_database(database.server), database)
+        )
+        yield development, test
+        assert "Connections in pool: 0" in engine_of(development).pool.status()
+
+
+def try_handler(
+    sessions: Any, test: Orm, function: Callable[[Session, Event], None], read: Callable[[Session], object]
+) -> tuple[list[Exception], object]:
+    """Pass one event to `app.test`. Return the errors, and what `read` finds in the test's session."""
+    app = Consumer("billing", kafka={"bootstrap.servers": "-"}, topics=["-"], sessions=sessions)
+    app.handler("Placed")(test.handler(function))
+    placed = [Event("Placed", {})]
+    found = []
+
+    def work(session: Any) -> None:
+        found.append((app.test(placed, session).errors, read(session)))
+
+    async def await_work(session: Any) -> None:
+        found.append(((await app.test_async(placed, session)).errors, await session.run_sync(read)))
+
+    test.in_a_test(await_work if test.asynchronous else work)
+    return found[0]
+
+
+def read_invoices(session: Session) -> list[int]:
+    return list(session.scalars(select(INVOICE.c.n)))
+
+
+def test_a_test_with_its_own_database_reads_and_writes_only_there(
+    development_and_test: tuple[Orm, Orm], database: Database
+) -> None:
+    development, test = development_and_test
+
+    def placed(session: Session, event: Event) -> None:
+        assert session.scalar(WHERE_AM_I) == database.name
+        explicit = session.connection(bind_arguments={"bind": engine_of(development)})
+        assert explicit.scalar(WHERE_AM_I) == database.name
+        write(session, None, 1)
+
+    assert try_handler(development.sessions, test, placed, read_invoices) == ([], [1])
+
+
+def test_sessions_that_are_not_bound_yet_use_the_test_s_connection(
+    development_and_test: tuple[Orm, Orm],
+) -> None:
+    _, test = development_and_test
+    sessions = async_sessionmaker() if test.asynchronous else sessionmaker()
+    assert try_handler(sessions, test, lambda session, _: write(session, None, 1), read_invoices) == ([], [1])
+
+
+def test_a_tenant_s_schemas_apply_to_the_handler_and_not_to_the_rest_of_the_test(
+    development_and_test: tuple[Orm, Orm],
+) -> None:
+    development, test = development_and_test
+
+    def placed(session: Session, event: Event) -> None:
+        write(session, None, 1)
+        write(session, for_tenant(engine_of(development), "acme"), 2)
+        session.connection()
+
+    def read(session: Session) -> object:
+        return read_invoices(session), session.connection().exec_driver_sql("TABLE acme.invoice").all()
+
+    assert try_handler(routing(development), test, placed, read) == ([], ([1], [(2,)]))
+
+
+def test_a_replica_is_read_on_the_test_s_connection_and_rejects_writes(
+    development_and_test: tuple[Orm, Orm], database: Database
+) -> None:
+    development, test = development_and_test
+    read = []
+
+    with opened(development.name, database.server.conninfo("no_such_replica")) as replica:
+
+        def placed(session: Session, event: Event) -> None:
+            primary = session.connection()
+            session.info["engine"] = engine_of(replica)
+            read.extend(read_invoices(session))
+            primary.execute(insert(INVOICE).values(n=1))
+            read.extend(read_invoices(session))
+            write(session, engine_of(replica), 2)
+
+        (error,), remaining = try_handler(routing(development), test, placed, read_invoices)
+    assert (read, remaining) == ([1], [])
+    assert "writes to another engine (no_such_replica)" in str(error)
