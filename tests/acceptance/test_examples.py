@@ -33,8 +33,12 @@ def code_lines(path: Path) -> list[str]:
     return [line.strip() for line in text.replace(f'"""{docstring}"""', "").splitlines() if line.strip()]
 
 
+def python_files(example: str) -> list[Path]:
+    return list((ROOT / "examples" / example).rglob("*.py"))
+
+
 def service_files(example: str) -> list[Path]:
-    return [path for path in (ROOT / "examples" / example).rglob("*.py") if not path.name.startswith("test_")]
+    return [path for path in python_files(example) if not path.name.startswith(("test_", "conftest"))]
 
 
 @pytest.mark.parametrize("example", example_services.NAMES)
@@ -54,7 +58,7 @@ def test_the_guide_shows_the_code_of_the_example(example: str) -> None:
     shown = {
         line.strip() for block in pages.code(f"how-to/{example}", "python") for line in block.splitlines()
     }
-    assert shown - {line for path in service_files(example) for line in code_lines(path)} == {""}
+    assert shown - {line for path in python_files(example) for line in code_lines(path)} == {""}
 
 
 def test_a_test_client_starts_no_consumer_unless_it_is_asked_to() -> None:

@@ -6,7 +6,7 @@ from decimal import Decimal
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-engine = create_async_engine(os.environ.get("DATABASE_URL", "postgresql+psycopg:///bookshop"))
+engine = create_async_engine(os.environ.get("DATABASE_URL", "postgresql+asyncpg:///bookshop"))
 sessions = async_sessionmaker(engine, expire_on_commit=False)
 
 

@@ -7,16 +7,23 @@ import sys
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
+from textwrap import dedent
 from types import ModuleType
 from typing import Any
 
+import psycopg
 import pytest
 
 from fixtures.consumer import Bench, create_topic, new_program, running, write_effect
+from outbox_connectors.definition_file import loading
 from outbox_consumers import Consumer
 from outbox_consumers.errors import RenamedConsumer
+from outbox_pipeline import outbox
+from outbox_pipeline.frameworks import ddl
+from outbox_pipeline.testing import written
 from support import pages
 from support.kafka_tools import kafka_tools
 from support.named_application import ApplicationCommands
@@ -165,6 +172,24 @@ def test_rename_an_event_type(service: Service) -> None:
     both = service.load(blocks("Rename an event type", "python")[0].text, app=service.consumer("billing"))
     service.run([both], "OrderPlaced", "OrderCreated")
     service.run([service.consumer("billing", "OrderCreated")], "OrderCreated")
+
+
+def test_rename_a_field(service: Service) -> None:
+    bench = service.bench
+    consuming, writing = (dedent(block.text) for block in blocks("Rename a field", "python"))
+    bench.run("CREATE TABLE invoice (order_id int, amount numeric)")
+    names: dict[str, Any] = {"dataclass": dataclass, "Decimal": Decimal, "outbox": outbox, "app": bench.app()}
+    names["write_invoice"] = lambda conn, *row: conn.execute("INSERT INTO invoice VALUES (%s, %s)", row)
+    exec(compile(consuming, "the page", "exec", dont_inherit=True), names)
+
+    with psycopg.connect(bench.dsn) as conn:
+        conn.execute(ddl.outbox_script(loading.load(pages.ROOT / "connectors/outbox.yaml", {})).encode())
+        old = {"order_id": 6, "total": "5.00"}
+        outbox.add(conn, old, event_type="OrderPlaced", aggregate_type="order", aggregate_id=6)
+        exec(writing, names | {"conn": conn})
+
+        assert names["app"].test(written(conn), conn).errors == []
+        assert conn.execute("TABLE invoice").fetchall() == [(6, Decimal("5.00")), (7, Decimal("9.90"))]
 
 
 def test_add_and_drop_a_topic(service: Service, on_app: ApplicationCommands, tmp_path: Path) -> None:
