@@ -34,6 +34,7 @@ DEFAULT = (
     "relay",
     "effect",
     "writer",
+    "orm-writes",
     "consumers",
     "steady",
     "concurrency",
@@ -41,7 +42,7 @@ DEFAULT = (
     "durable",
     "orm",
 )
-OTHERS = ("audit", "orm-writes", "webhooks", "faststream", "exactly-once", "growth")
+OTHERS = ("audit", "webhooks", "faststream", "exactly-once", "growth")
 # The arguments of `scripts/stack up` and its environment, for parts that do not run on the usual stack.
 OWN_STACKS: dict[str, tuple[tuple[str, ...], dict[str, str]]] = {
     "rabbitmq": (("postgres", "rabbitmq"), {}),

@@ -14,7 +14,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 
-from benchmarks import connector, effect, growth, relay, shards, summary, writer
+from benchmarks import connector, effect, growth, orm_writes, relay, shards, summary, writer
 from benchmarks.charts import Bar, chart
 from benchmarks.figures import OURS, Figure, Goal, Run, Work, goal_cells, number, spread, with_spread
 from benchmarks.rounds import scaled_events
@@ -39,8 +39,8 @@ CHARTS = {
     ),
     "relay": ("Latency and backlog of the relay and of its bare counterparts", (relay.P50, relay.BACKLOG)),
     "writer": (
-        "Time and WAL of a transaction with outbox.add, with an INSERT by hand, and without an event",
-        (*writer.TIME.values(), writer.WAL[1]),
+        "Time and WAL of a transaction with outbox.add, compared with an ORM's model and an INSERT by hand",
+        (*orm_writes.WORKS.values(), *writer.TIME.values(), writer.WAL[1]),
     ),
 }
 STAGES_SHOW = "The mean time from commit to broker, from broker to handler, and from handler to commit"

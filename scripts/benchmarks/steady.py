@@ -21,7 +21,13 @@ RATE, SECONDS = 50, 2.0
 TIME = consumers.distant(Work("consumer that keeps up: send to effect, p50", "ms"))
 ROUND_TRIPS = consumers.distant(Work("consumer that keeps up: round trips", "per event"))
 SERVER_CPU = consumers.distant(Work("consumer that keeps up: CPU time of PostgreSQL", "µs per event"))
-GOALS = (Goal(TIME, USUAL, at_most=1.1), Goal(ROUND_TRIPS, USUAL, at_most=1), Goal(SERVER_CPU, USUAL))
+CLIENT_CPU = consumers.distant(Work("consumer that keeps up: CPU time of the consumer", "µs per event"))
+GOALS = (
+    Goal(TIME, USUAL, at_most=1.1),
+    Goal(ROUND_TRIPS, USUAL, at_most=1),
+    Goal(SERVER_CPU, USUAL),
+    Goal(CLIENT_CPU, USUAL),
+)
 BACKENDS = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
 
 
@@ -38,16 +44,23 @@ def _turn(
     with waiting_consumer.started(bench.servers, through, code, program) as consumer:
         backends = [pid for (pid,) in consumer.conn.execute(BACKENDS)]
 
-        def totals() -> tuple[float, float, float]:
-            return consumer.sent, proxy.round_trips, cpu_seconds(backends)
+        def totals() -> tuple[float, ...]:
+            return (
+                consumer.sent,
+                proxy.round_trips,
+                cpu_seconds(backends),
+                cpu_seconds([consumer.process.pid]),
+            )
 
         before = totals()
         sent = load.paced(lambda due: consumer.send(len(due)), RATE, SECONDS * bench.scale)
         committed = consumer.effects()
-        events, round_trips, cpu = (late - early for early, late in zip(before, totals(), strict=True))
+        changes = (late - early for early, late in zip(before, totals(), strict=True))
+        events, round_trips, server_cpu, client_cpu = changes
 
     return {
         TIME: 1000 * median(committed[event] - moment for event, moment in sent.items()),
         ROUND_TRIPS: round_trips / events,
-        SERVER_CPU: 1e6 * cpu / events,
+        SERVER_CPU: 1e6 * server_cpu / events,
+        CLIENT_CPU: 1e6 * client_cpu / events,
     }

@@ -15,6 +15,7 @@ from benchmarks import (
     growth,
     jobs,
     orm,
+    orm_writes,
     relay,
     steady,
     writer,
@@ -58,6 +59,7 @@ KEEPING_UP = tuple(
         ("send to effect, median", steady.TIME),
         ("round trips", steady.ROUND_TRIPS),
         ("CPU time of PostgreSQL", steady.SERVER_CPU),
+        ("CPU time of the consumer", steady.CLIENT_CPU),
     )
 )
 HANDLERS_AND_JOBS = (
@@ -87,6 +89,10 @@ ROWS = (
     *KEEPING_UP,
     SummaryRow("a transaction with `outbox.add`", writer.TIME[1], (writer.BY_HAND, writer.NO_EVENT)),
     SummaryRow("the same with 8 writers", writer.TIME[8], (writer.BY_HAND, writer.NO_EVENT)),
+    *(
+        SummaryRow(f"a transaction with `outbox.add` and {name}", work, (orm_writes.MODEL,))
+        for name, work in orm_writes.WORKS.items()
+    ),
 )
 # Each with a label that needs no context, and a text with a place for each of its references.
 MAIN_ROWS = (

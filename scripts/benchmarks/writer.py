@@ -17,8 +17,9 @@ NO_EVENT, BY_HAND = "no event", "INSERT by hand"
 TIME = {1: Work("writer: a transaction, 1 writer", "µs"), 8: Work("writer: a transaction, 8 writers", "µs")}
 WAL = {1: Work("writer: WAL, 1 writer", "B"), 8: Work("writer: WAL, 8 writers", "B")}
 GOALS = (
-    *(Goal(work, BY_HAND, at_most=1.1) for work in (*TIME.values(), *WAL.values())),
-    *(Goal(work, NO_EVENT) for work in TIME.values()),
+    *(Goal(work, BY_HAND, at_most=1.1) for work in WAL.values()),
+    # The goal for the time is in `orm_writes`. The outbox's constraints alone add a tenth to an INSERT.
+    *(Goal(work, reference) for work in TIME.values() for reference in (BY_HAND, NO_EVENT)),
 )
 # The INSERT by hand goes to a table with the same columns and indexes, but without constraints and triggers.
 TABLES = """

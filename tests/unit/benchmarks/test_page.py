@@ -18,7 +18,7 @@ REVISION = "1234abcd"
 
 def stored(parts: tuple[str, ...], rounds: int = 3) -> str:
     """Return a run in which ours has the value 30 for every goal and chart, and all others have 20."""
-    goals = [goal for part in parts for goal in import_module(f"benchmarks.{part}").GOALS]
+    goals = [goal for part in parts for goal in import_module(f"benchmarks.{part.replace('-', '_')}").GOALS]
     goals = with_revisions(goals, [REVISION])
     references = {goal.reference for goal in goals if goal.reference} | {effect.CDC, effect.RELAY}
     works = [goal.work for goal in goals]
