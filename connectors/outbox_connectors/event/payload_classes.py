@@ -74,8 +74,7 @@ def _foreign_json(value: Any) -> str:
 
 
 def _jsonable(value: Any) -> object:
-    cls: type = type(value)
-    return _converter_of(cls)(value)
+    return _converter_of(value.__class__)(value)  # unlike `type`, this sees through Django's lazy objects
 
 
 @lru_cache(maxsize=1024)

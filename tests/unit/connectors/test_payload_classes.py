@@ -13,6 +13,7 @@ from uuid import UUID
 import msgspec
 import pydantic
 import pytest
+from django.utils.functional import SimpleLazyObject
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -100,6 +101,10 @@ def test_every_type_of_a_dataclass_comes_back() -> None:
     found = reader_of(Everything)(jsonb_text(to_json(sent)))
     assert found == sent
     assert (type(found.ratio), type(found.free["a"][0])) == (float, float)
+
+
+def test_a_lazy_object_is_encoded_like_its_value() -> None:
+    assert to_json([SimpleLazyObject(lambda: Decimal("9.90"))]) == '["9.90"]'
 
 
 def test_a_number_keeps_its_digits_and_unknown_members_are_ignored() -> None:
