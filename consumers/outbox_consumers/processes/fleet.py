@@ -96,6 +96,7 @@ class Fleet:
             grace=self._grace,
             first_pause=MIN_RESTART_PAUSE,
             longest_pause=MAX_RESTART_PAUSE,
+            around_start=self._logs.paused,
         )
         with Stopping(stop.set):
             supervisor.run(stop.is_set)

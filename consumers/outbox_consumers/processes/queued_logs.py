@@ -33,6 +33,16 @@ class QueuedLogs:
                 )
 
     @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keep the listeners from writing during a fork, so that the child inherits no locked stream."""
+        with ExitStack() as stack:
+            for listener in self._listeners.values():
+                for handler in listener.handlers:
+                    handler.acquire()  # `logging` creates this lock anew in the child
+                    stack.callback(handler.release)
+            yield
+
+    @contextmanager
     def listening(self) -> Iterator[None]:
         """Pass a child's records to the listeners, and wait for the last record when the block ends."""
         with ExitStack() as stack:

@@ -40,6 +40,24 @@ LISTENER: Final = "logging.handlers.QueueListener(records, target).start()"
 OWN_THREAD: Final = """
 threading.Thread(target=lambda: [target.handle(one) for one in iter(records.get, None)], daemon=True).start()
 """
+SLOW_DISK: Final = """
+import io, time
+
+class SlowDisk(io.RawIOBase):
+    def writable(self):
+        return True
+
+    def write(self, data):
+        writing.set()
+        time.sleep(2 if b"before the fork" in bytes(data) else 0)
+        return os.write(2, data)
+
+writing = threading.Event()
+target.setStream(io.TextIOWrapper(io.BufferedWriter(SlowDisk())))
+logging.handlers.QueueListener(records, target).start()
+logging.warning("before the fork, slowly")
+writing.wait()
+"""
 WARNING: Final = "the workers' log records will be lost"
 
 
@@ -94,6 +112,16 @@ def test_forked_workers_log_through_a_queue_handler(
     assert program.log.count("before the fork") == 1
     assert program.log.count("billing: stopped") == 2, "the last record of each worker"
     assert WARNING not in program.log
+
+
+@pytest.mark.slow
+def test_workers_log_and_stop_if_the_listener_was_writing_when_they_were_started(
+    bench: Bench, tmp_path: Path
+) -> None:
+    code = REJECT_AND_LOG.format(queue="queue.Queue()", listen=SLOW_DISK)
+    with consumer_program(bench, tmp_path, ["worker.py"], code=code) as program:
+        until(lambda: program.log.count("consuming") == 2)
+    assert program.log.count("billing: stopped") == 2
 
 
 @pytest.mark.slow

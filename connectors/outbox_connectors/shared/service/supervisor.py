@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
@@ -83,7 +83,8 @@ class Supervisor:
     """A supervisor that runs one child process per name in `places` and restarts it when needed.
 
     Each child starts with the signals in `blocked` masked, and must unblock them once it has installed its
-    handlers. A signal that arrives earlier stays pending until then.
+    handlers. A signal that arrives earlier stays pending until then. The parent starts each child
+    inside the context manager `around_start`.
 
     The first restart of a child is delayed by `first_pause` seconds. The delay doubles each time the child
     exits within LONG_RUN_SECONDS of its start, up to `longest_pause`. On shutdown, children that do not exit
@@ -100,6 +101,7 @@ class Supervisor:
         grace: float,
         first_pause: float,
         longest_pause: float,
+        around_start: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._members = [_Member(place) for place in places]
         self._work = work
@@ -107,6 +109,7 @@ class Supervisor:
         self._blocked = blocked
         self._grace = grace
         self._pauses = (first_pause, longest_pause)
+        self._around_start = around_start
 
     def run(self, stopping: Callable[[], bool], wakeup: Wakeup | None = None) -> None:
         """Supervise the child processes until all of them are done or `stopping()` returns True.
@@ -136,7 +139,8 @@ class Supervisor:
         process = self._context.Process(target=function, args=arguments, name=member.place)
         before = signal.pthread_sigmask(signal.SIG_BLOCK, self._blocked)
         try:
-            process.start()
+            with self._around_start():
+                process.start()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
         theirs.close()
