@@ -243,8 +243,8 @@ class GroupMember:
         topics = {*self._first_topics, *(topic for topic, _ in self._stored)}
         try:
             unowned = self._listing.find_unowned(self._settings["group.id"], topics, RETRY_SECONDS)
-        except KafkaException as error:
-            log.info("cannot check now whether every partition has an owner: %s", error.args[0].str())
+        except (KafkaException, OutboxError) as error:
+            log.info("cannot check now whether every partition has an owner: %s", error)
             self._check_owners_at = time.monotonic() + RETRY_SECONDS
             return
 

@@ -105,20 +105,22 @@ class TopicListing:
         return by_name
 
     def describe_group(self, group: str, seconds: float) -> ConsumerGroupDescription:
-        """Return a group's state and members. Raises KafkaException on failure, or after `seconds`."""
-        with describing_groups(self.admin, [group]) as answers:
+        """Return a group's state and members. Raises KafkaException on failure, or after `seconds`.
+
+        This needs a separate client, which is closed after a time-out. Raises LoginFailed if that client gets
+        no token.
+        """
+        with self._new_client() as admin, describing_groups(admin, [group]) as answers:
             if wait(answers.values(), seconds).done:
                 description: ConsumerGroupDescription = answers[group].result()
                 return description
-            self.admin.poll(0)  # runs the error callback
-
-        self.admin = self._new_client()  # the old client is closed
+            admin.poll(0)  # runs the error callback
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
 
     def find_unowned(self, group: str, topics: Collection[str], seconds: float) -> list[tuple[str, int]]:
         """Return the partitions of `topics` that the group's last rebalance left unassigned.
 
-        The result is empty during a rebalance. Raises KafkaException if a request fails.
+        The result is empty during a rebalance. Raises the errors of `describe_group`.
         """
         answer = self.describe_group(group, seconds)
         if answer.state is not ConsumerGroupState.STABLE:

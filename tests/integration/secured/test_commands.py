@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 import requests
@@ -160,6 +161,40 @@ def test_an_audit_accounts_for_the_events_of_a_consumer(secured_shop: SecuredSho
 
 def test_a_durable_inbox_runs_its_jobs(secured_shop: SecuredShop) -> None:
     consume_one(replace(secured_shop, login="oauth_cb"), "durable", "TABLE archived_order")
+
+
+STATIC_MEMBER: Final = """
+import logging
+
+def oauth_cb(config):
+    if assigned:
+        raise ConnectionError("the token service is down")
+    return kafka_login.oauth_cb(config)
+
+class NoteAssignment(logging.Handler):
+    def emit(self, record):
+        if "assigned" in record.getMessage():
+            assigned.append(record)
+
+assigned = []
+logging.getLogger("outbox_consumers").addHandler(NoteAssignment())
+kafka |= {"oauth_cb": oauth_cb, "group.instance.id": "one", "session.timeout.ms": 6000}
+app = Consumer("""
+
+
+def test_a_static_member_keeps_running_while_the_token_service_is_down(
+    secured_shop: SecuredShop, tmp_path: Path
+) -> None:
+    """Its check for partitions without an owner needs a new client, and therefore a new token."""
+    (tmp_path / "billing.py").write_text(page.consumer("oauth_cb").replace("app = Consumer(", STATIC_MEMBER))
+    (tmp_path / "kafka_login.py").write_text(page.block(page.TOKEN_LOGINS["oauth_cb"], "python"))
+    shop = replace(secured_shop, login="oauth_cb", environ={"PYTHONPATH": str(tmp_path)})
+
+    with shop.started("consume billing:app") as (process, log):
+        until(lambda: process.poll() or "cannot check now" in log.read_text(), "the check")
+        key = shop.send()
+        until(lambda: process.poll() or (key,) in shop.sql("TABLE invoice", database="billing"), "the effect")
+    assert process.returncode == 0
 
 
 def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.CaptureFixture[str]) -> None:
