@@ -10,7 +10,9 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from outbox_pipeline.frameworks.alembic import create_inbox, create_outbox
-from store.models import Base, engine, sessions
+from store.models import Base, sessions
+
+sessions.configure(bind=None)  # so that no test can reach the development database
 
 
 @pytest.fixture
@@ -39,4 +41,4 @@ async def session(database: str) -> AsyncIterator[AsyncSession]:
         sessions.configure(bind=connection, join_transaction_mode="create_savepoint")  # for the routes
         async with sessions() as session:
             yield session
-    sessions.configure(bind=engine)
+    sessions.configure(bind=None)

@@ -191,6 +191,11 @@ def test_rename_a_field(service: Service) -> None:
         assert names["app"].test(written(conn), conn).errors == []
         assert conn.execute("TABLE invoice").fetchall() == [(6, Decimal("5.00")), (7, Decimal("9.90"))]
 
+        rolled_back = bench.app("old")
+        rolled_back.handler("OrderPlaced", version=1)(lambda conn, event: event.data.get("total"))
+        result = rolled_back.test(written(conn), conn)
+        assert (result.processed, result.dead) == (1, 1)
+
 
 def test_add_and_drop_a_topic(service: Service, on_app: ApplicationCommands, tmp_path: Path) -> None:
     bench = service.bench
