@@ -35,6 +35,7 @@ UNDOCUMENTED: Final = {
     "lock": "connection.py",  # psycopg: held for each statement, so that threads can share a connection
     "error_from_result": "connection.py",  # psycopg: the exception for a failed result
     "dispatch": "joined_session.py",  # SQLAlchemy: calls a session's listeners
+    "connection_callable": "joined_session.py",  # SQLAlchemy: set if a flush chooses a bind for each row
     "atomic_blocks": "django.py",  # Django: the open atomic() blocks
     "closed_in_transaction": "django.py",
     "needs_rollback": "django.py",
@@ -48,6 +49,11 @@ INDIRECT: Final = {
     # SQLAlchemy: `dispatch.commit` tells whether the event `commit` has any listener, for the same reason.
     # The public `event.contains` can only ask for a listener that is known.
     "commit": ("sqlalchemy_transaction.py", "connection.dispatch.commit", Engine.dispatch),
+    # SQLAlchemy: a tenant's engine cannot share the connection if one of these listeners would be skipped.
+    **{
+        name: ("schema_maps.py", f"engine.dispatch.{name}", Engine.dispatch)
+        for name in ("begin", "engine_connect", "before_execute", "before_cursor_execute")
+    },
     # psycopg: a cursor's libpq connection, which for a handler is known only at its first statement.
     "_pgconn": ("connection.py", "def _pgconn(", AsyncCursor),
 }

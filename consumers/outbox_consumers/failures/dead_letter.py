@@ -27,6 +27,7 @@ from outbox_consumers import sql
 from outbox_consumers.errors import TooManyDeadLetters
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.tracebacks import MAX_STORED_CHARACTERS, exc_info, stored_traceback
+from outbox_consumers.handlers.retry import is_transient, unwrapped
 from outbox_consumers.handlers.settings import DeadLetterLimit
 from outbox_consumers.inbox.claims import Statements, cursor_of
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -253,9 +254,12 @@ def event_of(row: dict[str, Any], layout: RecordLayout | None = None) -> Event:
 
 
 def describe(error: BaseException) -> str:
-    """Describe an exception in one line: its class and its text."""
+    """Describe an exception in one line: its class and its text, and any transient error that it wraps."""
     text = " ".join(text_of(error).split())
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+    line = f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+    cause = unwrapped(error)
+    return f"{line}, caused by {describe(cause)}" if cause is not error and is_transient(cause) else line
 
 
 def stored_error(error: BaseException) -> str:

@@ -196,13 +196,15 @@ class HandlerTransaction(ABC):
         too long, it becomes IdleInTransactionSessionTimeout instead, which uses up an attempt.
         """
         error = error if isinstance(error, ConnectionError) else unwrapped(error)
-        if not self.begun or not (is_database_error(error) or isinstance(error, ConnectionError)):
+        is_lost = self._has_lost_connection()
+        is_from_driver = is_database_error(error) or isinstance(error, ConnectionError)
+        if not (is_from_driver and (self.begun or is_lost)):
             return None
         if self.refusal is not None:  # the driver's error only follows from it
             return self.refusal
 
         # After a commit that the server refused, a pool may have closed a connection that was in order.
-        if self._status() == Status.UNKNOWN and (sqlstate_of(error) is None or is_transient(error)):
+        if is_lost and (sqlstate_of(error) is None or is_transient(error)):
             self._note_activity()
             if 0 < self._settings.idle_timeout <= self._longest_pause:
                 text = "the handler kept its transaction idle for longer than Timeouts(idle=...)"
@@ -262,6 +264,9 @@ class HandlerTransaction(ABC):
                     raise generator_refused(route)
                 else:
                     return
+
+    def _has_lost_connection(self) -> bool:
+        return self.begun and self._status() == Status.UNKNOWN
 
     def _note_activity(self) -> None:
         """Track the longest pause between statements, which `explain` uses to detect an idle time-out."""

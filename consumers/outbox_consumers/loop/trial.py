@@ -91,7 +91,7 @@ class Trial:
         call.task = asyncio.current_task()
         with ExitStack() as stack:
             new_transaction = await session.run_sync(
-                lambda held: stack.enter_context(orm.savepoints_in(held))
+                lambda _: stack.enter_context(orm.savepoints_in(session))
             )
             try:
                 return await self._run(new_transaction, call, events)

@@ -380,32 +380,6 @@ def test_a_lost_connection_to_a_replica_is_replaced(bench: Bench, sessions: obje
     assert app.counters.processed == 1
 
 
-def test_a_handler_may_only_read_on_another_engine_of_the_test_s_session(
-    database: Database, new_database: Callable[[Stack], Database]
-) -> None:
-    other = new_database(database.server)
-    with database.connect() as conn, other.connect() as other_conn:
-        schema.apply(conn, schema.steps())
-        conn.execute(TABLES)
-        other_conn.execute(TABLES)
-        other_conn.execute("INSERT INTO account VALUES ('Placed', 0, 7)")
-
-    def placed(session: Session, event: Event) -> None:
-        account = session.get_one(sqlalchemy_handlers.Account, ("Placed", 0))
-        sqlalchemy_handlers.write(session, event, account.total)
-        account.total += event.data["n"]
-
-    with opened("sync psycopg", database.conninfo) as orm, opened("sync psycopg", other.conninfo) as second:
-        binds = {sqlalchemy_handlers.Account: second.sessions.kw["bind"]}
-        sessions = sessionmaker(orm.sessions.kw["bind"], binds=binds)
-        app = Consumer("billing", kafka={"bootstrap.servers": "-"}, topics=["-"], sessions=sessions)
-        app.handler("Placed")(placed)
-        with sessions() as held:
-            (error,) = app.test([Event("Placed", {"n": n}, offset=n) for n in (0, 1)], held).errors
-            assert held.scalars(select(sqlalchemy_handlers.Outcome.seen)).all() == ["7"]
-    assert "writes to another engine" in str(error)
-
-
 def test_a_handler_that_commits_a_second_session_is_told(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:

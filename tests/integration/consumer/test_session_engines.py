@@ -9,9 +9,22 @@ from typing import Any, Final
 import pytest
 import sqlalchemy
 from packaging.version import Version
-from sqlalchemy import Column, Engine, Integer, MetaData, Table, func, insert, select
+from sqlalchemy import (
+    Column,
+    Connection,
+    Engine,
+    Integer,
+    MetaData,
+    Table,
+    func,
+    insert,
+    inspect,
+    select,
+    text,
+)
 from sqlalchemy import event as events
-from sqlalchemy.ext.asyncio import async_sessionmaker
+from sqlalchemy.ext.asyncio import async_session, async_sessionmaker
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from fixtures.consumer import Bench, running
@@ -87,9 +100,11 @@ def for_tenant(engine: Engine, name: str) -> Engine:
 # -- A running consumer ----------------------------------------------------------------------------------
 
 
-def consume(bench: Bench, orm: Orm, function: Callable[[Session, Event], None], count: int = 1) -> list[str]:
+def consume(
+    bench: Bench, orm: Orm, function: Callable[[Session, Event], None], count: int = 1, sessions: Any = None
+) -> list[str]:
     """Handle the events with one attempt each, and return the errors of the dead letters."""
-    app = bench.app(dsn="", sessions=routing(orm), retry=ONCE)
+    app = bench.app(dsn="", sessions=sessions or routing(orm), retry=ONCE)
     app.handler("Placed", on_failure="dead_letter")(orm.handler(function))
     bench.send_many(count, keys=1)
     with running(app):
@@ -158,6 +173,27 @@ def commits_between_the_connections_of_two_tenants(session: Session, acme: Engin
     session.connection(bind_arguments={"bind": acme}).execute(insert(INVOICE).values(n=1))
 
 
+def takes_the_connection_before_a_flush(session: Session, acme: Engine, zenith: Engine) -> None:
+    """As `outbox.add` does in a listener that writes domain events."""
+    events.listen(session, "before_flush", lambda *_: session.connection().execute(select(INVOICE)))
+    session.info["engine"] = acme
+    session.add(Invoice(n=1))
+
+
+def sends_text_on_another_connection_after_a_flush(session: Session, acme: Engine, zenith: Engine) -> None:
+    events.listen(session, "after_flush", lambda *_: session.connection().exec_driver_sql("SELECT 1"))
+    session.bind_mapper(Invoice, acme)
+    session.add(Invoice(n=1))
+
+
+def writes_in_bulk_to_two_tenants(session: Session, acme: Engine, zenith: Engine) -> None:
+    session.info["engine"] = zenith
+    session.bulk_insert_mappings(inspect(Invoice), [{"n": 2}])
+    session.execute(INVOICE.delete())
+    session.info["engine"] = acme
+    session.bulk_insert_mappings(inspect(Invoice), [{"n": 1}])
+
+
 def keeps_the_connections_of_two_tenants(session: Session, acme: Engine, zenith: Engine) -> None:
     connection = session.connection(bind_arguments={"bind": acme})
     session.connection(bind_arguments={"bind": zenith})
@@ -177,6 +213,9 @@ def takes_another_connection_in_a_flush(session: Session, acme: Engine, zenith: 
         (keeps_the_connection_of_a_tenant, False),
         (sends_text_on_the_connections_of_two_tenants, False),
         (commits_between_the_connections_of_two_tenants, False),
+        (takes_the_connection_before_a_flush, False),
+        (sends_text_on_another_connection_after_a_flush, False),
+        (writes_in_bulk_to_two_tenants, False),
         (keeps_the_connections_of_two_tenants, True),
         (takes_another_connection_in_a_flush, True),
     ],
@@ -190,6 +229,94 @@ def test_a_row_reaches_its_tenant_or_is_rejected(
         errors = consume(bench, orm, lambda session, event: work(session, acme, zenith))
 
     assert ["several values of schema_translate_map" in error for error in errors] == [True] * is_rejected
+    assert invoices(bench.dsn) == {"public": [], "acme": [] if is_rejected else [1], "zenith": []}
+
+
+@pytest.mark.parametrize("flushes_each", [True, False])
+def test_a_sharded_session_must_flush_each_tenant_separately(bench: Bench, flushes_each: bool) -> None:
+    def placed(session: Session, event: Event) -> None:
+        session.add(Invoice(n=1))
+        if flushes_each:
+            session.flush()
+        session.add(Invoice(n=2))
+
+    bench.run(TABLES)
+    with opened("sync psycopg", bench.dsn) as orm:
+        sessions = sessionmaker(
+            engine_of(orm),
+            class_=ShardedSession,
+            shards={name: for_tenant(engine_of(orm), name) for name in ("acme", "zenith")},
+            shard_chooser=lambda mapper, invoice, clause=None: "acme" if invoice.n == 1 else "zenith",
+            identity_chooser=lambda *arguments, **options: [],
+            execute_chooser=lambda context: [],
+        )
+        errors = consume(bench, orm, placed, sessions=sessions)
+
+    if flushes_each:
+        assert (errors, invoices(bench.dsn)) == ([], {"public": [], "acme": [1], "zenith": [2]})
+    else:
+        assert "several values of schema_translate_map" in errors[0]
+        assert invoices(bench.dsn) == {"public": [], "acme": [], "zenith": []}
+
+
+def set_search_path(connection: Connection, *_: object) -> None:
+    if schemas := connection.get_execution_options().get("schema_translate_map"):
+        connection.exec_driver_sql(f"SET LOCAL search_path = {schemas[None]}")
+
+
+def write_text(session: Session, engine: Engine) -> None:
+    session.info["engine"] = engine
+    session.execute(text("INSERT INTO invoice VALUES (1)"))
+
+
+@pytest.mark.parametrize(
+    ("first", "is_rejected"), [("nothing", False), ("a query and a commit", False), ("a query", True)]
+)
+def test_an_after_begin_listener_sees_the_tenant_or_the_event_fails(
+    bench: Bench, first: str, is_rejected: bool
+) -> None:
+    def placed(session: Session, event: Event) -> None:
+        events.listen(session, "after_begin", lambda _, __, connection: set_search_path(connection))
+        if "query" in first:
+            session.scalar(WHERE_AM_I)
+        if "commit" in first:
+            session.commit()
+        write_text(session, for_tenant(engine_of(orm), "acme"))
+
+    bench.run(TABLES)
+    with opened("sync psycopg", bench.dsn) as orm:
+        errors = consume(bench, orm, placed)
+
+    assert ["after_begin" in error for error in errors] == [True] * is_rejected
+    assert invoices(bench.dsn) == {"public": [], "acme": [] if is_rejected else [1], "zenith": []}
+
+
+@pytest.mark.skipif(Version(sqlalchemy.__version__) < Version("2.0.38"), reason="rejected for another reason")
+@pytest.mark.parametrize(
+    ("owner", "name", "is_rejected"),
+    [
+        ("tenant", "begin", True),
+        ("main", "begin", True),
+        ("main", "engine_connect", True),
+        ("tenant", "before_cursor_execute", True),
+        ("main", "before_cursor_execute", False),  # as a tracer has
+    ],
+)
+def test_a_tenant_s_engine_cannot_write_if_a_listener_would_be_skipped(
+    bench: Bench, owner: str, name: str, is_rejected: bool
+) -> None:
+    def listener(connection: Connection, *_: object) -> None:
+        """Could set the tenant's search_path or role."""
+
+    bench.run(TABLES)
+    with opened("sync psycopg", bench.dsn) as orm:
+        main = engine_of(orm).execution_options(isolation_level="READ COMMITTED")
+        acme = for_tenant(main, "acme")
+        events.listen(acme if owner == "tenant" else engine_of(orm), name, listener)
+        sessions = sessionmaker(main, class_=RoutingSession)
+        errors = consume(bench, orm, lambda session, _: write(session, acme, 1), sessions=sessions)
+
+    assert ["listeners" in error for error in errors] == [True] * is_rejected
     assert invoices(bench.dsn) == {"public": [], "acme": [] if is_rejected else [1], "zenith": []}
 
 
@@ -271,6 +398,8 @@ def test_a_test_with_its_own_database_reads_and_writes_only_there(
         explicit = session.connection(bind_arguments={"bind": engine_of(development)})
         assert explicit.scalar(WHERE_AM_I) == database.name
         write(session, None, 1)
+        with Session(session.bind) as second:
+            assert second.scalar(WHERE_AM_I) == database.name
 
     assert try_handler(development.sessions, test, placed, read_invoices) == ([], [1])
 
@@ -280,7 +409,13 @@ def test_sessions_that_are_not_bound_yet_use_the_test_s_connection(
 ) -> None:
     _, test = development_and_test
     sessions = async_sessionmaker() if test.asynchronous else sessionmaker()
-    assert try_handler(sessions, test, lambda session, _: write(session, None, 1), read_invoices) == ([], [1])
+
+    def placed(session: Session, event: Event) -> None:
+        given: Any = async_session(session) or session
+        assert given.bind.dialect.name == "postgresql"  # as Advanced Alchemy's repositories check
+        write(session, None, 1)
+
+    assert try_handler(sessions, test, placed, read_invoices) == ([], [1])
 
 
 def test_a_tenant_s_schemas_apply_to_the_handler_and_not_to_the_rest_of_the_test(
@@ -292,29 +427,25 @@ def test_a_tenant_s_schemas_apply_to_the_handler_and_not_to_the_rest_of_the_test
         write(session, None, 1)
         write(session, for_tenant(engine_of(development), "acme"), 2)
         session.connection()
+        write(session, None, 3)
+        write(session, for_tenant(engine_of(development), "acme"), 4)
+        session.connection()
 
     def read(session: Session) -> object:
         return read_invoices(session), session.connection().exec_driver_sql("TABLE acme.invoice").all()
 
-    assert try_handler(routing(development), test, placed, read) == ([], ([1], [(2,)]))
+    assert try_handler(routing(development), test, placed, read) == ([], ([1, 3], [(2,), (4,)]))
 
 
-def test_a_replica_is_read_on_the_test_s_connection_and_rejects_writes(
+def test_every_other_engine_is_replaced_by_the_test_s_connection(
     development_and_test: tuple[Orm, Orm], database: Database
 ) -> None:
     development, test = development_and_test
-    read = []
 
-    with opened(development.name, database.server.conninfo("no_such_replica")) as replica:
+    with opened(development.name, database.server.conninfo("no_such_database")) as other:
 
         def placed(session: Session, event: Event) -> None:
-            primary = session.connection()
-            session.info["engine"] = engine_of(replica)
-            read.extend(read_invoices(session))
-            primary.execute(insert(INVOICE).values(n=1))
-            read.extend(read_invoices(session))
-            write(session, engine_of(replica), 2)
+            assert session.scalar(WHERE_AM_I, bind_arguments={"bind": engine_of(other)}) == database.name
+            write(session, engine_of(other), 1)
 
-        (error,), remaining = try_handler(routing(development), test, placed, read_invoices)
-    assert (read, remaining) == ([1], [])
-    assert "writes to another engine (no_such_replica)" in str(error)
+        assert try_handler(routing(development), test, placed, read_invoices) == ([], [1])

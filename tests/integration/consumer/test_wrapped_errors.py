@@ -8,9 +8,14 @@ from typing import Any, Final
 
 import psycopg
 import pytest
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from sqlalchemy import text
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.orm import Session
 
 from fixtures.consumer import Bench, running
 from outbox_consumers import Consumer, Event, Reject, RetryStrategy, Skip, Timeouts
+from support.commit_cutter import CommitCutter
 from support.orms import ONE_OF_EACH, Orm, opened
 from support.waiting import until
 
@@ -57,7 +62,9 @@ def outcome(app: Consumer) -> str:
 
 
 @pytest.mark.parametrize("name", [None, *ONE_OF_EACH])
-def test_a_locked_table_and_a_lost_connection_use_up_no_attempt(bench: Bench, name: str | None) -> None:
+def test_a_locked_table_and_a_lost_connection_use_up_no_attempt(
+    bench: Bench, name: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
     calls = []
 
     def work(execute: Execute, event: Event) -> None:
@@ -71,7 +78,41 @@ def test_a_locked_table_and_a_lost_connection_use_up_no_attempt(bench: Bench, na
         migration.execute("LOCK TABLE effect")
         assert outcome(consumer(bench, orm if name else None, work, timeouts=Timeouts(lock=0.1))) == "done"
     assert len(calls) == 4
+    assert any("RepositoryError" in line and "lock timeout" in line for line in caplog.messages)
     bench.applied_once()
+
+
+@pytest.mark.parametrize("name", ["sync psycopg", "async asyncpg"])
+@pytest.mark.parametrize(("is_idle", "expected"), [(False, "done"), (True, "dead letter")])
+def test_a_rollback_hides_neither_a_cut_connection_nor_the_idle_time_out(
+    bench: Bench, name: str, is_idle: bool, expected: str
+) -> None:
+    calls = []
+
+    def placed(session: Session, event: Event) -> None:
+        calls.append(event.id)
+        session.execute(text("SELECT 1"))
+        if is_idle:
+            time.sleep(1.5)
+        elif len(calls) == 1:
+            cutter.messages_until_cut = 1
+
+        try:
+            session.execute(text(WRITE.format(event.id)))
+        except SQLAlchemyError as error:
+            session.rollback()
+            raise RepositoryError("the operation failed") from error
+
+    bench.send_many(1)
+    at = conninfo_to_dict(bench.dsn)
+    with (
+        CommitCutter(str(at["host"]), int(str(at["port"]))).running() as cutter,
+        opened(name, make_conninfo(bench.dsn, port=cutter.port)) as orm,
+    ):
+        app = bench.app(retry=ONCE, sessions=orm.sessions, timeouts=Timeouts(idle=0.5 if is_idle else 60))
+        app.handler("Placed", on_failure="dead_letter")(orm.handler(placed))
+        assert outcome(app) == expected
+    assert len(calls) == (1 if is_idle else 2)
 
 
 @pytest.mark.slow

@@ -19,8 +19,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import nullcontext
 from copy import copy
 from functools import cache
-from operator import methodcaller
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection, Engine, event, inspect
 from sqlalchemy.exc import InvalidRequestError
@@ -36,8 +35,6 @@ _QUEUES: Final = (list, set, dict, deque)
 MUST_BE_AWAITED: Final = ("execute", "scalar", "scalars", "merge", "delete", "rollback", "run_sync")
 _OTHER_COROUTINES: Final = ("commit", "connection", "flush", "get", "refresh", "stream")
 
-ChooseBind: TypeAlias = Callable[[Session], Engine | Connection]  # asks a session about the same statement
-
 
 class SessionOwner(Protocol):
     """The interface through which a session uses the transaction that it joins."""
@@ -46,13 +43,11 @@ class SessionOwner(Protocol):
     refusal: Exception | None  # fails the attempt even if the handler catches it
     schema_maps: SchemaMaps
 
-    def connection_for(
-        self, bind: Engine | Connection, choose: ChooseBind, *, to_keep: bool
-    ) -> Engine | Connection:
+    def connection_for(self, bind: Engine | Connection, *, to_keep: bool) -> Engine | Connection:
         """Return the connection for a statement that the session would send to `bind`.
 
         The first call may wait for the engine's pool, and begins the transaction of the event. `to_keep` is
-        true if the connection is handed to the application.
+        true if the caller may use the connection later, after the session has chosen another bind.
         """
 
     def note_connection(self, connection: Connection) -> None:
@@ -88,12 +83,18 @@ class JoinedSession(Session):
     _emptied: tuple[dict[object, object], ...] = ()
 
     execute, scalar, scalars, flush = map(_restoring_schemas, ("execute", "scalar", "scalars", "flush"))
+    bulk_save_objects = _restoring_schemas("bulk_save_objects")
+    bulk_insert_mappings = _restoring_schemas("bulk_insert_mappings")
+    bulk_update_mappings = _restoring_schemas("bulk_update_mappings")
 
     def connection(self, bind_arguments: Any = None, execution_options: Any = None) -> Connection:
         if bind := (bind_arguments or {}).get("bind"):  # SQLAlchemy would not call `get_bind`
-            bind = self.outbox_owner.connection_for(bind, methodcaller("get_bind"), to_keep=True)
-            bind_arguments = {"bind": bind}
+            bind_arguments = {"bind": self.outbox_owner.connection_for(bind, to_keep=True)}
         return super().connection(bind_arguments, execution_options)
+
+    def prepares_connections(self) -> bool:
+        """Return whether the application has a listener for `after_begin`."""
+        return any(listener is not _note_connection for listener in self.dispatch.after_begin)
 
     def begin(self, nested: bool = False) -> Any:
         transaction = super().begin(nested=nested)
@@ -284,10 +285,9 @@ def joined_class(base: type[Session]) -> type[JoinedSession]:
         if self.outbox_names_bind or not hasattr(self, "outbox_owner"):
             return bind
 
-        to_keep = not arguments and "clause" not in options  # a flush passes its mapper by position
-        return self.outbox_owner.connection_for(
-            bind, lambda other: other.get_bind(*arguments, **options), to_keep=to_keep
-        )
+        # A flush passes its mapper by position. A ShardedSession first collects connections for all its rows.
+        is_used_at_once = "clause" in options or (arguments and self.connection_callable is None)
+        return self.outbox_owner.connection_for(bind, to_keep=not is_used_at_once)
 
     bases = (JoinedSession,) if base is Session else (base, JoinedSession)
     return type(base.__name__, bases, {"get_bind": get_bind})

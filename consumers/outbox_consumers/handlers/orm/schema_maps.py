@@ -22,47 +22,65 @@ _HARMLESS_OPTIONS: Final = (_OPTION, "logging_token", "compiled_cache")
 _Key: TypeAlias = frozenset[tuple[str | None, str | None]]  # the items of an engine's map
 
 
-def differ_only_in_schemas(one: Engine, other: Engine) -> bool:
-    """Return whether two engines can share a transaction.
+def can_share_transaction(one: Engine, other: Engine) -> bool:
+    """Return whether two engines differ only in their schemas, so that one Connection can serve both.
 
     Any other option could set an isolation level, or tell a listener of the application to choose a shard.
+    A listener that prepares a connection could set a tenant's search_path or role, and would run only once.
     """
 
-    def options(engine: Engine) -> dict[str, object]:
+    def behaviour(engine: Engine) -> tuple[object, ...]:
         given = engine.get_execution_options()
-        return {name: value for name, value in given.items() if name not in _HARMLESS_OPTIONS}
+        options = {name: value for name, value in given.items() if name not in _HARMLESS_OPTIONS}
+        return engine.pool, options, *engine.dispatch.before_execute, *engine.dispatch.before_cursor_execute
 
-    return one.pool is other.pool and options(one) == options(other)
+    return behaviour(one) == behaviour(other) and not any(map(_prepares_connections, (one, other)))
+
+
+def _prepares_connections(engine: Engine) -> bool:
+    # SQLAlchemy itself applies options such as an isolation level in a listener.
+    listeners = (*engine.dispatch.engine_connect, *engine.dispatch.begin)
+    return any(getattr(listener, "__module__", "") != "sqlalchemy.engine.default" for listener in listeners)
 
 
 class SchemaMaps:
-    """Switches the map of a Connection. `home` is the bind that the Connection is set up for at first."""
+    """Switches the map of a Connection.
 
-    def __init__(self, home: Engine | Connection) -> None:
+    `home` is the bind of the application's sessions, and `source` is the engine or the test's connection that
+    provides the Connection. Statements for either use the map that the Connection has at first.
+    """
+
+    def __init__(self, home: Engine | Connection, source: Engine | Connection) -> None:
         self._home = self._current = _key_of(home)
+        self._source = source
         self._connection: Connection | None = None
         self._left: dict[_Key, Any] = {}  # the Connection's maps, which a handler may have replaced
-        self._lent: set[_Key] = set()  # for which the handler has received the Connection itself
-        self._depth = 0  # statements and flushes of the session that are running
+        self._used: set[_Key] = set()  # in the session's present transaction
+        # The maps with which the Connection is held: by the handler, then in each running statement or flush.
+        self._held: list[set[_Key]] = [set()]
 
-    def choose(self, connection: Connection, bind: Engine | Connection, *, to_keep: bool) -> bool:
-        """Switch to the map of `bind`. Return False instead if a running flush may need the present map.
+    def choose(self, connection: Connection, bind: Engine | Connection, *, to_keep: bool) -> None:
+        """Switch to the map of `bind`.
 
-        `to_keep` is true if the application receives the Connection, and false if the session uses it.
+        `to_keep` is false if the session uses the Connection at once, and has finished its previous use.
         """
-        key = _key_of(bind)
-        if not self._depth:
-            self._lent.add(key)
-        elif to_keep and key != self._current:
-            return False
+        key = self._home if bind is self._source else _key_of(bind)
+        if len(self._held) > 1 and not to_keep:
+            self._held[-1].clear()
+        self._held[-1].add(key)
+        self._used.add(key)
 
         self._connection = connection
         self._switch(key)
-        return True
+
+    @property
+    def has_used_several(self) -> bool:
+        """Whether the session's present transaction has used more than one map."""
+        return len(self._used) > 1
 
     def is_ambiguous(self, context: Any) -> bool:
-        """Return whether a statement needs a map, but was sent through a Connection that has had several."""
-        if self._depth or len(self._lent) < 2 or context is None:
+        """Return whether a statement needs a map, but the Connection is held with several."""
+        if len(self._held[-1]) < 2 or context is None:
             return False
         statement = context.invoked_statement
         return bool(context.isddl or (statement is not None and (statement.is_dml or statement.is_select)))
@@ -71,16 +89,17 @@ class SchemaMaps:
     def restored(self) -> Iterator[None]:
         """Wrap a statement or a flush of the session, and restore the present map afterwards."""
         before = self._current
-        self._depth += 1
+        self._held.append(set())
         try:
             yield
         finally:
-            self._depth -= 1
+            self._held.pop()
             self._switch(before)
 
     def note_session_end(self) -> None:
         """Note that the session's transaction has ended, after which its Connection must not be used."""
-        self._lent.clear()
+        self._held[0].clear()
+        self._used.clear()
 
     def reset(self) -> None:
         """Return to the first map, for a Connection that outlives the attempt."""

@@ -23,7 +23,7 @@ from outbox_consumers.handlers.orm import asyncpg_scripts
 from outbox_consumers.handlers.orm.base import libpq_dsn
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
 from outbox_consumers.handlers.orm.joined_session import JoinedSession, joined_async_class, joined_class
-from outbox_consumers.handlers.orm.sqlalchemy_transaction import SqlalchemyTransaction
+from outbox_consumers.handlers.orm.sqlalchemy_transaction import SqlalchemyTransaction, await_in_session
 from outbox_consumers.handlers.statements import IN_A_TEST, TransactionSettings
 from outbox_consumers.handlers.transaction import NewTransaction
 
@@ -149,37 +149,41 @@ class SqlAlchemy:
     def savepoints_in(self, held: Any) -> Iterator[NewTransaction]:
         """Yield a factory that creates each transaction as a savepoint in the test's session or connection.
 
-        For asynchronous sessions, call it inside `run_sync` of the test's session.
+        For asynchronous sessions, `held` is asynchronous too. Call this method inside its `run_sync`.
         """
-        held = held() if callable(held) else held
-        if hasattr(held, "run_sync"):
+        given = held() if callable(held) else held
+        if hasattr(given, "run_sync") != self.asynchronous:
             raise _wrong_test(self.asynchronous)
+        held = getattr(given, "sync_session", None) or getattr(given, "sync_connection", given)
         if not isinstance(held, Session | Connection):
             raise UsageError("test() needs the test's session", remedy="call app.test(events, session)")
         if (held.get_bind() if isinstance(held, Session) else held).dialect.is_async != self.asynchronous:
             raise _wrong_test(self.asynchronous)
 
         try:
-            connection = held.connection() if isinstance(held, Session) else held
+            bind = self._connection_of(given) if isinstance(held, Session) else given
         except SQLAlchemyError as error:
             raise UsageError(f"test() cannot use the session: {error}") from error
         join_transaction(held, "test()")  # flushes a session, and refuses autocommit mode
         self._find_flask_app()
         self.bind = self._sync_bind()
 
-        session = held if isinstance(held, Session) else None
+        connection = getattr(bind, "sync_connection", bind)
         try:
-            yield lambda _: SqlalchemyTransaction(self, connection, IN_A_TEST, ConnectionLimit(1), session)
+            yield lambda _: SqlalchemyTransaction(self, connection, IN_A_TEST, ConnectionLimit(1), bind=bind)
         finally:
-            if session is not None:
-                session.expire_all()  # so that the test sees what the handlers have changed
+            if isinstance(held, Session):
+                held.expire_all()  # so that the test sees what the handlers have changed
+
+    def _connection_of(self, session: Any) -> Any:
+        return await_in_session(session.connection()) if self.asynchronous else session.connection()
 
     def before_fork(self) -> None:
         self.engine.dispose(close=not self.asynchronous)
 
-    def new_session(self) -> Any:
+    def new_session(self, **options: Any) -> Any:
         """Create a session with the sessionmaker, using a subclass that joins an event's transaction."""
-        handler_session = _joined_factory(self._maker)()
+        handler_session = _joined_factory(self._maker)(**options)
         session = handler_session.sync_session if self.asynchronous else handler_session
         if not isinstance(session, JoinedSession):
             raise _unknown_factory()

@@ -19,7 +19,6 @@ from psycopg.pq import TransactionStatus as Status
 from sqlalchemy import Connection, Engine, event, util
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
-from sqlalchemy.orm import Session
 
 from outbox_connectors.shared.clients.drivers import UserTransaction, join_transaction, sqlstate_of
 from outbox_connectors.shared.clients.drivers.sqlalchemy import refuse_commit_without_await
@@ -35,8 +34,8 @@ from outbox_consumers.handlers.executor import wait_until_done
 from outbox_consumers.handlers.orm import asyncpg_scripts
 from outbox_consumers.handlers.orm.base import OrmTransaction, is_overridden, log_failed_callback
 from outbox_consumers.handlers.orm.connection_limit import ConnectionLimit
-from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, ChooseBind, JoinedSession, overrides
-from outbox_consumers.handlers.orm.schema_maps import SchemaMaps, differ_only_in_schemas
+from outbox_consumers.handlers.orm.joined_session import MUST_BE_AWAITED, JoinedSession, overrides
+from outbox_consumers.handlers.orm.schema_maps import SchemaMaps, can_share_transaction
 from outbox_consumers.handlers.routes import Route
 from outbox_consumers.handlers.statements import Script, TransactionSettings, as_one_statement, writes
 from outbox_consumers.handlers.transaction import OuterTransactionLost, no_connection, used_afterwards
@@ -46,7 +45,7 @@ log = logging.getLogger("outbox_consumers")
 T = TypeVar("T")
 
 # Awaits a coroutine in the synchronous code behind an AsyncSession. SQLAlchemy 2.1 has renamed it.
-_await: Final = getattr(util, "await_", None) or util.await_only
+await_in_session: Final = getattr(util, "await_", None) or util.await_only
 
 
 class SessionSource(Protocol):
@@ -59,8 +58,8 @@ class SessionSource(Protocol):
     def bind(self) -> Engine | Connection | None:
         """What the sessions are bound to. In a test, that may be a connection or nothing."""
 
-    def new_session(self) -> Any:
-        """Return a JoinedSession, or an AsyncSession around one."""
+    def new_session(self, **options: Any) -> Any:
+        """Return a JoinedSession, or an AsyncSession around one. `options` go to the sessionmaker."""
 
     def scope_of(self, session: Any) -> AbstractContextManager[None]:
         """Return a context manager that must be active while `session` is in use."""
@@ -80,23 +79,19 @@ class SqlalchemyTransaction(OrmTransaction):
         source: Engine | Connection,
         settings: TransactionSettings,
         limit: ConnectionLimit,
-        test_session: Session | None = None,
+        **session_options: Any,
     ) -> None:
         """`source` is the consumer's engine, or the connection of a test."""
         super().__init__(settings, asynchronous=sessions.asynchronous)
         self.coroutines: list[Coroutine[Any, Any, Any]] = []
-        self.schema_maps = SchemaMaps(sessions.bind or source)
+        self.schema_maps = SchemaMaps(sessions.bind or source, source)
         self._sessions = sessions
         self._source = source
-        self._test_session = test_session
-        self._replaced: Engine | Connection | None = None  # by a test's connection, for the next statement
         self._limit = limit
         self._request: Future[None] | None = None  # for permission to take a connection
-        self._given = sessions.new_session()  # what the handler receives
+        self._given = sessions.new_session(**session_options)  # what the handler receives
         self._session: JoinedSession = self._given.sync_session if self.asynchronous else self._given
         self._session.outbox_owner = self
-        if sessions.bind is None:  # a test of an application that binds its sessions at startup
-            self._session.bind = source
         self._scope = ExitStack()
         self._connection: Any = None
         self._outermost: Any = None  # the Connection's transaction, or a savepoint in that of a test
@@ -108,16 +103,14 @@ class SqlalchemyTransaction(OrmTransaction):
         self._given_out = False  # a handler has had the session, which is not closed yet
         self._beginning = False  # a task is getting the connection ready
         self._abandoned = False  # the state of the connection is unknown
+        self._lost = False  # the connection, before the session's last rollback
 
     # -- For the session
 
-    def connection_for(
-        self, bind: Engine | Connection, choose: ChooseBind, *, to_keep: bool
-    ) -> Engine | Connection:
+    def connection_for(self, bind: Engine | Connection, *, to_keep: bool) -> Engine | Connection:
         """Begin the transaction if necessary, and return its connection. This may wait for the engine's pool.
 
-        If `bind` is an engine for another database, it is returned unchanged. A test uses only its own
-        connection, or another engine that the test's session would choose for the statement.
+        If `bind` belongs to another engine, it is returned unchanged. A test uses only its own connection.
         """
         if not self._running:
             raise used_afterwards("session")
@@ -127,28 +120,21 @@ class SqlalchemyTransaction(OrmTransaction):
                 remedy="await each statement before starting the next",
             )
 
-        is_ours = self._is_ours(bind)
-        if not is_ours:
-            if not self._in_test:
-                return bind
-            chosen = choose(self._test_session) if self._test_session else self._source
-            if chosen not in (self._source, self._source.engine):
-                return chosen
-
+        if not self._is_ours(bind):
+            return bind
         if not self._joined:
             self._join()
-        connection: Connection = self._connection
-        self._replaced = None if is_ours else bind
-        if bind is not connection and not self.schema_maps.choose(connection, bind, to_keep=to_keep):
-            self._refuse_unknown_schemas()
-        return connection
 
-    def _refuse_unknown_schemas(self) -> None:
-        self.refusal = UsageError(
-            "a handler uses session.connection() with several values of schema_translate_map at once",
-            remedy="call session.execute() instead, or commit the session before you change the tenant",
-        )
-        raise self.refusal
+        connection: Connection = self._connection
+        if bind is not connection or self._in_test:
+            self.schema_maps.choose(connection, bind, to_keep=to_keep)
+        if self.schema_maps.has_used_several and self._session.prepares_connections():
+            self.refusal = UsageError(
+                "a handler changes its schema_translate_map, but after_begin listeners have already run",
+                remedy="commit the session before you change the tenant",
+            )
+            raise self.refusal
+        return connection
 
     def note_connection(self, connection: Connection) -> None:
         """Allow only reads on a connection from another engine, such as a replica. It is never committed."""
@@ -158,14 +144,22 @@ class SqlalchemyTransaction(OrmTransaction):
             connection.exec_driver_sql("SET TRANSACTION READ ONLY")
         _listen_to_statements(connection, self._refuse_write)
 
-    def _refuse_write(self, bind: Engine | Connection, cursor: object, statement: str, *_: object) -> None:
-        if self._running and writes(statement):
-            self.refusal = UsageError(
-                f"a handler's session writes to another engine ({bind.engine.url.database}), "
-                "outside the event's transaction",
-                remedy="use that engine only for reading, and move the write to a job or another consumer",
+    def _refuse_write(self, connection: Connection, cursor: object, statement: str, *_: object) -> None:
+        if not (self._running and writes(statement)):
+            return
+
+        remedy = "use that engine only for reading, and move the write to a job or another consumer"
+        if connection.engine.pool is self._source.engine.pool:
+            remedy = (
+                "pass only schema_translate_map to execution_options(), give that engine no listeners, and "
+                "move any listeners for begin or engine_connect to the session's after_begin"
             )
-            raise self.refusal
+        self.refusal = UsageError(
+            f"a handler's session writes to another engine ({connection.engine.url.database}), "
+            "outside the event's transaction",
+            remedy=remedy,
+        )
+        raise self.refusal
 
     def note_session_end(self) -> None:
         """Note that the session has committed, rolled back or closed its own transaction.
@@ -177,6 +171,7 @@ class SqlalchemyTransaction(OrmTransaction):
             if self._connection.in_transaction():
                 self._holds_work = True
             elif not self._holds_work:  # rolled back
+                self._lost = self._has_lost_connection()
                 self._raw = None
                 self._guarded = False
         self._joined = self._wrote = False
@@ -200,12 +195,9 @@ class SqlalchemyTransaction(OrmTransaction):
 
     def _is_ours(self, bind: Engine | Connection) -> bool:
         """Return whether the statements for `bind` belong in the event's transaction."""
-        home = self._sessions.bind
-        if bind is home or bind is self._connection:
+        if self._in_test or bind is self._source or bind is self._connection:
             return True
-        if not (isinstance(bind, Engine) and isinstance(home, Engine)):
-            return self._in_test
-        return differ_only_in_schemas(bind, home)
+        return isinstance(bind, Engine) and can_share_transaction(bind, self._source.engine)
 
     def _join(self) -> None:
         self._beginning = True
@@ -240,11 +232,13 @@ class SqlalchemyTransaction(OrmTransaction):
         *_: object,
     ) -> None:
         if self._running and not self._beginning:
-            replaced, self._replaced = self._replaced, None
-            if replaced is not None:  # as a running consumer would
-                self._refuse_write(replaced, cursor, statement)
             if self.schema_maps.is_ambiguous(context):
-                self._refuse_unknown_schemas()
+                self.refusal = UsageError(
+                    "a handler's connection is needed with several values of schema_translate_map at once",
+                    remedy="commit the session before you change the tenant, or call session.execute() "
+                    "instead of session.connection()",
+                )
+                raise self.refusal
 
             self._inspect(statement)
             self._wrote = self._wrote or writes(statement)
@@ -348,6 +342,9 @@ class SqlalchemyTransaction(OrmTransaction):
     def explain(self, error: BaseException) -> Exception | None:
         return None if self._abandoned else super().explain(error)  # a handler error, not an outage
 
+    def _has_lost_connection(self) -> bool:
+        return super()._has_lost_connection() if self.begun else self._lost
+
     # -- The connection
 
     async def _run_io(self, work: Callable[[], T]) -> T:
@@ -357,7 +354,7 @@ class SqlalchemyTransaction(OrmTransaction):
         return result
 
     def _complete(self, coroutine: Coroutine[Any, Any, object]) -> object:
-        return _await(coroutine) if self.asynchronous else super()._complete(coroutine)
+        return await_in_session(coroutine) if self.asynchronous else super()._complete(coroutine)
 
     def _connect(self) -> Any:
         """Take a connection if needed, begin SQLAlchemy's transaction, and return the driver's connection.
@@ -399,7 +396,7 @@ class SqlalchemyTransaction(OrmTransaction):
         while True:
             request = self._request = self._limit.request()
             if self.asynchronous and not request.done():
-                _await(wait_until_done(request))
+                await_in_session(wait_until_done(request))
             if request.cancelled():  # the attempt has ended, and this is a task that it left behind
                 raise used_afterwards("session")
             request.result()
