@@ -6,13 +6,16 @@ import psycopg
 import pytest
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
-from sqlalchemy import NullPool, create_engine
+from sqlalchemy import NullPool, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from outbox_pipeline.frameworks.alembic import create_inbox, create_outbox
-from store.models import Base, sessions
+from store.models import Base, engine, sessions
 
-sessions.configure(bind=None)  # so that no test can reach the development database
+
+@event.listens_for(engine.sync_engine, "do_connect")
+def protect_the_development_database(*_: object) -> None:
+    raise RuntimeError("this test uses the application's engine; request the `session` fixture")
 
 
 @pytest.fixture
@@ -41,4 +44,4 @@ async def session(database: str) -> AsyncIterator[AsyncSession]:
         sessions.configure(bind=connection, join_transaction_mode="create_savepoint")  # for the routes
         async with sessions() as session:
             yield session
-    sessions.configure(bind=None)
+    sessions.configure(bind=engine)
