@@ -143,6 +143,23 @@ def test_schemas_that_a_handler_sets_on_its_connection_are_kept(bench: Bench) ->
     assert invoices(bench.dsn) == {"public": [], "acme": [1, 3], "zenith": [2]}
 
 
+@pytest.mark.parametrize(("end", "in_acme"), [("commit", [1]), ("rollback", [])])
+def test_schemas_that_a_handler_sets_last_only_for_the_session_s_transaction(
+    bench: Bench, end: str, in_acme: list[int]
+) -> None:
+    def placed(session: Session, event: Event) -> None:
+        session.connection(execution_options={"schema_translate_map": {None: "acme"}})
+        write(session, None, 1)
+        getattr(session, end)()
+        write(session, None, 2)
+
+    bench.run(TABLES)
+    with opened("sync psycopg", bench.dsn) as orm:
+        sessions = sessionmaker(for_tenant(engine_of(orm), "zenith"))
+        assert consume(bench, orm, placed, sessions=sessions) == []
+    assert invoices(bench.dsn) == {"public": [], "acme": in_acme, "zenith": [2]}
+
+
 def listen_once_before_insert(listener: Callable[[], object]) -> None:
     events.listen(Invoice, "before_insert", lambda *_: listener(), once=True)
 
@@ -428,8 +445,10 @@ def test_a_tenant_s_schemas_apply_to_the_handler_and_not_to_the_rest_of_the_test
         write(session, for_tenant(engine_of(development), "acme"), 2)
         session.connection()
         write(session, None, 3)
-        write(session, for_tenant(engine_of(development), "acme"), 4)
-        session.connection()
+        assert isinstance(session.bind, Engine)
+        write(session, for_tenant(session.bind, "acme"), 4)
+        session.info.clear()
+        session.connection().execution_options(schema_translate_map={None: "zenith"})
 
     def read(session: Session) -> object:
         return read_invoices(session), session.connection().exec_driver_sql("TABLE acme.invoice").all()

@@ -46,14 +46,15 @@ def _prepares_connections(engine: Engine) -> bool:
 class SchemaMaps:
     """Switches the map of a Connection.
 
-    `home` is the bind of the application's sessions, and `source` is the engine or the test's connection that
-    provides the Connection. Statements for either use the map that the Connection has at first.
+    `home` is the bind of the application's sessions, and `source` is the engine of the Connection. They
+    differ only in a test. Statements for either use the map that the Connection has at first.
     """
 
-    def __init__(self, home: Engine | Connection, source: Engine | Connection) -> None:
+    def __init__(self, home: Engine | Connection, source: Engine) -> None:
         self._home = self._current = _key_of(home)
         self._source = source
         self._connection: Connection | None = None
+        self._first_map: Any = None
         self._left: dict[_Key, Any] = {}  # the Connection's maps, which a handler may have replaced
         self._used: set[_Key] = set()  # in the session's present transaction
         # The maps with which the Connection is held: by the handler, then in each running statement or flush.
@@ -70,7 +71,8 @@ class SchemaMaps:
         self._held[-1].add(key)
         self._used.add(key)
 
-        self._connection = connection
+        if self._connection is None:
+            self._connection, self._first_map = connection, connection.get_execution_options().get(_OPTION)
         self._switch(key)
 
     @property
@@ -96,14 +98,16 @@ class SchemaMaps:
             self._held.pop()
             self._switch(before)
 
-    def note_session_end(self) -> None:
-        """Note that the session's transaction has ended, after which its Connection must not be used."""
-        self._held[0].clear()
-        self._used.clear()
-
     def reset(self) -> None:
-        """Return to the first map, for a Connection that outlives the attempt."""
-        self._switch(self._home)
+        """Return to the first map when the session's transaction ends, as a new Connection would have it."""
+        connection = self._connection
+        if connection is not None and connection.get_execution_options().get(_OPTION) is not self._first_map:
+            connection.execution_options(schema_translate_map=self._first_map)
+
+        self._current = self._home
+        self._left.clear()
+        self._used.clear()
+        self._held[0].clear()
 
     def _switch(self, key: _Key) -> None:
         if key != self._current and self._connection is not None:

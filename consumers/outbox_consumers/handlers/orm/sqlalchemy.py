@@ -161,16 +161,19 @@ class SqlAlchemy:
             raise _wrong_test(self.asynchronous)
 
         try:
-            bind = self._connection_of(given) if isinstance(held, Session) else given
+            opened = self._connection_of(given) if isinstance(held, Session) else given
         except SQLAlchemyError as error:
             raise UsageError(f"test() cannot use the session: {error}") from error
         join_transaction(held, "test()")  # flushes a session, and refuses autocommit mode
         self._find_flask_app()
         self.bind = self._sync_bind()
 
-        connection = getattr(bind, "sync_connection", bind)
+        connection = getattr(opened, "sync_connection", opened)
+        engine = opened.engine  # for `session.bind`, which must not lead to the application's database
         try:
-            yield lambda _: SqlalchemyTransaction(self, connection, IN_A_TEST, ConnectionLimit(1), bind=bind)
+            yield lambda _: SqlalchemyTransaction(
+                self, connection, IN_A_TEST, ConnectionLimit(1), bind=engine
+            )
         finally:
             if isinstance(held, Session):
                 held.expire_all()  # so that the test sees what the handlers have changed

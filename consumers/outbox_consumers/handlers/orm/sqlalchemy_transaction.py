@@ -84,7 +84,7 @@ class SqlalchemyTransaction(OrmTransaction):
         """`source` is the consumer's engine, or the connection of a test."""
         super().__init__(settings, asynchronous=sessions.asynchronous)
         self.coroutines: list[Coroutine[Any, Any, Any]] = []
-        self.schema_maps = SchemaMaps(sessions.bind or source, source)
+        self.schema_maps = SchemaMaps(sessions.bind or source, source.engine)
         self._sessions = sessions
         self._source = source
         self._limit = limit
@@ -126,7 +126,7 @@ class SqlalchemyTransaction(OrmTransaction):
             self._join()
 
         connection: Connection = self._connection
-        if bind is not connection or self._in_test:
+        if bind is not connection:
             self.schema_maps.choose(connection, bind, to_keep=to_keep)
         if self.schema_maps.has_used_several and self._session.prepares_connections():
             self.refusal = UsageError(
@@ -175,7 +175,7 @@ class SqlalchemyTransaction(OrmTransaction):
                 self._raw = None
                 self._guarded = False
         self._joined = self._wrote = False
-        self.schema_maps.note_session_end()
+        self.schema_maps.reset()
 
     def note_close(self) -> None:
         """Fail the attempt if the handler closes its session with uncommitted changes.
