@@ -42,9 +42,7 @@ _NOT_CONNECTED: Final = pq.PGconn.connect_start(b"not a connection string")
 
 # These belong to one thread or task, because several may share a connection.
 _NOT_SENDING: Final = ContextVar("not_sending", default=False)  # `pgconn` is read, but not used for I/O
-_UNBOUND: Final = ContextVar(
-    "unbound", default=False
-)  # a cursor is being created, and must not keep `pgconn`
+_UNBOUND: Final = ContextVar("unbound", default=False)  # a new cursor must not keep `pgconn`
 _SYNCED: Final = ContextVar("synced", default=False)  # the pipeline that is ending has sent its last Sync
 
 
