@@ -154,9 +154,9 @@ def test_schemas_that_a_handler_sets_last_only_for_the_session_s_transaction(
         write(session, None, 2)
 
     bench.run(TABLES)
-    with opened("sync psycopg", bench.dsn) as orm:
-        sessions = sessionmaker(for_tenant(engine_of(orm), "zenith"))
-        assert consume(bench, orm, placed, sessions=sessions) == []
+    default = {"schema_translate_map": {None: "zenith"}}
+    with opened("sync psycopg", bench.dsn, execution_options=default) as orm:
+        assert consume(bench, orm, placed) == []
     assert invoices(bench.dsn) == {"public": [], "acme": in_acme, "zenith": [2]}
 
 
@@ -308,7 +308,7 @@ def test_an_after_begin_listener_sees_the_tenant_or_the_event_fails(
     assert invoices(bench.dsn) == {"public": [], "acme": [] if is_rejected else [1], "zenith": []}
 
 
-@pytest.mark.skipif(Version(sqlalchemy.__version__) < Version("2.0.38"), reason="rejected for another reason")
+@pytest.mark.skipif(Version(sqlalchemy.__version__) < Version("2.0.38"), reason="needs SQLAlchemy 2.0.38")
 @pytest.mark.parametrize(
     ("owner", "name", "is_rejected"),
     [
