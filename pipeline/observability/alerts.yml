@@ -1,171 +1,84 @@
-# Alert rules for pipeline shop, on the metrics of `outboxctl watch --serve` and `outboxctl relay
-# --listen`. A relay does not need a watch. Each alert has a unit test and a runbook (outboxctl runbook
-# ALERT). The verdict identifies the cause, so each cause fires one alert.
+# Alert rules for pipeline shop, on the metrics of `outboxctl watch --serve`, `outboxctl relay --listen`
+# and `outboxctl consume --listen`. Scrape them at least once a minute. A relay does not need a watch.
 groups:
   - name: outbox-shop
     rules:
+      # The findings decide the severity. The maximum bridges a finding that comes and goes, and the last
+      # value bridges a restart of the process that reports it.
+      - record: pipeline_key:outbox_finding:max
+        expr: max by (pipeline, key) (max_over_time(outbox_finding{pipeline="shop"}[1m]))
+
+      - alert: OutboxCritical
+        expr: last_over_time(pipeline_key:outbox_finding:max{pipeline="shop", key=~".+"}[1h]) == 2
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "pipeline {{ $labels.pipeline }} has the critical problem {{ $labels.key }}; run outboxctl status for details"
+          runbook: outboxctl runbook {{ $labels.key }}
+
+      # A group's dead letters fire OutboxConsumerDeadLetters instead.
+      - alert: OutboxWarning
+        expr: last_over_time(pipeline_key:outbox_finding:max{pipeline="shop", key!~"group_dead_letters"}[1h]) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "pipeline {{ $labels.pipeline }} has the warning {{ $labels.key }}; run outboxctl status for details"
+          runbook: outboxctl runbook {{ $labels.key }}
+
+      # The next three alerts fire if a waiting position has not changed for seven minutes. The positions come
+      # from the servers, so neither a restart nor a change of the verdict resets these alerts.
+      - alert: OutboxDeliveryStopped
+        expr: >-
+          min by (pipeline, shard) (min_over_time(outbox_slot_waiting_position{pipeline="shop"}[3m]))
+          == max by (pipeline, shard) (max_over_time(outbox_slot_waiting_position{pipeline="shop"}[3m])) > 0
+        for: 4m
+        labels: {severity: critical}
+        annotations:
+          summary: "the connector of pipeline {{ $labels.pipeline }} has stopped delivering events; run outboxctl status to see why"
+          runbook: outboxctl runbook OutboxDeliveryStopped
+
+      - alert: OutboxGroupStopped
+        expr: >-
+          min by (pipeline, group) (min_over_time(outbox_group_waiting_position{pipeline="shop"}[3m]))
+          == max by (pipeline, group) (max_over_time(outbox_group_waiting_position{pipeline="shop"}[3m])) > 0
+        for: 4m
+        labels: {severity: critical}
+        annotations:
+          summary: "consumer group {{ $labels.group }} of pipeline {{ $labels.pipeline }} has unread records and makes no progress"
+          runbook: outboxctl runbook OutboxGroupStopped
+
       # The definition file does not specify the publisher. This series is 1 from the first scrape of a relay
       # until a watch reports that the connector publishes. It carries its last value forward, so a dead relay
       # is still detected.
       - record: pipeline:outbox_relay:expected
         expr: group by (pipeline) (outbox_relay_healthy{pipeline="shop"}) or max by (pipeline) (outbox_relay_publishes{pipeline="shop"}) == 0 or last_over_time(pipeline:outbox_relay:expected{pipeline="shop"}[15d])
 
-      # These series keep their values while no relay serves the metric, so a restart does not clear an alert.
-      - record: pipeline:outbox_relay_events_missing:last
-        expr: max by (pipeline) (outbox_relay_events_missing{pipeline="shop"}) or (last_over_time(pipeline:outbox_relay_events_missing:last{pipeline="shop"}[1h]) and pipeline:outbox_relay:expected{pipeline="shop"} == 1)
-      - record: pipeline:outbox_relay_events_unknown:last
-        expr: max by (pipeline) (outbox_relay_events_unknown{pipeline="shop"}) or (last_over_time(pipeline:outbox_relay_events_unknown:last{pipeline="shop"}[1h]) and pipeline:outbox_relay:expected{pipeline="shop"} == 1)
-      - record: pipeline:outbox_relay_waiting_dead_letters:last
-        expr: max by (pipeline) (outbox_relay_waiting_dead_letters{pipeline="shop"}) or (last_over_time(pipeline:outbox_relay_waiting_dead_letters:last{pipeline="shop"}[1h]) and pipeline:outbox_relay:expected{pipeline="shop"} == 1)
-      - record: pipeline:outbox_relay_pruning_failed:last
-        expr: max by (pipeline) (outbox_relay_pruning_failed{pipeline="shop"}) or (last_over_time(pipeline:outbox_relay_pruning_failed:last{pipeline="shop"}[1h]) and pipeline:outbox_relay:expected{pipeline="shop"} == 1)
-
-      - alert: OutboxEventsAtRisk
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key=~"other_database|recovery_running|slot_lost|two_publishers|slot_missing|slot_foreign|publication_missing|table_missing|table_not_published|history_diverged|offset_behind_slot|offset_unreadable|transaction_hanging|configuration_drift|events_missing|records_expired"}) == 2 or label_replace(pipeline:outbox_relay_events_missing:last{pipeline="shop"} > 0, "key", "events_missing", "", "")
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.key }}: events of pipeline {{ $labels.pipeline }} are being lost or were lost"
-          runbook: outboxctl runbook OutboxEventsAtRisk
-
-      - alert: OutboxReconciliationStale
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="reconciliation_stale"}) >= 1 or max by (pipeline) (max_over_time(outbox_relay_comparison_current{pipeline="shop"}[2m])) == 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "recent events of pipeline {{ $labels.pipeline }} have not been compared with Kafka, so a loss would go unnoticed"
-          runbook: outboxctl runbook OutboxReconciliationStale
-
-      - alert: OutboxEventsUnknown
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="events_unknown"}) >= 1 or pipeline:outbox_relay_events_unknown:last{pipeline="shop"} > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "it is not known whether some events of pipeline {{ $labels.pipeline }} reached Kafka"
-          runbook: outboxctl runbook OutboxEventsUnknown
-
-      - alert: OutboxSlotUnreserved
-        expr: max by (pipeline, shard) (outbox_finding{pipeline="shop", key="slot_unreserved"}) == 2
-        labels: {severity: critical}
-        annotations:
-          summary: "the slot of pipeline {{ $labels.pipeline }} will be lost at the next checkpoint; it can still be saved until then"
-          runbook: outboxctl runbook OutboxSlotUnreserved
-
-      - alert: OutboxEndIsNear
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"pinned_by_transaction|wal_kept_by_other_slot|time_running_out"}) == 2
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.key }}: pipeline {{ $labels.pipeline }} is about to lose its slot or fill the disk; run outboxctl status to see what is retaining WAL"
-          runbook: outboxctl runbook OutboxEndIsNear
-
-      - alert: OutboxTimeRunsOut
-        expr: max by (pipeline, shard) (outbox_time_left_seconds{pipeline="shop", bound="earliest"}) < 3600
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: "pipeline {{ $labels.pipeline }} may lose its slot or fill the disk in {{ $value | humanizeDuration }}"
-          runbook: outboxctl runbook OutboxTimeRunsOut
-
-      - alert: OutboxTimeRunsOutSoon
-        expr: max by (pipeline, shard) (outbox_time_left_seconds{pipeline="shop", bound="earliest"}) < 14400
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "pipeline {{ $labels.pipeline }} may lose its slot or fill the disk in {{ $value | humanizeDuration }}"
-          runbook: outboxctl runbook OutboxTimeRunsOutSoon
-
-      # Warnings about an unreachable server or about failover are ignored unless the slot has also stopped advancing.
-      - alert: OutboxDeliveryStopped
-        expr: max by (pipeline, shard) (outbox_verdict{pipeline="shop", key=~"slot_taken|postgres_unreachable|task_failed|connector_frozen|decode_loop|connector_flapping|failover_not_ready|kafka_not_acking|kafka_unreachable|connect_unreachable|connector_down"} unless (outbox_finding{pipeline="shop", key=~".+_unreachable|failover_not_ready"} == 1 unless ignoring (key) outbox_finding{pipeline="shop", key=~"connector_down|kafka_not_acking"} >= 1)) == 1
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "pipeline {{ $labels.pipeline }} has delivered nothing for 5 minutes; run outboxctl status to see why"
-          runbook: outboxctl runbook OutboxDeliveryStopped
-
-      - alert: OutboxConnectorLeftStopped
-        expr: max by (pipeline, shard, key) (outbox_finding{pipeline="shop", key="connector_stopped"}) >= 1
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.key }}: the connector of pipeline {{ $labels.pipeline }} has been paused or stopped for an hour; resume it unless that is intended"
-          runbook: outboxctl runbook OutboxConnectorLeftStopped
-
-      - alert: OutboxDatabaseProblem
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key="database_problem"}) == 2
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: "the database of pipeline {{ $labels.pipeline }} has a problem that affects the application's writes or the connector; run outboxctl status for details"
-          runbook: outboxctl runbook OutboxDatabaseProblem
-
-      - alert: OutboxShardsDiffer
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key="shards_differ"}) >= 1
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.key }}: the live shards of pipeline {{ $labels.pipeline }} differ from the shards in its definition"
-          runbook: outboxctl runbook OutboxShardsDiffer
-
-      - alert: OutboxPinned
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="pinned_by_transaction"}) >= 1
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "an open transaction is forcing the slot of pipeline {{ $labels.pipeline }} to retain WAL; run outboxctl status to identify it"
-          runbook: outboxctl runbook OutboxPinned
-
-      - alert: OutboxHeartbeatMissing
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key="heartbeat_missing"}) >= 1
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: "pipeline {{ $labels.pipeline }} is idle and no heartbeats advance its slot, so WAL piles up"
-          runbook: outboxctl runbook OutboxHeartbeatMissing
-
-      - alert: OutboxGroupBehind
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"group_stopped|group_lagging"}) >= 1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.key }}: a consumer group of pipeline {{ $labels.pipeline }} is not keeping up"
-          runbook: outboxctl runbook OutboxGroupBehind
-
-      # A restarted relay measures the wait from zero. The range of two minutes bridges that gap.
+      # This also fires if no process reports the position, because rows could then be waiting unnoticed.
       - alert: OutboxRelayStopped
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key=~"switch_unfinished|two_publishers|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|relay_not_running|relay_behind|relay_stripe_unowned"}) >= 1 or label_replace(max by (pipeline) (max_over_time(outbox_relay_oldest_waiting_seconds{pipeline="shop"}[2m])) > 60, "key", "relay_behind", "", "") or label_replace(pipeline:outbox_relay:expected{pipeline="shop"} == 1 unless on (pipeline) (outbox_relay_healthy{pipeline="shop"} or outbox_relay_workers{pipeline="shop"} > 0), "key", "relay_not_running", "", "")
-        for: 5m
+        expr: >-
+          min by (pipeline) (min_over_time(outbox_relay_waiting_position{pipeline="shop"}[3m]))
+          == max by (pipeline) (max_over_time(outbox_relay_waiting_position{pipeline="shop"}[3m])) > 0
+          or pipeline:outbox_relay:expected{pipeline="shop"} == 1
+          unless on (pipeline) last_over_time(outbox_relay_waiting_position{pipeline="shop"}[3m])
+        for: 4m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.key }}: events of pipeline {{ $labels.pipeline }} are waiting for the relay; run outboxctl status to see why"
+          summary: "the relay of pipeline {{ $labels.pipeline }} has stopped delivering events, or is not running; run outboxctl status to see why"
           runbook: outboxctl runbook OutboxRelayStopped
 
-      - alert: OutboxRelayDeadLetters
-        expr: max by (pipeline) (outbox_finding{pipeline="shop", key=~"events_unroutable|relay_dead_letters"}) >= 1 or pipeline:outbox_relay_waiting_dead_letters:last{pipeline="shop"} > 0
-        for: 5m
+      - alert: OutboxRelayUnhealthy
+        expr: min by (pipeline) (outbox_relay_healthy{pipeline="shop"}) == 0
+        for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "events of pipeline {{ $labels.pipeline }} could not be published; retry or discard these dead letters"
-          runbook: outboxctl runbook OutboxRelayDeadLetters
-
-      # This also fires if no relay can measure the backlog, or if the relays keep exiting before they have done so.
-      - alert: OutboxRelayUnhealthy
-        expr: min by (pipeline) (outbox_relay_healthy{pipeline="shop"}) == 0 or (group by (pipeline) (last_over_time(outbox_relay_healthy{pipeline="shop"}[4m])) unless on (pipeline) outbox_relay_oldest_waiting_seconds{pipeline="shop"})
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "a relay of pipeline {{ $labels.pipeline }} is missing a worker, cannot read the outbox or reach the broker, or hangs"
+          summary: "a relay of pipeline {{ $labels.pipeline }} is missing a worker, cannot reach a server, or hangs"
           runbook: outboxctl runbook OutboxRelayUnhealthy
 
-      - alert: OutboxHousekeeping
-        expr: max by (pipeline, key) (outbox_finding{pipeline="shop", key!~"other_database|shards_differ|recovery_running|slot_lost|switch_unfinished|two_publishers|slot_missing|slot_foreign|slot_unreserved|publication_missing|table_missing|table_not_published|slot_taken|history_diverged|offset_behind_slot|offset_unreadable|postgres_unreachable|rabbitmq_unreachable|exchange_unwritable|rabbitmq_blocked|events_unroutable|transaction_hanging|task_failed|connector_stopped|connector_frozen|decode_loop|connector_flapping|kafka_not_acking|relay_not_running|kafka_unreachable|relay_behind|relay_stripe_unowned|connect_unreachable|connector_down|events_missing|pinned_by_transaction|heartbeat_missing|records_expired|group_stopped|group_lagging|database_problem|time_running_out|relay_dead_letters|events_unknown|reconciliation_stale|snapshot_running|catching_up|unverified|verifying|healthy|idle"}) >= 1
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.key }} in pipeline {{ $labels.pipeline }}"
-          runbook: outboxctl runbook OutboxHousekeeping
+      - record: pipeline:outbox_relay_pruning_failed:max
+        expr: max by (pipeline) (outbox_relay_pruning_failed{pipeline="shop"})
 
       - alert: OutboxNotMaintained
-        expr: max by (pipeline) (outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}) >= 2 or pipeline:outbox_relay_pruning_failed:last{pipeline="shop"} == 1
+        expr: max by (pipeline) (outbox_watch_maintenance_failures_in_a_row{pipeline="shop"}) >= 2 or last_over_time(pipeline:outbox_relay_pruning_failed:max{pipeline="shop"}[1h]) == 1
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -201,7 +114,7 @@ groups:
       # clears an alert. The pipeline label prevents the rule files of different pipelines from writing the
       # same series.
       - record: consumer:outbox_consumer_dead_letters:max
-        expr: max by (consumer) (outbox_consumer_dead_letters)
+        expr: max by (consumer) (outbox_consumer_dead_letters or outbox_group_dead_letters)
         labels: {pipeline: "shop"}
       - record: consumer:outbox_consumer_unknown_types:max
         expr: max by (consumer) (outbox_consumer_unknown_types)
@@ -254,14 +167,6 @@ groups:
         annotations:
           summary: "webhook endpoint {{ $labels.endpoint }} is not receiving its events"
           runbook: outboxctl runbook OutboxWebhookBehind
-
-      - alert: OutboxWatchBlind
-        expr: min by (pipeline, source) (outbox_source_up{pipeline="shop"}) == 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "the watch of pipeline {{ $labels.pipeline }} has been unable to query {{ $labels.source }} for 15 minutes"
-          runbook: outboxctl runbook OutboxWatchBlind
 
       # With a relay, the watch is optional, so its absence is reported only for one day after its last
       # scrape.

@@ -1,470 +1,166 @@
-# Each rule: it fires, it keeps quiet, and it resolves by itself when its metric vanishes (then OutboxWatchGone
-# speaks up), unless it is about events that wait for a person. Run: promtool test rules alerts_test.yml
+# Each rule fires, and keeps quiet in a similar case. Run: promtool test rules alerts_test.yml
+# tests/unit/pipeline/test_alert_rules.py also takes the watch's own metrics through the rules.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: OutboxEventsAtRisk fires
+  - name: OutboxCritical fires, also while the finding comes and goes
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="slot_lost"}'
-        values: '2x30'
-    alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxEventsAtRisk
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: slot_lost}
-            exp_annotations:
-              summary: "slot_lost: events of pipeline shop are being lost or were lost"
-              runbook: outboxctl runbook OutboxEventsAtRisk
-  - name: OutboxEventsAtRisk fires for a relay without a watch
+      - series: 'outbox_finding{pipeline="shop", key="connector_down"}'
+        values: '2 0 2 0 2 0 2 0'
+    promql_expr_test:
+      - expr: group by (severity) (ALERTS{alertname="OutboxCritical", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+  - name: OutboxCritical fires for an hour after its metric vanishes
     interval: 1m
     input_series:
-      - series: 'outbox_relay_events_missing{pipeline="shop"}'
-        values: '3x30'
-    alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxEventsAtRisk
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: events_missing}
-            exp_annotations:
-              summary: "events_missing: events of pipeline shop are being lost or were lost"
-              runbook: outboxctl runbook OutboxEventsAtRisk
-  - name: OutboxEventsAtRisk keeps quiet
+      - series: 'outbox_finding{pipeline="shop", key="events_missing"}'
+        values: '2x5 stale'
+    promql_expr_test:
+      - expr: group by (severity) (ALERTS{alertname="OutboxCritical", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+      - expr: group by (severity) (ALERTS{alertname="OutboxCritical", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: []
+  - name: OutboxCritical clears when a new process no longer reports the finding
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="slot_lost"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxEventsAtRisk
-        exp_alerts: []
-  - name: OutboxEventsAtRisk resolves when its metric vanishes
+      - series: 'outbox_finding{pipeline="shop", key="slot_lost", instance="a"}'
+        values: '2x5 stale'
+      - series: 'outbox_finding{pipeline="shop", key="slot_lost", instance="b"}'
+        values: '_x7 0x5'
+    promql_expr_test:
+      - expr: group by (severity) (ALERTS{alertname="OutboxCritical", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+      - expr: group by (severity) (ALERTS{alertname="OutboxCritical", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+  - name: OutboxCritical keeps quiet for a single sample
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="slot_lost"}'
-        values: '2x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxEventsAtRisk
-        exp_alerts: []
-  - name: OutboxEndIsNear fires
+      - series: 'outbox_finding{pipeline="shop", key="task_failed"}'
+        values: '0 0 2 0x10'
+    promql_expr_test:
+      - expr: group by (severity) (max_over_time(ALERTS{alertname="OutboxCritical", alertstate="firing"}[12m]))
+        eval_time: 12m
+        exp_samples: []
+  - name: OutboxCritical keeps quiet for another pipeline
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="time_running_out"}'
-        values: '2x30'
-    alert_rule_test:
-      - eval_time: 0m
-        alertname: OutboxEndIsNear
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: time_running_out}
-            exp_annotations:
-              summary: "time_running_out: pipeline shop is about to lose its slot or fill the disk; run outboxctl status to see what is retaining WAL"
-              runbook: outboxctl runbook OutboxEndIsNear
-  - name: OutboxEndIsNear keeps quiet
+      - series: 'outbox_finding{pipeline="other", key="slot_lost"}'
+        values: '2x10'
+    promql_expr_test:
+      - expr: group by (severity) (max_over_time(ALERTS{alertname="OutboxCritical", alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples: []
+  - name: OutboxWarning fires
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="pinned_by_transaction"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxEndIsNear
-        exp_alerts: []
-  - name: OutboxEndIsNear resolves when its metric vanishes
+      - series: 'outbox_finding{pipeline="shop", key="database_problem"}'
+        values: '1x15'
+    promql_expr_test:
+      - expr: group by (severity) (ALERTS{alertname="OutboxWarning", alertstate="firing"})
+        eval_time: 11m
+        exp_samples: [{labels: '{severity="warning"}', value: 1}]
+  - name: OutboxWarning keeps quiet for a short warning
     interval: 1m
     input_series:
-      - series: 'outbox_finding{pipeline="shop", key="time_running_out"}'
-        values: '2x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxEndIsNear
-        exp_alerts: []
-  - name: OutboxReconciliationStale fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="reconciliation_stale"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 6m
-        alertname: OutboxReconciliationStale
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop}
-            exp_annotations:
-              summary: "recent events of pipeline shop have not been compared with Kafka, so a loss would go unnoticed"
-              runbook: outboxctl runbook OutboxReconciliationStale
-  - name: OutboxReconciliationStale keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="reconciliation_stale"}'
-        values: '1x3 0x30'
-    alert_rule_test:
-      - eval_time: 6m
-        alertname: OutboxReconciliationStale
-        exp_alerts: []
-  - name: OutboxReconciliationStale resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="reconciliation_stale"}'
-        values: '1x10 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxReconciliationStale
-        exp_alerts: []
-  - name: OutboxEventsUnknown fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="events_unknown"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 6m
-        alertname: OutboxEventsUnknown
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop}
-            exp_annotations:
-              summary: "it is not known whether some events of pipeline shop reached Kafka"
-              runbook: outboxctl runbook OutboxEventsUnknown
-  - name: OutboxEventsUnknown keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="events_unknown"}'
-        values: '1x3 0x30'
-    alert_rule_test:
-      - eval_time: 6m
-        alertname: OutboxEventsUnknown
-        exp_alerts: []
-  - name: OutboxEventsUnknown resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="events_unknown"}'
-        values: '1x10 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxEventsUnknown
-        exp_alerts: []
-  - name: OutboxSlotUnreserved fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="slot_unreserved"}'
-        values: '2x30'
-    alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxSlotUnreserved
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "the slot of pipeline shop will be lost at the next checkpoint; it can still be saved until then"
-              runbook: outboxctl runbook OutboxSlotUnreserved
-  - name: OutboxSlotUnreserved keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="slot_unreserved"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 1m
-        alertname: OutboxSlotUnreserved
-        exp_alerts: []
-  - name: OutboxSlotUnreserved resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="slot_unreserved"}'
-        values: '2x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxSlotUnreserved
-        exp_alerts: []
-  - name: OutboxTimeRunsOut fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_time_left_seconds{pipeline="shop", bound="earliest"}'
-        values: '1800x30'
-    alert_rule_test:
-      - eval_time: 5m
-        alertname: OutboxTimeRunsOut
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop may lose its slot or fill the disk in 30m 0s"
-              runbook: outboxctl runbook OutboxTimeRunsOut
-  - name: OutboxTimeRunsOut keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_time_left_seconds{pipeline="shop", bound="earliest"}'
-        values: '999999x30'
-    alert_rule_test:
-      - eval_time: 5m
-        alertname: OutboxTimeRunsOut
-        exp_alerts: []
-  - name: OutboxTimeRunsOut resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_time_left_seconds{pipeline="shop", bound="earliest"}'
-        values: '1800x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxTimeRunsOut
-        exp_alerts: []
-  - name: OutboxTimeRunsOutSoon fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_time_left_seconds{pipeline="shop", bound="earliest"}'
-        values: '7200x30'
-    alert_rule_test:
-      - eval_time: 15m
-        alertname: OutboxTimeRunsOutSoon
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop may lose its slot or fill the disk in 2h 0m 0s"
-              runbook: outboxctl runbook OutboxTimeRunsOutSoon
-  - name: OutboxTimeRunsOutSoon keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_time_left_seconds{pipeline="shop", bound="earliest"}'
-        values: '20000x30'
-    alert_rule_test:
-      - eval_time: 15m
-        alertname: OutboxTimeRunsOutSoon
-        exp_alerts: []
-  - name: OutboxTimeRunsOutSoon resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_time_left_seconds{pipeline="shop", bound="earliest"}'
-        values: '7200x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxTimeRunsOutSoon
-        exp_alerts: []
-  - name: OutboxDeliveryStopped fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="task_failed"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: OutboxDeliveryStopped
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
-              runbook: outboxctl runbook OutboxDeliveryStopped
-  - name: OutboxDeliveryStopped keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="task_failed"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: OutboxDeliveryStopped
-        exp_alerts: []
-  - name: OutboxDeliveryStopped resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="task_failed"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxDeliveryStopped
-        exp_alerts: []
-  - name: OutboxConnectorLeftStopped fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="connector_stopped"}'
-        values: '1x90'
-    alert_rule_test:
-      - eval_time: 70m
-        alertname: OutboxConnectorLeftStopped
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop, key: connector_stopped}
-            exp_annotations:
-              summary: "connector_stopped: the connector of pipeline shop has been paused or stopped for an hour; resume it unless that is intended"
-              runbook: outboxctl runbook OutboxConnectorLeftStopped
-  - name: OutboxConnectorLeftStopped keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="connector_stopped"}'
-        values: '1x30 0x60'
-    alert_rule_test:
-      - eval_time: 70m
-        alertname: OutboxConnectorLeftStopped
-        exp_alerts: []
-  - name: OutboxConnectorLeftStopped resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="connector_stopped"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxConnectorLeftStopped
-        exp_alerts: []
-  - name: OutboxDatabaseProblem fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="database_problem"}'
-        values: '2x30'
-    alert_rule_test:
-      - eval_time: 2m
-        alertname: OutboxDatabaseProblem
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: database_problem}
-            exp_annotations:
-              summary: "the database of pipeline shop has a problem that affects the application's writes or the connector; run outboxctl status for details"
-              runbook: outboxctl runbook OutboxDatabaseProblem
-  - name: OutboxDatabaseProblem keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="database_problem"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxDatabaseProblem
-        exp_alerts: []
-  - name: OutboxDatabaseProblem resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="database_problem"}'
-        values: '2x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxDatabaseProblem
-        exp_alerts: []
-  - name: OutboxShardsDiffer fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="shards_differ"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxShardsDiffer
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: shards_differ}
-            exp_annotations:
-              summary: "shards_differ: the live shards of pipeline shop differ from the shards in its definition"
-              runbook: outboxctl runbook OutboxShardsDiffer
-  - name: OutboxShardsDiffer keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="shards_differ"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxShardsDiffer
-        exp_alerts: []
-  - name: OutboxShardsDiffer resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", shard="1", key="shards_differ"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxShardsDiffer
-        exp_alerts: []
+      - series: 'outbox_finding{pipeline="shop", key="connector_flapping"}'
+        values: '1x6 0x10'
+    promql_expr_test:
+      - expr: group by (severity) (max_over_time(ALERTS{alertname="OutboxWarning", alertstate="firing"}[16m]))
+        eval_time: 16m
+        exp_samples: []
   - name: OutboxDeliveryStopped fires for the shard that has stopped
     interval: 1m
     input_series:
-      - series: 'outbox_verdict{pipeline="shop", shard="1", key="task_failed"}'
+      - series: 'outbox_slot_waiting_position{pipeline="shop", shard="1"}'
+        values: '100+1x20'
+      - series: 'outbox_slot_waiting_position{pipeline="shop", shard="2"}'
+        values: '100+1x5 105x15'
+    promql_expr_test:
+      - expr: group by (severity) (ALERTS{alertname="OutboxDeliveryStopped", alertstate="firing"})
+        eval_time: 11m
+        exp_samples: []
+      - expr: group by (severity) (ALERTS{alertname="OutboxDeliveryStopped", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+  - name: OutboxDeliveryStopped keeps quiet if the position changes or nothing waits
+    interval: 1m
+    input_series:
+      - series: 'outbox_slot_waiting_position{pipeline="shop"}'
+        values: '100+1x10 0x20 110 110 0 110 110 0 110 110 0'
+    promql_expr_test:
+      - expr: group by (severity) (max_over_time(ALERTS{alertname="OutboxDeliveryStopped", alertstate="firing"}[40m]))
+        eval_time: 40m
+        exp_samples: []
+  - name: OutboxGroupStopped fires
+    interval: 1m
+    input_series:
+      - series: 'outbox_group_waiting_position{pipeline="shop", group="billing"}'
+        values: '0x5 100x15'
+    promql_expr_test:
+      - expr: group by (severity) (ALERTS{alertname="OutboxGroupStopped", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+      - expr: group by (severity) (ALERTS{alertname="OutboxGroupStopped", alertstate="firing"})
+        eval_time: 13m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+  - name: OutboxGroupStopped keeps quiet for a slow group
+    interval: 1m
+    input_series:
+      - series: 'outbox_group_waiting_position{pipeline="shop", group="billing"}'
+        values: '0 100x4 101x4 102x4 103x4'
+    promql_expr_test:
+      - expr: group by (severity) (max_over_time(ALERTS{alertname="OutboxGroupStopped", alertstate="firing"}[19m]))
+        eval_time: 19m
+        exp_samples: []
+  - name: OutboxRelayStopped fires while relays with new addresses come and go
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1 stale'
+      - series: 'outbox_relay_waiting_position{pipeline="shop", instance="a"}'
+        values: '7 stale'
+      - series: 'outbox_relay_waiting_position{pipeline="shop", instance="b"}'
+        values: '_x4 7 stale'
+      - series: 'outbox_relay_waiting_position{pipeline="shop", instance="c"}'
+        values: '_x9 7 stale'
+    promql_expr_test:
+      - expr: group by (severity) (ALERTS{alertname="OutboxRelayStopped", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+      - expr: group by (severity) (ALERTS{alertname="OutboxRelayStopped", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+      - expr: group by (severity) (ALERTS{alertname="OutboxRelayStopped", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{severity="critical"}', value: 1}]
+  - name: OutboxRelayStopped keeps quiet during a long backfill
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1x30'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
+        values: '1+1000x30'
+    promql_expr_test:
+      - expr: group by (severity) (max_over_time(ALERTS{alertname="OutboxRelayStopped", alertstate="firing"}[30m]))
+        eval_time: 30m
+        exp_samples: []
+  - name: OutboxRelayStopped keeps quiet if only the watch is scraped
+    interval: 1m
+    input_series:
+      - series: 'outbox_relay_healthy{pipeline="shop"}'
+        values: '1 stale'
+      - series: 'outbox_relay_waiting_position{pipeline="shop", instance="watch"}'
         values: '0x30'
-      - series: 'outbox_verdict{pipeline="shop", shard="2", key="task_failed"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxDeliveryStopped
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, shard: "2"}
-            exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
-              runbook: outboxctl runbook OutboxDeliveryStopped
-  - name: OutboxPinned fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="pinned_by_transaction"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxPinned
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop}
-            exp_annotations:
-              summary: "an open transaction is forcing the slot of pipeline shop to retain WAL; run outboxctl status to identify it"
-              runbook: outboxctl runbook OutboxPinned
-  - name: OutboxPinned keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="pinned_by_transaction"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxPinned
-        exp_alerts: []
-  - name: OutboxPinned resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="pinned_by_transaction"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxPinned
-        exp_alerts: []
-  - name: OutboxHeartbeatMissing fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="heartbeat_missing"}'
-        values: '1x60'
-    alert_rule_test:
-      - eval_time: 40m
-        alertname: OutboxHeartbeatMissing
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop is idle and no heartbeats advance its slot, so WAL piles up"
-              runbook: outboxctl runbook OutboxHeartbeatMissing
-  - name: OutboxHeartbeatMissing keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="heartbeat_missing"}'
-        values: '1x20 0x40'
-    alert_rule_test:
-      - eval_time: 40m
-        alertname: OutboxHeartbeatMissing
-        exp_alerts: []
-  - name: OutboxHeartbeatMissing resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="heartbeat_missing"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxHeartbeatMissing
-        exp_alerts: []
-  - name: OutboxGroupBehind fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="group_lagging"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 15m
-        alertname: OutboxGroupBehind
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop, key: group_lagging}
-            exp_annotations:
-              summary: "group_lagging: a consumer group of pipeline shop is not keeping up"
-              runbook: outboxctl runbook OutboxGroupBehind
-  - name: OutboxGroupBehind keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="group_lagging"}'
-        values: '1x5 0x25'
-    alert_rule_test:
-      - eval_time: 15m
-        alertname: OutboxGroupBehind
-        exp_alerts: []
-  - name: OutboxGroupBehind resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="group_lagging"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxGroupBehind
-        exp_alerts: []
+    promql_expr_test:
+      - expr: group by (severity) (max_over_time(ALERTS{alertname="OutboxRelayStopped", alertstate="firing"}[30m]))
+        eval_time: 30m
+        exp_samples: []
   - name: OutboxWebhookBehind fires
     interval: 1m
     input_series:
@@ -508,68 +204,6 @@ tests:
       - eval_time: 80m
         alertname: OutboxWebhookBehind
         exp_alerts: []
-  - name: OutboxRelayStopped fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="relay_not_running"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: OutboxRelayStopped
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop, key: relay_not_running}
-            exp_annotations:
-              summary: "relay_not_running: events of pipeline shop are waiting for the relay; run outboxctl status to see why"
-              runbook: outboxctl runbook OutboxRelayStopped
-  - name: OutboxRelayStopped keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="relay_not_running"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: OutboxRelayStopped
-        exp_alerts: []
-  - name: OutboxRelayStopped resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="relay_not_running"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxRelayStopped
-        exp_alerts: []
-  - name: OutboxRelayDeadLetters fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="relay_dead_letters"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: OutboxRelayDeadLetters
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop}
-            exp_annotations:
-              summary: "events of pipeline shop could not be published; retry or discard these dead letters"
-              runbook: outboxctl runbook OutboxRelayDeadLetters
-  - name: OutboxRelayDeadLetters keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="relay_dead_letters"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 10m
-        alertname: OutboxRelayDeadLetters
-        exp_alerts: []
-  - name: OutboxRelayDeadLetters resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="relay_dead_letters"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxRelayDeadLetters
-        exp_alerts: []
   - name: OutboxRelayUnhealthy fires
     interval: 1m
     input_series:
@@ -579,16 +213,16 @@ tests:
       - eval_time: 10m
         alertname: OutboxRelayUnhealthy
         exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
+          - exp_labels: {severity: warning, pipeline: shop}
             exp_annotations:
-              summary: "a relay of pipeline shop is missing a worker, cannot read the outbox or reach the broker, or hangs"
+              summary: "a relay of pipeline shop is missing a worker, cannot reach a server, or hangs"
               runbook: outboxctl runbook OutboxRelayUnhealthy
   - name: OutboxRelayUnhealthy keeps quiet
     interval: 1m
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x30'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
         values: '0x30'
     alert_rule_test:
       - eval_time: 10m
@@ -602,37 +236,6 @@ tests:
     alert_rule_test:
       - eval_time: 80m
         alertname: OutboxRelayUnhealthy
-        exp_alerts: []
-  - name: OutboxHousekeeping fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="wal_unbounded"}'
-        values: '1x90'
-    alert_rule_test:
-      - eval_time: 70m
-        alertname: OutboxHousekeeping
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop, key: wal_unbounded}
-            exp_annotations:
-              summary: "wal_unbounded in pipeline shop"
-              runbook: outboxctl runbook OutboxHousekeeping
-  - name: OutboxHousekeeping keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="wal_unbounded"}'
-        values: '0x90'
-    alert_rule_test:
-      - eval_time: 70m
-        alertname: OutboxHousekeeping
-        exp_alerts: []
-  - name: OutboxHousekeeping resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="shop", key="wal_unbounded"}'
-        values: '1x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxHousekeeping
         exp_alerts: []
   - name: OutboxNotMaintained fires
     interval: 1m
@@ -907,149 +510,6 @@ tests:
       - eval_time: 20m
         alertname: OutboxJobsDead
         exp_alerts: []
-  - name: OutboxWatchBlind fires
-    interval: 1m
-    input_series:
-      - series: 'outbox_source_up{pipeline="shop", source="kafka"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxWatchBlind
-        exp_alerts:
-          - exp_labels: {severity: warning, pipeline: shop, source: kafka}
-            exp_annotations:
-              summary: "the watch of pipeline shop has been unable to query kafka for 15 minutes"
-              runbook: outboxctl runbook OutboxWatchBlind
-  - name: OutboxWatchBlind keeps quiet
-    interval: 1m
-    input_series:
-      - series: 'outbox_source_up{pipeline="shop", source="kafka"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: OutboxWatchBlind
-        exp_alerts: []
-  - name: OutboxWatchBlind resolves when its metric vanishes
-    interval: 1m
-    input_series:
-      - series: 'outbox_source_up{pipeline="shop", source="kafka"}'
-        values: '0x0 _x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: OutboxWatchBlind
-        exp_alerts: []
-  - name: OutboxDeliveryStopped does not begin anew when the cause gets a better name
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="kafka_not_acking"}'
-        values: '1x4 0x20'
-      - series: 'outbox_verdict{pipeline="shop", key="kafka_unreachable"}'
-        values: '0x4 1x20'
-    alert_rule_test:
-      - eval_time: 6m
-        alertname: OutboxDeliveryStopped
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
-              runbook: outboxctl runbook OutboxDeliveryStopped
-  - name: OutboxDeliveryStopped keeps quiet if only the watch cannot reach Kafka
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="kafka_unreachable"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="kafka_unreachable"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="connector_down"}'
-        values: '0x30'
-      - series: 'outbox_finding{pipeline="shop", key="kafka_not_acking"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 7m
-        alertname: OutboxDeliveryStopped
-        exp_alerts: []
-  - name: OutboxDeliveryStopped fires if Kafka cannot be reached and the slot has no reader
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="kafka_unreachable"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="kafka_unreachable"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="connector_down"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="kafka_not_acking"}'
-        values: '0x30'
-    alert_rule_test:
-      - eval_time: 7m
-        alertname: OutboxDeliveryStopped
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
-              runbook: outboxctl runbook OutboxDeliveryStopped
-  - name: OutboxDeliveryStopped keeps quiet if PostgreSQL rejects the watch's password
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="postgres_unreachable"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="postgres_unreachable"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 7m
-        alertname: OutboxDeliveryStopped
-        exp_alerts: []
-  - name: OutboxDeliveryStopped fires if PostgreSQL is down
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="postgres_unreachable"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="postgres_unreachable"}'
-        values: '1 1 2x28'
-    alert_rule_test:
-      - eval_time: 7m
-        alertname: OutboxDeliveryStopped
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
-              runbook: outboxctl runbook OutboxDeliveryStopped
-  - name: OutboxDeliveryStopped keeps quiet for a slot that was created without failover
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="failover_not_ready"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="failover_not_ready"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 7m
-        alertname: OutboxDeliveryStopped
-        exp_alerts: []
-  - name: OutboxDeliveryStopped fires if the slot waits for a standby
-    interval: 1m
-    input_series:
-      - series: 'outbox_verdict{pipeline="shop", key="failover_not_ready"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="failover_not_ready"}'
-        values: '1x30'
-      - series: 'outbox_finding{pipeline="shop", key="kafka_not_acking"}'
-        values: '1x30'
-    alert_rule_test:
-      - eval_time: 7m
-        alertname: OutboxDeliveryStopped
-        exp_alerts:
-          - exp_labels: {severity: critical, pipeline: shop}
-            exp_annotations:
-              summary: "pipeline shop has delivered nothing for 5 minutes; run outboxctl status to see why"
-              runbook: outboxctl runbook OutboxDeliveryStopped
-  - name: OutboxEventsAtRisk leaves other pipelines alone
-    interval: 1m
-    input_series:
-      - series: 'outbox_finding{pipeline="other", key="slot_lost"}'
-        values: '2x30'
-    alert_rule_test:
-      - eval_time: 5m
-        alertname: OutboxEventsAtRisk
-        exp_alerts: []
   - name: OutboxWatchGone fires when every metric vanishes
     interval: 1m
     input_series:
@@ -1106,7 +566,7 @@ tests:
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x5 stale _x2 1x20'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
         values: '0x5 stale _x2 0x20'
     promql_expr_test:
       - expr: group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[25m]))
@@ -1117,7 +577,7 @@ tests:
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x5 stale'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
         values: '0x5 stale'
     promql_expr_test:
       - expr: group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[3h]))
@@ -1137,14 +597,14 @@ tests:
       - expr: group by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{alertname="OutboxRelayUnhealthy"}', value: 1}
+          - {labels: '{alertname="OutboxRelayStopped"}', value: 1}
   - name: a restart does not clear the alert for a stall
     interval: 1m
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x20'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
-        values: '0+60x10 10+60x9'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
+        values: '7x10 stale 7x9'
     promql_expr_test:
       - expr: group by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 13m
@@ -1155,7 +615,7 @@ tests:
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x50'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
         values: '0x50'
       - series: 'outbox_relay_pruning_failed{pipeline="shop"}'
         values: '1x21 0x28'
@@ -1168,24 +628,22 @@ tests:
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x10'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
         values: '0x10'
-      - series: 'outbox_relay_events_unknown{pipeline="shop"}'
-        values: '2x10'
+      - series: 'outbox_finding{pipeline="shop", key="events_unknown"}'
+        values: '1x10'
     promql_expr_test:
       - expr: group by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
-          - {labels: '{alertname="OutboxEventsUnknown"}', value: 1}
+          - {labels: '{alertname="OutboxWarning"}', value: 1}
   - name: after a switch to the connector, the watch is missed and the relay is not
     interval: 1m
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x5 stale'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
         values: '0x5 stale'
-      - series: 'outbox_relay_waiting_dead_letters{pipeline="shop"}'
-        values: '1x5 stale'
       - series: 'outbox_severity{pipeline="shop"}'
         values: '_x7 0x15 stale'
       - series: 'outbox_relay_publishes{pipeline="shop"}'
@@ -1203,7 +661,7 @@ tests:
     input_series:
       - series: 'outbox_relay_healthy{pipeline="shop"}'
         values: '1x1450'
-      - series: 'outbox_relay_oldest_waiting_seconds{pipeline="shop"}'
+      - series: 'outbox_relay_waiting_position{pipeline="shop"}'
         values: '0x1450'
       - series: 'outbox_severity{pipeline="shop"}'
         values: '0x2 stale'

@@ -20,7 +20,7 @@ from outbox_pipeline.watch.output.metrics import exposition
 from outbox_pipeline.watch.sources.sample import DiskSample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.relay_samples import monitored_relay
-from support.watch_samples import HEALTHY, MIB, WAL, history_of, later, relayed, with_slot
+from support.watch_samples import HEALTHY, MIB, WAL, down, history_of, later, relayed, with_slot
 
 
 def sections() -> str:
@@ -45,7 +45,7 @@ def _of_the_watch() -> Iterator[Metric]:
     first = replace(HEALTHY, disk=DiskSample(10**12), canary_seconds=0.025)
     second = with_slot(later(first, 10, wal=MIB), confirmed_lsn=WAL + 1)
     queues = sample_of("exchange", "writable", [], [BoundQueue("queue", 0, 0)])
-    for samples in ([replace(relayed(first), destination=queues)], [first, second]):
+    for samples in ([replace(relayed(first), destination=queues)], [first, second], [down(first)]):
         facts = facts_of(history_of(samples), samples[-1], Thresholds())
         text = exposition(Assessment(facts, verdict_of(facts)), WatchCounts())
         yield from text_string_to_metric_families(text.decode())

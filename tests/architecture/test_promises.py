@@ -38,7 +38,7 @@ from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.sources.sample import DiskSample, Sample
 from outbox_pipeline.watch.thresholds import Thresholds
 from support.relay_samples import monitored_relay
-from support.watch_samples import HEALTHY, MIB, history_of, later, relayed
+from support.watch_samples import HEALTHY, MIB, down, history_of, later, relayed
 
 ROOT = Path(__file__).parents[2]
 DEFINITION = loading.load(ROOT / "connectors" / "outbox.yaml", {})
@@ -117,6 +117,7 @@ VERDICT_KEYS = {
     "events_unroutable",
     "exchange_unwritable",
     "failover_not_ready",
+    "group_dead_letters",
     "group_lagging",
     "group_stopped",
     "healthy",
@@ -172,15 +173,18 @@ WATCH_METRICS = {
     "outbox_events_missing",
     "outbox_events_unknown",
     "outbox_finding",
+    "outbox_group_dead_letters",
     "outbox_group_lag_records",
     "outbox_group_lag_seconds",
     "outbox_group_members",
+    "outbox_group_waiting_position",
     "outbox_last_sample_timestamp_seconds",
     "outbox_oldest_event_seconds",
     "outbox_relay_dead_letter_rows",
     "outbox_relay_publishes",
     "outbox_relay_stripes",
     "outbox_relay_unowned_stripes",
+    "outbox_relay_waiting_position",
     "outbox_relay_workers",
     "outbox_reserve_seconds",
     "outbox_rows_inserted_total",
@@ -192,6 +196,7 @@ WATCH_METRICS = {
     "outbox_slot_safe_wal_bytes",
     "outbox_slot_stalled_seconds",
     "outbox_slot_unconfirmed_bytes",
+    "outbox_slot_waiting_position",
     "outbox_source_up",
     "outbox_table_bytes",
     "outbox_time_left_seconds",
@@ -272,6 +277,7 @@ DURABLE_OUTCOMES = {
     "unknown",
 }
 RELAY_METRICS = {
+    "outbox_finding",
     "outbox_relay_batches_total",
     "outbox_relay_compared_until_timestamp_seconds",
     "outbox_relay_comparison_current",
@@ -289,6 +295,7 @@ RELAY_METRICS = {
     "outbox_relay_sent_again_total",
     "outbox_relay_taken_total",
     "outbox_relay_waiting_dead_letters",
+    "outbox_relay_waiting_position",
     "outbox_relay_worker_processes",
 }
 PLAN_FIELDS = {"objects", "differences"}
@@ -428,7 +435,8 @@ def test_definition_keys() -> None:
 
 def test_metrics_of_the_watch() -> None:
     text = "".join(
-        exposition(answer, WatchCounts()).decode() for answer in (watched(), watched(relayed(HEALTHY)))
+        exposition(answer, WatchCounts()).decode()
+        for answer in (watched(), watched(relayed(HEALTHY)), watched(down()))
     )
     assert {series(line) for line in text.splitlines() if not line.startswith("#")} == WATCH_METRICS
 

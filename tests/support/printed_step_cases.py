@@ -39,6 +39,7 @@ from support.fault_causes import (
     wal_end,
     write_large,
 )
+from support.inbox_rows import add_dead_letters
 from support.kafka_admin import administrator
 from support.operated_pipeline import Mode, OperatedPipeline
 from support.waiting import PATIENCE_SECONDS, until
@@ -515,6 +516,17 @@ def handler_blocks(p: OperatedPipeline, follow: Follow) -> None:
     shown = follow()
     assert any(event_id in shown for event_id in p.written)
     working.set()
+
+
+@case("group_dead_letters", ALL, person="looks at the dead letters, and discards them")
+def events_were_rejected(p: OperatedPipeline, follow: Follow) -> None:
+    edit_for_now(p, watch={"groups": [group := f"{p.name}-rejecting"]})
+    (working := threading.Event()).set()
+    p.afterwards.enter_context(consumer_group(p, group, working))
+    with p.database.connect() as conn:
+        add_dead_letters(conn, "inbox", consumer="billing", group=group, count=2)
+    assert "rejected" in follow()
+    p.sql("DELETE FROM inbox_dead_letter")
 
 
 # -- the relay

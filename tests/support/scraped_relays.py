@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
@@ -14,12 +13,10 @@ import requests
 
 from fixtures.provision import overlaid
 from fixtures.relay import Relayed
-from fixtures.tools import PROMTOOL
 from support.free_port import free_port
+from support.promtool import EVER_PAGED, FIRING, PAGE_STEPS, AlertCase, Scrape, assert_alerts, series_of
 from support.waiting import PATIENCE_SECONDS, until
 
-Scrape = dict[str, str]  # the value of each series, of all relays
-STEP_SECONDS = 10  # between two scrapes, as promtool sees them
 STEPS = 240  # longer than the `for` of any alert of a relay
 SCRAPE_SECONDS = 2.0  # between two real scrapes
 
@@ -55,8 +52,8 @@ class ScrapedRelays:
                 text = requests.get(f"http://127.0.0.1:{port}/metrics", timeout=PATIENCE_SECONDS).text
             except requests.ConnectionError:
                 continue
-            for name, labels, value in re.findall(r"^outbox_relay_(\w+){(.*)} (\S+)$", text, re.MULTILINE):
-                self.scrapes[-1][f'outbox_relay_{name}{{{labels},instance="{port}"}}'] = f"{float(value):f}"
+            self.scrapes[-1] |= series_of(text, str(port))
+            for name, value in re.findall(r"^outbox_relay_(\w+){.*} (\S+)$", text, re.MULTILINE):
                 values[port][name] = float(value)
         return values
 
@@ -69,36 +66,18 @@ class ScrapedRelays:
 
     def assert_firing(self, *alerts: str) -> None:
         """Assert that exactly these alerts, each NAME or NAME:KEY, fire if the last scrape stays as it is."""
-        self._evaluate(self.scrapes + self.scrapes[-1:] * STEPS, 'ALERTS{alertstate="firing"}', alerts)
+        self._evaluate(self.scrapes + self.scrapes[-1:] * STEPS, FIRING, alerts)
 
     def assert_never_firing(self) -> None:
         """Assert that no alert fires at any time if everything that was scraped keeps repeating."""
         scrapes = self.scrapes * (STEPS // len(self.scrapes) + 1)
         self._evaluate(scrapes, 'max_over_time(ALERTS{alertstate="firing"}[1d])', ())
 
-    def _evaluate(self, scrapes: Sequence[Scrape], query: str, alerts: Sequence[str]) -> None:
-        labels = ['{alertname="' + alert.replace(":", '", key="') + '"}' for alert in alerts]
-        check = {
-            "expr": f"group by (alertname, key) ({query})",
-            "eval_time": f"{(len(scrapes) - 1) * STEP_SECONDS}s",
-            "exp_samples": [{"labels": one, "value": 1} for one in labels],
-        }
-        series = [
-            {"series": name, "values": " ".join(scrape.get(name, "stale") for scrape in scrapes)}
-            for name in {name for scrape in scrapes for name in scrape}
-        ]
-        test = {"interval": f"{STEP_SECONDS}s", "input_series": series, "promql_expr_test": [check]}
-        document = {"rule_files": ["rules.yml"], "evaluation_interval": f"{STEP_SECONDS}s", "tests": [test]}
+    def assert_pages_when_repeated(self, *alerts: str) -> None:
+        """Assert that exactly these critical alerts fire within ten minutes if the scrapes keep repeating."""
+        scrapes = (self.scrapes * PAGE_STEPS)[:PAGE_STEPS]
+        self._evaluate(scrapes, EVER_PAGED, alerts)
 
-        folder = self.relayed.path.parent
-        (folder / "rules.yml").write_text(self.relayed.run("alerts").out)
-        (folder / "test.yml").write_text(json.dumps(document))
-        done = subprocess.run(
-            [str(PROMTOOL), "test", "rules", "test.yml"],
-            cwd=folder,
-            env={**os.environ, "GOMAXPROCS": "1", "GOGC": "1000"},  # much faster on a busy machine
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert done.returncode == 0, f"{done.stdout}{done.stderr}{scrapes[-1]}"
+    def _evaluate(self, scrapes: Sequence[Scrape], query: str, alerts: Sequence[str]) -> None:
+        rules = self.relayed.run("alerts").out
+        assert_alerts(self.relayed.path.parent, rules, [AlertCase("relays", scrapes, query, alerts)])

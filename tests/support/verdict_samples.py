@@ -33,6 +33,7 @@ from support.watch_samples import (
     later,
     relayed,
     with_connect,
+    with_dead_letters,
     with_group,
     with_outbox,
     with_overdue_transactions,
@@ -138,6 +139,7 @@ SAMPLES: dict[str, list[Sample]] = {
         "exchange_unwritable", "exchange shop does not exist", "declare the exchange"
     ),
     "failover_not_ready": lasting(replace(HEALTHY, names=replace(NAMES, failover=True))),
+    "group_dead_letters": lasting(with_dead_letters(HEALTHY, 50)),
     "group_lagging": _falling_behind(),
     "group_stopped": lasting(with_group(HEALTHY, end=5100, state="EMPTY", members=0)),
     "healthy": lasting(HEALTHY),

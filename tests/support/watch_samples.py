@@ -9,12 +9,14 @@ from typing import Any
 from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.reconciliation.hanging_transactions import OverdueTransaction
 from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, Sender, Slot
+from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, InboxAccess
 from outbox_pipeline.servers.state.publisher import Why
 from outbox_pipeline.watch.assessment import Assessor
 from outbox_pipeline.watch.output import layout
 from outbox_pipeline.watch.past.history import History, remember
 from outbox_pipeline.watch.sources.sample import (
     ConnectSample,
+    GroupDeadLetters,
     GroupSample,
     KafkaSample,
     OutboxSample,
@@ -126,6 +128,10 @@ PUBLICATION = Publication(
     row_filter=False,
     column_list=False,
 )
+INBOX = InboxAccess(
+    "public", "inbox", uses_schema=True, may_count=True, may_list=True, owns_tables=True, owns_schema=True
+)
+BILLING = ConsumerDeadLetters(INBOX, group="billing", consumer="billing", count=0)
 POSTGRES = PostgresSample(
     server=SERVER,
     slots=(SLOT,),
@@ -134,6 +140,7 @@ POSTGRES = PostgresSample(
     publication=PUBLICATION,
     heartbeat_senders=0,
     counts={1: TableStatistics(5000, since_analyze=5000)},
+    dead_letters=GroupDeadLetters((BILLING,)),
 )
 RELAY = RelaySample(
     stored=StoredPublisher("relay", Why.SWITCH_TO_RELAY, NOW - 3600),
@@ -249,6 +256,11 @@ def with_group(sample: Sample, end: int = 5000, **changes: Any) -> Sample:
         sample,
         kafka=KafkaSample(ends={PARTITION: end}, starts={PARTITION: 0}, groups=(replace(GROUP, **changes),)),
     )
+
+
+def with_dead_letters(sample: Sample, count: int) -> Sample:
+    """Give the group's consumer dead letters."""
+    return with_postgres(sample, dead_letters=GroupDeadLetters((replace(BILLING, count=count),)))
 
 
 def later(sample: Sample, seconds: float, *, wal: int = 0, reply: bool = True) -> Sample:

@@ -9,7 +9,7 @@ import click
 
 from outbox_pipeline.cli import Invocation, pass_invocation
 from outbox_pipeline.cli.output import CommandResult
-from outbox_pipeline.watch.output import runbook
+from outbox_pipeline.watch.output import alerting, runbook
 
 
 @click.command()
@@ -24,8 +24,6 @@ def alerts(invocation: Invocation, postgres_exporter: bool) -> CommandResult:
 
     Example: outboxctl alerts > outbox-alerts.yml && promtool check rules outbox-alerts.yml
     """
-    from outbox_pipeline.watch.output import alerting  # loads every rule, which runbook does not need
-
     invocation.require("--postgres-exporter", postgres_exporter)
     file = alerting.POSTGRES_EXPORTER if postgres_exporter else alerting.OWN
     text = alerting.rules(invocation.load_definition(), file)
@@ -41,8 +39,6 @@ def dashboard() -> CommandResult:
 
     Example: outboxctl dashboard > outbox-dashboard.json
     """
-    from outbox_pipeline.watch.output import alerting  # loads every rule, which runbook does not need
-
     return CommandResult(json.loads(alerting.dashboard()))
 
 

@@ -22,7 +22,7 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.servers.postgres import outbox_shape, trust
 from outbox_pipeline.servers.state.relay_names import relay_names, stripe_of
-from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
+from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, waiting_position_of
 
 APPLICATION_NAME: Final = "outboxctl backlog"
 READ_SECONDS: Final = 5.0  # between two readings
@@ -31,10 +31,11 @@ STATEMENT_MS: Final = 20_000
 
 @dataclass(frozen=True, slots=True)
 class BacklogReading:
-    """A measurement of the backlog. `oldest_seconds` ignores rows that are blocked by a dead letter."""
+    """A measurement of the backlog. Rows that are blocked by a dead letter are ignored."""
 
     oldest_seconds: float
     dead_letters: int
+    waiting_position: int = 0  # of the oldest row; 0 if there is none
 
 
 class WaitTimer:
@@ -68,7 +69,7 @@ class BacklogReader:
 
     def run(self, stop: Event) -> None:
         """Keep `latest` up to date until `stop` is set. Reconnects after an error."""
-        while not stop.wait(READ_SECONDS):
+        while not stop.is_set():
             try:
                 self._connect_and_read(stop)
             except (OutboxError, psycopg.Error) as error:
@@ -77,6 +78,7 @@ class BacklogReader:
                     self._warn(f"the backlog cannot be measured: {' '.join(str(error).split())}")
             finally:
                 self.latest = None
+            stop.wait(READ_SECONDS)
 
     def _connect_and_read(self, stop: Event) -> None:
         definition, names = self._definition, relay_names(self._definition)
@@ -101,8 +103,7 @@ class BacklogReader:
             while not stop.is_set():
                 # A plan that was made for the empty table might not suit a large backlog.
                 ((lowest, highest, dead_letters),) = conn.execute(query, values, prepare=False)
-                self.latest = BacklogReading(
-                    self._timer.measure(lowest, highest, time.monotonic()), dead_letters
-                )
+                waited = self._timer.measure(lowest, highest, time.monotonic())
+                self.latest = BacklogReading(waited, dead_letters, waiting_position_of(lowest))
                 self._failures_in_a_row = 0
                 stop.wait(READ_SECONDS)

@@ -312,15 +312,17 @@ class _Child:
 
     def _wait_for_lock(self) -> Connection | None:
         while True:
+            is_standby = False
             with suppress(OutboxError, psycopg.Error), ExitStack() as opened:  # the workers log any outage
                 conn = opened.enter_context(postgres.connect_as_admin(self._definition, APPLICATION_NAME))
                 conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
                 if _try_lock(conn, self._definition):
                     opened.pop_all()
                     return conn
+                is_standby = True
 
             # Outdated results would keep an alert firing after another relay has seen the problem resolved.
-            self._jobs.report = MaintenanceReport(failures=self._jobs.report.failures)
+            self._jobs.report = MaintenanceReport(failures=self._jobs.report.failures, is_standby=is_standby)
             self._send(self._jobs.report)
             self._prune_at = min(self._prune_at, self._prune_time(RETRY_PRUNE_SECONDS))
             if self._channel.poll(COMPARE_SECONDS):

@@ -1,7 +1,7 @@
 """The relay's metrics for its backlog, reconciliation and pruning. No I/O.
 
-Unknown values are omitted instead of being reported as 0. The names differ from those of the watch, because
-one Prometheus may scrape both.
+Unknown values are omitted instead of being reported as 0. One Prometheus may scrape both a relay and a watch,
+so they share a metric's name only where the alert rules combine the values.
 """
 
 from __future__ import annotations
@@ -14,14 +14,18 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from outbox_pipeline.operations.relay_backlog import BacklogReading
 from outbox_pipeline.reconciliation.status import PUBLISHER, ReconciliationStatus
+from outbox_pipeline.watch.output.metrics import FINDING, RELAY_POSITION
+from outbox_pipeline.watch.rules import declared
+from outbox_pipeline.watch.verdict import rank
 
 STALE_SECONDS: Final = 300.0  # a comparison that is further behind is reported
 SILENT_SECONDS: Final = 60.0  # a comparison that has given no result for this long is not current
-STALLED_SECONDS: Final = 60.0  # the threshold of the alert OutboxRelayStopped
+STALLED_SECONDS: Final = 60.0  # a row that has waited this long explains why the comparison is behind
 _IN_CHARGE: Final = "Served only by the relay that compares and prunes."
 HELP: Final = {
     "oldest_waiting_seconds": "How long the oldest outbox row has been waiting, as observed by this "
     "relay; 0 if there is none. Rows behind a dead letter are ignored.",
+    "waiting_position": RELAY_POSITION,
     "waiting_dead_letters": "Dead letters waiting to be retried or discarded. Counting stops at 10000.",
     "comparison_current": "1 if this relay compares the published events with Kafka and is less than five "
     "minutes behind. Omitted for RabbitMQ, or if there is no history table.",
@@ -29,6 +33,12 @@ HELP: Final = {
     "events_missing": f"Published events that are missing from Kafka. {_IN_CHARGE}",
     "events_unknown": f"Published events that may be missing from Kafka. {_IN_CHARGE}",
     "compared_until_timestamp_seconds": f"Events before this time were compared with Kafka. {_IN_CHARGE}",
+}
+# The verdict that applies if a metric is not 0.
+_VERDICTS: Final = {
+    "events_missing": "events_missing",
+    "events_unknown": "events_unknown",
+    "waiting_dead_letters": "relay_dead_letters",
 }
 
 
@@ -40,6 +50,7 @@ class MaintenanceReport:
     compared_at: float | None = None  # by the monotonic clock; None if the last comparison failed
     pruning_failed: bool | None = None  # None until this relay has tried to prune
     failures: int = 0
+    is_standby: bool = False  # another relay compares and prunes
 
 
 def is_comparison_current(report: MaintenanceReport, backlog: BacklogReading | None, now: float) -> bool:
@@ -67,6 +78,7 @@ def collect(
     values: dict[str, float] = {}
     if backlog:
         values["oldest_waiting_seconds"] = round(backlog.oldest_seconds, 3)
+        values["waiting_position"] = backlog.waiting_position
         values["waiting_dead_letters"] = backlog.dead_letters
     if compares:
         values["comparison_current"] = is_comparison_current(report, backlog, now)
@@ -81,3 +93,13 @@ def collect(
         gauge = GaugeMetricFamily(f"outbox_relay_{name}", HELP[name], labels=["pipeline"])
         gauge.add_metric([pipeline], value)
         yield gauge
+
+    problems = {key: values[name] for name, key in _VERDICTS.items() if name in values}
+    if compares and not report.is_standby:
+        problems["reconciliation_stale"] = not values["comparison_current"]
+
+    findings = GaugeMetricFamily("outbox_finding", FINDING, labels=["key", "pipeline"])
+    for key, is_present in problems.items():
+        findings.add_metric([key, pipeline], rank(declared()[key].severity) if is_present else 0)
+    if problems:
+        yield findings

@@ -2,7 +2,7 @@
 
 A monitoring role can read events and write the watch's state. It cannot write or delete events, and does not
 have REPLICATION. Unless `watch.heartbeat_interval` is off, the module `auxiliary` grants it the privileges
-to write heartbeats.
+to write heartbeats. It can count the dead letters of the watched groups, but cannot read them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from outbox_pipeline.servers.plan import (
     on_one_line,
     text_of,
 )
-from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, read_rows
+from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, inboxes, read_rows
 from outbox_pipeline.servers.postgres.catalog import Rights
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
@@ -91,9 +91,13 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
 def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
     """Plan a role's grants. A grant that the current role cannot make only causes a warning."""
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
+    needed = [
+        *_lacking(read(conn, definition, name), definition, rights),
+        *_lacking_on_inboxes(inboxes.find(conn, name) if definition.watch.groups else [], definition),
+    ]
     lacking = [
         (what, sql.SQL("GRANT {} TO {}").format(grant, sql.Identifier(name)), allowed or rights.superuser)
-        for what, grant, allowed in _lacking(read(conn, definition, name), definition, rights)
+        for what, grant, allowed in needed
     ]
 
     warnings = tuple(
@@ -132,6 +136,23 @@ def _lacking(
             yield f"{wanted} on {schema}.{table}", grant, table not in live.of_others
 
 
+def _lacking_on_inboxes(
+    found: Sequence[inboxes.InboxAccess], definition: Definition
+) -> Iterator[tuple[str, sql.Composable, bool]]:
+    """Like `_lacking`, but for the privileges that are needed to count dead letters."""
+    schemas = {inbox.schema: inbox.owns_schema for inbox in found if not inbox.uses_schema}
+    schemas.pop(definition.outbox.table.schema, None)
+    for schema, is_owned in schemas.items():
+        grant = sql.SQL("USAGE ON SCHEMA {}").format(sql.Identifier(schema))
+        yield f"USAGE on schema {schema}", grant, is_owned
+
+    for inbox in (inbox for inbox in found if not inbox.may_count):
+        for table, columns in inbox.counted_columns.items():
+            names = sql.SQL(", ").join(map(sql.Identifier, columns))
+            grant = sql.SQL("SELECT ({}) ON {}").format(names, sql.Identifier(table.schema, table.name))
+            yield f"SELECT ({', '.join(columns)}) on {table}", grant, inbox.owns_tables
+
+
 def _planned(live: LiveWatcher, definition: Definition) -> list[str]:
     """List the objects that earlier steps create, so that `plan --sql` includes their grants too."""
     outbox = definition.outbox.table.name
@@ -152,6 +173,11 @@ def drop_role(conn: Connection, definition: Definition, name: str) -> None:
     objects = [sql.Composed([sql.Identifier(schema, table)]) for table in live.privileges]
     if live.uses_schema:
         objects.append(sql.SQL("SCHEMA {}").format(sql.Identifier(schema)))
+    for inbox in inboxes.find(conn, name):
+        if inbox.owns_tables:
+            objects += [sql.Composed([sql.Identifier(one.schema, one.name)]) for one in inbox.counted_columns]
+        if inbox.owns_schema:
+            objects.append(sql.SQL("SCHEMA {}").format(sql.Identifier(inbox.schema)))
     objects.append(sql.SQL("DATABASE {}").format(sql.Identifier(definition.postgres.database)))
 
     with conn.transaction():

@@ -82,17 +82,18 @@ SELECT jsonb_build_object(
 ) AS objects
 
 -- name: watch_relay_oldest
--- Read the age in seconds of the oldest row, and of the oldest row that no dead letter blocks. Uses the relay's index to find each stripe's first row.
+-- Read the age in seconds of the oldest row, and the age and position of the oldest row that no dead letter blocks. Uses the relay's index to find each stripe's first row.
 SELECT jsonb_build_object(
     'oldest', extract(epoch FROM clock_timestamp()) - extract(epoch FROM min(a.occurred_at)::timestamptz),
-    'oldest_free', extract(epoch FROM clock_timestamp()) - extract(epoch FROM min(b.occurred_at)::timestamptz)
+    'oldest_free', extract(epoch FROM clock_timestamp()) - extract(epoch FROM min(b.occurred_at)::timestamptz),
+    'oldest_free_position', min(b.position)
 ) AS ages
 FROM generate_series(0, %(stripes)s - 1) AS s (stripe)
 LEFT JOIN LATERAL (
     SELECT o.occurred_at FROM {rows} AS o WHERE {stripe_of} = s.stripe ORDER BY o.position LIMIT 1
 ) AS a ON TRUE
 LEFT JOIN LATERAL (
-    SELECT o.occurred_at
+    SELECT o.occurred_at, o.position
     FROM {rows} AS o
     WHERE {stripe_of} = s.stripe
         AND (
@@ -277,3 +278,32 @@ SELECT jsonb_build_object(
     )
 ) AS files
 FROM pg_ls_waldir()
+
+-- name: watch_count_inbox_dead_letters
+-- Count the dead letters of the consumers in these groups, up to `limit` for each. Reads only the names of consumers and groups.
+SELECT g.group_id, g.consumer, (SELECT count(*) FROM (SELECT FROM {dead_letter} WHERE consumer = g.consumer LIMIT %(limit)s) AS d)
+FROM (SELECT DISTINCT group_id, consumer FROM {group} WHERE group_id = ANY (%(groups)s::text[])) AS g
+
+-- name: watch_find_inboxes
+-- Find the consumers' inboxes by their tables of groups and dead letters, and read a role's privileges on them.
+-- NULL stands for the current role, and a role that does not exist has the privileges of PUBLIC. Catalogs only.
+SELECT
+    n.nspname::text AS schema,
+    left(g.relname, -length('_group')) AS name,
+    has_schema_privilege(r.name, n.oid, 'USAGE') AS uses_schema,
+    bool_and(has_column_privilege(r.name, a.attrelid, a.attnum, 'SELECT')) AS may_count,
+    has_table_privilege(r.name, d.oid, 'SELECT') AS may_list,
+    pg_has_role(g.relowner, 'USAGE') AND pg_has_role(d.relowner, 'USAGE') AS owns_tables,
+    pg_has_role(n.nspowner, 'USAGE') AS owns_schema
+FROM pg_class AS d
+JOIN pg_namespace AS n ON n.oid = d.relnamespace
+JOIN pg_class AS g ON g.relnamespace = n.oid AND g.relname = (left(d.relname, -length('_dead_letter')) || '_group')::name
+JOIN pg_attribute AS a ON a.attrelid IN (d.oid, g.oid)
+    AND (a.attrelid, a.attname) IN ((d.oid, 'consumer'), (g.oid, 'consumer'), (g.oid, 'group_id'))
+CROSS JOIN (
+    SELECT coalesce((SELECT rolname FROM pg_roles WHERE rolname = coalesce(%(role)s::text, current_user::text)), 'public')
+) AS r (name)
+WHERE d.relname LIKE '%%\_dead\_letter' AND d.relkind = 'r' AND g.relkind = 'r' AND d.relpersistence <> 't'
+GROUP BY n.oid, n.nspname, n.nspowner, g.relname, g.relowner, d.oid, d.relowner, r.name
+HAVING count(*) = 3
+ORDER BY 1, 2

@@ -27,6 +27,7 @@ from outbox_pipeline.watch.rules import (
     declared,
     delivery,
     figures,
+    groups,
     pins,
     relay,
     rules_in,
@@ -249,6 +250,8 @@ def _blind_spots(facts: Facts) -> Iterator[str]:
     for check in (connector.unknown_holder, connector.tolerated_errors, arrivals.unknown_topics):
         if note := check(facts):
             yield note
+    if note := groups.unchecked_dead_letters(facts):
+        yield note
     if facts.postgres is not None and facts.postgres.why_not_checked:
         yield f"the connector was not checked against its database: {facts.postgres.why_not_checked}"
     yield from facts.destination.notes

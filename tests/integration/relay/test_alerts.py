@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 import requests
 from confluent_kafka.admin import AclOperation, ResourceType
@@ -37,7 +39,7 @@ def test_an_idle_outbox_and_a_rolling_restart_are_quiet_but_no_relay_is_not(rela
     relays.assert_never_firing()
 
     relays.stop(new)
-    relays.assert_firing("OutboxRelayStopped:relay_not_running")
+    relays.assert_firing("OutboxRelayStopped")
 
 
 def test_a_relay_that_is_cut_off_reports_the_stall_and_hands_over_the_comparison(relayed: Relayed) -> None:
@@ -55,7 +57,7 @@ def test_a_relay_that_is_cut_off_reports_the_stall_and_hands_over_the_comparison
         assert requests.get(f"http://127.0.0.1:{first}/livez", timeout=PATIENCE_SECONDS).ok
         relays.await_values(first, healthy=0)
         relays.assert_firing(
-            "OutboxRelayStopped:relay_behind", "OutboxRelayUnhealthy", "OutboxReconciliationStale"
+            "OutboxRelayStopped", "OutboxRelayUnhealthy", "OutboxWarning:reconciliation_stale"
         )
 
         second = relays.start()
@@ -75,7 +77,26 @@ def test_backdated_rows_of_a_forbidden_topic_without_a_history(new_relayed: NewR
         relays.await_that(port, lambda got: 0 < got.get("oldest_waiting_seconds", 0) < 3600, "a short wait")
         assert relayed.left() == 10
 
-    relays.assert_firing()  # the wait is still short, and no comparison is expected
+    relays.assert_firing("OutboxRelayStopped")  # no comparison is expected
+
+
+def test_a_relay_that_is_killed_again_and_again_pages_only_if_it_publishes_nothing(relayed: Relayed) -> None:
+    def start_and_kill(relays: ScrapedRelays, condition: Callable[[dict[str, float]], object]) -> None:
+        for _ in range(2):
+            relayed.write(10)
+            port = relays.start()
+            relays.await_that(port, condition, "the waiting position")
+            relays.processes[port].kill()
+            relays.processes[port].wait()
+            relays.scrape()
+
+    working, stalled = ScrapedRelays(relayed), ScrapedRelays(relayed)
+    start_and_kill(working, lambda got: got.get("waiting_position") == 0)
+    with denied(relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("order"), AclOperation.WRITE):
+        start_and_kill(stalled, lambda got: got.get("waiting_position"))
+
+    working.assert_pages_when_repeated()
+    stalled.assert_pages_when_repeated("OutboxRelayStopped")
 
 
 def test_no_comparison_is_expected_with_rabbitmq(to_rabbitmq: ToRabbitMQ) -> None:
@@ -95,14 +116,14 @@ def test_a_missing_event_and_a_dead_letter(new_relayed: NewRelayed) -> None:
 
     relays.await_values(port, events_missing=1, waiting_dead_letters=1, comparison_current=1)
     assert relayed.rows_left() == [("k1", 10)]
-    alerts = ("OutboxEventsAtRisk:events_missing", "OutboxRelayDeadLetters")
+    alerts = ("OutboxCritical:events_missing", "OutboxWarning:relay_dead_letters")
     relays.assert_firing(*alerts)
 
     # The rows behind the dead letter are still there at a later reading, but delivery is not stalled.
     insert(relayed, large("k2"))
     relays.await_values(port, waiting_dead_letters=2, oldest_waiting_seconds=0)
     relays.stop(port)
-    relays.assert_firing(*alerts, "OutboxRelayStopped:relay_not_running")
+    relays.assert_firing(*alerts, "OutboxRelayStopped")
 
 
 def test_a_relay_that_may_not_read_its_topic(new_relayed: NewRelayed) -> None:
@@ -115,7 +136,7 @@ def test_a_relay_that_may_not_read_its_topic(new_relayed: NewRelayed) -> None:
         port = relays.start()
         relays.await_values(port, pruning_failed=1, oldest_waiting_seconds=0)
         assert len(history(relayed)) == 10
-    relays.assert_firing("OutboxReconciliationStale", "OutboxNotMaintained")
+    relays.assert_firing("OutboxWarning:reconciliation_stale", "OutboxNotMaintained")
 
     relays.await_values(port, pruning_failed=0, comparison_current=1)
     assert not history(relayed)
@@ -147,4 +168,4 @@ def test_the_role_of_the_guide_is_quiet_until_the_backlog_cannot_be_read(new_rel
         )
     relays.await_values(port, healthy=1, oldest_waiting_seconds=None, waiting_dead_letters=None)
     relays.await_values(port, pruning_failed=1)
-    relays.assert_firing("OutboxRelayUnhealthy", "OutboxNotMaintained")
+    relays.assert_firing("OutboxRelayStopped", "OutboxNotMaintained")

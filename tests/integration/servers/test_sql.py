@@ -107,7 +107,7 @@ def test_every_statement_is_understood(site: Site) -> None:
             "CREATE TABLE x (id bigint, event_id uuid, consumer text, reason text, selection text,"
             " events bigint, publisher text, why text, only_row boolean, since timestamptz, slot text,"
             " code text, cause text, position bigint, noted_at timestamptz, closed_at timestamptz,"
-            " closed_by text, event_ids text[])"
+            " closed_by text, event_ids text[], group_id text)"
         )  # what other names stand for
         conn.execute("CREATE TEMPORARY TABLE outboxctl_found (outboxctl_id uuid)")
         schema.apply(conn, [*schema.steps(), *job_tables.steps(), *webhook_tables.steps()])

@@ -23,7 +23,7 @@ from outbox_pipeline.servers.postgres.captured_tables import (
     SourceTable,
 )
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
-from outbox_pipeline.watch.output import alerting, overview
+from outbox_pipeline.watch.output import overview
 from outbox_pipeline.watch.sources.periodic_checks import INTERVAL_SECONDS, PeriodicChecks
 from outbox_pipeline.watch.sources.sample import Sample
 from support.source_databases import (
@@ -150,14 +150,13 @@ def watched(source: SourceDatabase, sample: Sample = TABLES) -> Sample:
 
 
 @pytest.mark.parametrize("sample", [TABLES, HEALTHY], ids=["tables", "outbox"])
-def test_failing_writes_are_in_status_in_the_overview_and_in_an_alert(sample: Sample) -> None:
+def test_failing_writes_are_in_status_and_in_the_overview(sample: Sample) -> None:
     source = database(ORDERS, DELETED_FROM, slot=SLOT, privileges=CANNOT_REPLICATE)
     answer = answer_after([watched(source, sample)])
 
     assert (answer.verdict.key, answer.verdict.severity) == ("database_problem", Severity.CRITICAL)
     assert "public.tags" in overview.row(answer)[-1]
     assert "lacks the REPLICATION" in answer.verdict.cause
-    assert alerting.verdicts_of("OutboxDatabaseProblem") == [answer.verdict.key]
 
 
 def test_a_keyless_table_without_updates_or_deletes_is_a_warning_below_present_problems() -> None:

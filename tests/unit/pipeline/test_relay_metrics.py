@@ -56,6 +56,15 @@ def test_a_comparison_that_has_failed_or_hangs(compared_at: float | None) -> Non
     assert not is_comparison_current(MaintenanceReport(status, compared_at), EMPTY, 100)
 
 
+@pytest.mark.parametrize(("is_standby", "stale"), [(False, [1]), (True, [])])
+def test_only_a_relay_that_should_compare_reports_a_stale_comparison(
+    is_standby: bool, stale: list[int]
+) -> None:
+    *_, findings = collect("shop", MaintenanceReport(is_standby=is_standby), BLOCKED, 0, compares=True)
+    assert [one.value for one in findings.samples if one.labels["key"] == "reconciliation_stale"] == stale
+    assert [one.value for one in findings.samples if one.labels["key"] == "relay_dead_letters"] == [1]
+
+
 def test_unknown_values_are_not_served() -> None:
     metrics = collect("shop", MaintenanceReport(), None, 0, compares=False)
     assert [metric.name for metric in metrics] == ["outbox_relay_maintenance_failures"]

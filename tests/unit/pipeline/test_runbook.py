@@ -21,18 +21,17 @@ def test_it_is_printed_without_code_fences(capsys: pytest.CaptureFixture[str]) -
     assert "## Look here\n\noutboxctl status\n" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", ["heartbeat_missing", "OutboxHeartbeatMissing"])
-def test_the_heartbeat_runbooks_speak_of_a_connector_without_an_outbox(
-    name: str, capsys: pytest.CaptureFixture[str]
+def test_the_heartbeat_runbook_covers_a_connector_without_an_outbox(
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert runbook(name) == ExitCode.OK
+    assert runbook("heartbeat_missing") == ExitCode.OK
     steps = capsys.readouterr().out.partition("## Do this")[2]
     assert "connector of ordinary tables" in " ".join(steps.split())
 
 
 def test_json_has_the_markdown(capsys: pytest.CaptureFixture[str]) -> None:
-    assert runbook("OutboxPinned", "--json") == ExitCode.OK
-    assert json.loads(capsys.readouterr().out)["markdown"].startswith("# OutboxPinned\n")
+    assert runbook("OutboxWarning", "--json") == ExitCode.OK
+    assert json.loads(capsys.readouterr().out)["markdown"].startswith("# OutboxWarning\n")
 
 
 def test_both_lists_have_every_verdict(capsys: pytest.CaptureFixture[str]) -> None:

@@ -123,12 +123,10 @@ def test_a_topic_that_connect_creates_with_its_first_event_is_not_missed() -> No
     assert verdict(*steps).key == "healthy"
 
 
-def test_the_age_of_a_lag_ignores_topics_that_the_group_does_not_read() -> None:
-    steps = []
-    for second in range(0, 50, 5):
-        sample = with_group(second, (second * 10_000, 0), ((second + 10) * 10_000, 0))
-        assert isinstance(sample.kafka, KafkaSample)
-        ends = {**sample.kafka.ends, ("shop.event.invoice", 0): 200_000}
-        steps.append(replace(sample, kafka=replace(sample.kafka, ends=ends)))
-    [said] = lagging(verdict(*steps, thresholds=Thresholds(group_lag_seconds=5)))
+def test_the_age_of_a_lag_is_that_of_the_record_however_long_ago_the_last_sample_was() -> None:
+    caught_up, behind = with_group(0, (17, 0), (17, 0)), with_group(900, (17, 0), (5017, 0))
+    behind = with_unread(behind, Unread(17, 5000, written_at=behind.at - 10))
+    assert not lagging(verdict(caught_up, behind))
+
+    [said] = lagging(verdict(caught_up, behind, thresholds=Thresholds(group_lag_seconds=5)))
     assert "The oldest unread record is 10 s old" in said

@@ -204,9 +204,7 @@ def test_status_breaks_its_lines_between_words(
         assert f"{label}: {text}" in " ".join(printed.split())
 
 
-def test_a_stopped_connector_stays_the_verdict_and_explains_the_unused_slot() -> None:
+def test_a_stopped_connector_is_the_only_finding() -> None:
     verdict = answer_after(stopped_for(600)).verdict
-    [unused] = verdict.findings
     assert (verdict.key, verdict.severity) == ("connector_stopped", Severity.CRITICAL)
-    assert unused.cause.endswith(": connector shop is stopped")
-    assert unused.next_step == verdict.next_step
+    assert not verdict.findings

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import yaml
 
 from fixtures.tools import PROMTOOL
 from outbox_connectors.definition_file import loading
@@ -31,6 +32,7 @@ from support.watch_samples import (
     HEALTHY,
     MIB,
     WAL,
+    down,
     history_of,
     later,
     relayed,
@@ -81,12 +83,6 @@ def names_of_processes() -> set[str]:
     return gauges | {sample.name for metric in metrics for sample in metric.samples}
 
 
-def rules(file: str) -> dict[str, str]:
-    """Each alert of a file with its expression."""
-    text = (FOLDER / file).read_text()
-    return dict(re.findall(r"- alert: (\w+)\n\s+expr: (.*)\n", text))
-
-
 def flowing() -> Assessment:
     """A pipeline whose slot has passed the first sample."""
     return answer_of(HEALTHY, with_slot(later(HEALTHY, 10, wal=MIB), confirmed_lsn=WAL + 1))
@@ -100,23 +96,21 @@ def test_one_verdict_at_a_time() -> None:
     assert found['outbox_verdict{key="catching_up",pipeline="shop"}'] == 1
 
 
-def test_what_alerts_use_is_there_even_when_the_slot_is_gone_or_lost() -> None:
-    used = {
-        name for expr in rules(alerting.OWN).values() for name in re.findall(r"outbox_\w+(?=\{)", expr)
-    } - {"outbox_commit_to_kafka_seconds"}  # not measured is not slow
-    used -= names_of_processes()
-    used -= {"outbox_relay_workers"}  # can only suppress an alert
+def test_every_finding_is_exported_even_when_the_slot_is_gone_or_lost() -> None:
     lost = with_slot(HEALTHY, sender=None, wal_status="lost", invalidation_reason="wal_removed")
     gone = with_postgres(HEALTHY, slots=())
     blind = replace(
         HEALTHY, postgres=UnreachableSource("postgres", "x"), kafka=UnreachableSource("kafka", "x")
     )
     for sample in (lost, gone, blind):
-        assert used <= names(answer_of(sample))
+        assert sum(name.startswith("outbox_finding{") for name in series(answer_of(sample))) == len(
+            declared()
+        )
 
 
-def test_the_watch_and_the_other_processes_share_no_metric_name() -> None:
-    assert not names(answer_of(relayed(HEALTHY))) & names_of_processes()
+def test_the_watch_and_the_other_processes_share_only_the_metrics_that_alerts_combine() -> None:
+    shared = names(answer_of(relayed(HEALTHY))) & names_of_processes()
+    assert shared == {"outbox_finding", "outbox_relay_waiting_position"}
 
 
 def test_bytes_that_mean_nothing_are_not_exported() -> None:
@@ -150,7 +144,8 @@ def test_rules_and_dashboard_use_only_what_is_exported() -> None:
     used = set(re.findall(r"outbox_[a-z_]+(?=[\[{,) ]|$)", text)) & {
         word for word in re.findall(r"\boutbox_[a-z_]+", text) if not word.startswith("outbox_not_")
     }
-    exported = names(seen()) | names(flowing()) | names(answer_of(relayed(HEALTHY))) | names_of_processes()
+    answers = (seen(), flowing(), answer_of(relayed(HEALTHY)), answer_of(down()))
+    exported = names_of_processes().union(*map(names, answers))
     assert used <= exported, used - exported
     assert len(used) > 12
 
@@ -171,32 +166,15 @@ def test_the_shipped_rules_are_those_of_the_shipped_definition(file: str) -> Non
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_every_rule_has_a_test_that_fires_keeps_quiet_and_vanishes_and_a_runbook(file: str) -> None:
+def test_every_alert_is_tested_and_names_its_runbook(file: str) -> None:
     tests = (FOLDER / file.replace(".yml", "_test.yml")).read_text()
-    text = (FOLDER / file).read_text()
-    for alert in rules(file):
-        cases = [line for line in tests.splitlines() if f"- name: {alert} " in line]
-        assert any("fires" in case for case in cases), alert
-        assert any("keeps quiet" in case for case in cases), alert
-    assert tests.count("vanish") >= len(rules(file)) - 2
-    assert re.findall(r"runbook: outboxctl runbook (.+)", text) == list(rules(file))
-
-
-def test_every_key_has_an_alert_or_is_fine() -> None:
-    watched = set()
-    for alert, expr in rules(alerting.OWN).items():
-        for operator, pattern in re.findall(r'key(=~|=|!~)"(.*?)"', expr.partition(" unless ")[0]):
-            keys = [key for key in declared() if (key in pattern.split("|")) != (operator == "!~")]
-            assert keys == alerting.verdicts_of(alert)
-            watched |= set(keys)
-    assert set(declared()) - watched == {
-        "healthy",
-        "idle",
-        "unverified",
-        "verifying",
-        "catching_up",
-        "snapshot_running",
-    }
+    [group] = yaml.safe_load((FOLDER / file).read_text())["groups"]
+    for rule in (rule for rule in group["rules"] if "alert" in rule):
+        cases = [line for line in tests.splitlines() if f"- name: {rule['alert']} " in line]
+        assert any("fires" in case for case in cases), rule["alert"]
+        assert any("keeps quiet" in case for case in cases), rule["alert"]
+        runbook = rule["annotations"]["runbook"].removeprefix("outboxctl runbook ")
+        assert runbook in (rule["alert"], "{{ $labels.key }}")
 
 
 @pytest.mark.needs("promtool")

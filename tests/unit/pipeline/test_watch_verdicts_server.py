@@ -339,10 +339,7 @@ def test_the_more_urgent_speaks_first_and_then_the_more_exact() -> None:
     tired = with_slot(with_connect(down(), state="STOPPED", tasks=()), catalog_xmin_age=250_000_000)
     answer = verdict(tired)
     assert answer.key == "catalog_xmin_old"  # critical
-    assert [finding.code for finding in answer.findings] == [
-        "connector_stopped",
-        "connector_down",
-    ]
+    assert [finding.code for finding in answer.findings] == ["connector_stopped"]
 
 
 def test_every_key_has_a_rule_or_is_the_absence_of_one() -> None:

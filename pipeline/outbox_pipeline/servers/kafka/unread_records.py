@@ -89,10 +89,10 @@ class UnreadRecords:
 
         Reads Kafka for up to READ_SECONDS, continuing where the last call for this group stopped. Any offset
         that has not been read yet is assumed to hold a record. Reading stops after the first COUNTED records.
-        A partition is skipped if it is unreadable, or if the group's offset has changed but still lags by
-        more than COUNTED offsets.
+        If the group's offset has changed but still lags by more than COUNTED offsets, only the first record
+        is read, for its timestamp. An unreadable partition is skipped.
         """
-        previous_readings, readings, to_read = self._readings.get(group, {}), {}, []
+        previous_readings, readings, to_read = self._readings.get(group, {}), {}, {}
         for partition, offsets in ranges.items():
             reading = previous_readings.get(partition)
             # Discard the last reading if the group's offset has changed or the partition has shrunk.
@@ -104,19 +104,19 @@ class UnreadRecords:
 
             has_more = reading.position < offsets.stop
             readings[partition] = replace(reading, at_end=False) if has_more else reading
-            if has_more and reading.found.records < COUNTED and not (moved and len(offsets) > COUNTED):
-                to_read.append(partition)
+            if has_more and reading.found.records < COUNTED:
+                to_read[partition] = 1 if moved and len(offsets) > COUNTED else COUNTED
 
         if to_read:
-            self._read(readings, set(to_read))
+            self._read(readings, to_read)
         self._readings[group] = readings
         return {partition: reading.unread(ranges[partition].stop) for partition, reading in readings.items()}
 
-    def _read(self, readings: dict[Partition, _Reading], wanted: set[Partition]) -> None:
+    def _read(self, readings: dict[Partition, _Reading], wanted: dict[Partition, int]) -> None:
         """Continue reading the `wanted` partitions for up to READ_SECONDS, and update `readings`.
 
-        A partition is removed from `wanted` at its end, on an error, or after COUNTED records have been
-        found.
+        A partition is removed from `wanted` at its end, on an error, or once the number of records that
+        `wanted` specifies has been found.
         """
         if self._consumer is None or self._unanswered_reads >= _UNANSWERED_READS:
             self._unanswered_reads = 0
@@ -145,8 +145,8 @@ class UnreadRecords:
                 error = message.error()
                 if error is None or error.code() == KafkaError._PARTITION_EOF:
                     readings[partition] = readings[partition].after(message)
-                if error is not None or readings[partition].found.records >= COUNTED:
-                    wanted.remove(partition)
+                if error is not None or readings[partition].found.records >= wanted[partition]:
+                    del wanted[partition]
                     consumer.incremental_unassign([TopicPartition(*partition)])
         finally:
             consumer.incremental_unassign([TopicPartition(*partition) for partition in wanted])

@@ -60,7 +60,7 @@ class GroupFacts:
 
     group: GroupSample
     lag: int
-    lag_seconds: float | None  # age of the oldest record it has not committed; None: history too short
+    lag_seconds: float | None  # age of the oldest record it has not committed; None: not read
     still_seconds: float  # observed time with unread records and no commit
     growing: bool  # the lag has increased over the history and never decreased
     stuck: StuckPartition | None = None  # the partition that has been stuck for longest
@@ -70,6 +70,11 @@ class GroupFacts:
     @property
     def assigned_lag(self) -> int:
         return self.lag - sum(self.unassigned.values())
+
+    @property
+    def waiting_position(self) -> int:
+        """The sum of the committed offsets plus 1, or 0 if no records are waiting for the members."""
+        return sum(self.group.committed.values()) + 1 if self.assigned_lag else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -546,13 +551,16 @@ def _group(
         earlier = point.groups[group.name]
         return earlier.committed == present.committed and earlier.lag > 0
 
-    age = _lag_seconds(group.name, points, present)  # based on totals, so it can miss a quiet partition
-    if unassigned and not present.lag:
-        age = None
+    written_at = [
+        backlog.written_at
+        for (topic, _), backlog in unread.items()
+        if backlog.written_at is not None and not group.is_unassigned(topic)
+    ]
+    age = max(0.0, points[-1].at - min(written_at)) if written_at else None
     return GroupFacts(
         group=group,
         lag=present.lag + unassigned.total(),
-        lag_seconds=age if age is None or stuck is None else max(age, stuck.seconds),
+        lag_seconds=age if present.lag or unassigned else 0.0,
         still_seconds=lasted(with_group, stands_still),
         growing=len(past_lags) > 2 and past_lags == sorted(past_lags) and past_lags[-1] > past_lags[0],
         stuck=stuck,
@@ -588,23 +596,3 @@ def _stall(
     others_move = present.groups[name].committed > first_seen.groups[name].committed
     mostly_observed = 2 * observed >= seconds
     return StuckPartition(*partition, unread, seconds, mostly_observed, others_move)
-
-
-def _lag_seconds(name: str, points: Sequence[Point], present: GroupPoint) -> float | None:
-    """Return the age in seconds of the group's next unread record, or None if the history is too short.
-
-    This is an estimate from the sums over all partitions, not from the record's timestamp.
-    """
-    if present.lag == 0:
-        return 0.0
-
-    # The next unread record was written after the last sample whose records the group has all read.
-    ends = []
-    for point in points:
-        if seen := point.groups.get(name):
-            ends.append((point.at, seen.committed + seen.lag))
-
-    fully_read_at = [at for at, end in ends if end <= present.committed]
-    if fully_read_at:
-        return points[-1].at - fully_read_at[-1]
-    return None

@@ -6,7 +6,6 @@ from importlib import resources
 from string import Template
 
 from outbox_connectors.definition import Definition
-from outbox_pipeline.watch.rules import DEFAULT_ALERT, declared
 
 OWN = "alerts.yml"
 POSTGRES_EXPORTER = "alerts_postgres_exporter.yml"
@@ -25,24 +24,9 @@ def dashboard() -> str:
 
 
 def _filled(text: str, definition: Definition) -> str:
-    alerts = {alert for kind in declared().values() for alert in kind.alerts}
     return Template(text).substitute(
-        {alert: _matcher(alert) for alert in alerts},
         pipeline=definition.pipeline,
         slot=definition.postgres.slot,
         warn_seconds=f"{definition.watch.warn_left.total_seconds():.0f}",
         critical_seconds=f"{definition.watch.critical_left.total_seconds():.0f}",
     )
-
-
-def verdicts_of(alert: str) -> list[str]:
-    """Return the keys of the verdicts that fire an alert."""
-    return [key for key, kind in declared().items() if alert in kind.alerts]
-
-
-def _matcher(alert: str) -> str:
-    keys = verdicts_of(alert)
-    # Match by exclusion, so that installed rules also cover verdicts added in later versions.
-    if alert == DEFAULT_ALERT:
-        return f'key!~"{"|".join(key for key in declared() if key not in keys)}"'
-    return f'key="{keys[0]}"' if len(keys) == 1 else f'key=~"{"|".join(keys)}"'

@@ -191,6 +191,7 @@ def _groups(facts: Facts) -> list[dict[str, Any]]:
             "members": group_facts.group.members,
             "lag": group_facts.lag,
             "lag_seconds": group_facts.lag_seconds,
+            "dead_letters": facts.postgres and facts.postgres.dead_letters.of(group_facts.group.name),
         }
         for group_facts in facts.groups
     ]

@@ -2,8 +2,8 @@
 
 Scrapes are served from memory and do not query any server.
 
-Every series that an alert rule uses is always exported, even if the slot no longer exists. If a series
-disappeared, Prometheus would consider its alert resolved.
+The series of every finding is always exported, even if the slot no longer exists. If a series disappeared,
+its alert would keep the last value.
 """
 
 from __future__ import annotations
@@ -21,9 +21,13 @@ from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.rules import declared
 from outbox_pipeline.watch.rules.relay import oldest_event_seconds, relayed
+from outbox_pipeline.watch.rules.slot_progress import waiting_position
 from outbox_pipeline.watch.verdict import End, rank
 
 BOUNDS = ("earliest", "expected")
+# The relay serves these two metrics as well.
+FINDING = "Severity of each finding: 0 absent or ok, 1 warning, 2 critical."
+RELAY_POSITION = "Position of the first row that waits for the relay; 0 if there is none."
 # With several shards, metrics with these name prefixes get a `shard` label.
 PER_SHARD = re.compile(r"outbox_(verdict|finding|time_left|reserve|slot|connector|commit)")
 
@@ -74,7 +78,7 @@ def _labelled(families: Iterable[Metric], **labels: str) -> Iterator[Metric]:
 
 def _families(answer: Assessment) -> Iterator[Metric]:
     yield from _verdict(answer)
-    for collect in (_time_left, _slot, _outbox, _events, _connector, _relay, _destination, _kafka):
+    for collect in (_time_left, _slot, _outbox, _events, _connector, _relay, _destination, _kafka, _inboxes):
         yield from collect(answer.facts)
 
 
@@ -129,9 +133,7 @@ def _verdict(answer: Assessment) -> Iterator[Metric]:
     )
     ranks = dict.fromkeys(declared(), 0) | {one.code: rank(one.severity) for one in verdict.findings}
     ranks[verdict.key] = rank(verdict.severity)
-    yield _by(
-        "key", "outbox_finding", "Severity of each finding: 0 absent or ok, 1 warning, 2 critical.", ranks
-    )
+    yield _by("key", "outbox_finding", FINDING, ranks)
     yield from _gauges(
         ("outbox_severity", "Severity of the verdict: 0 ok, 1 warning, 2 critical.", rank(verdict.severity)),
         ("outbox_last_sample_timestamp_seconds", "When the last sample was taken.", sample.at),
@@ -184,6 +186,11 @@ def _slot(facts: Facts) -> Iterator[Metric]:
             "outbox_slot_safe_wal_bytes",
             "safe_wal_size: WAL that can be written before the slot is at risk of being lost.",
             kept.safe_wal_bytes if kept else None,
+        ),
+        (
+            "outbox_slot_waiting_position",
+            "Changes only if the connector makes progress; 0 if nothing is waiting, or during a pause.",
+            waiting_position(facts),
         ),
         ("outbox_slot_stalled_seconds", "Time since confirmed_flush_lsn moved.", facts.confirmed_still),
         (
@@ -269,7 +276,19 @@ def _kafka(facts: Facts) -> Iterator[Metric]:
     yield _by(
         "group", "outbox_group_lag_seconds", "Age of the oldest record that the group has not read.", ages
     )
+    yield _by(
+        "group",
+        "outbox_group_waiting_position",
+        "Changes only if the group commits offsets; 0 if it has no unread records.",
+        {one.group.name: one.waiting_position for one in facts.groups if one.group.is_deployed},
+    )
     yield _by("group", "outbox_group_members", "Members of the group.", members)
+
+
+def _inboxes(facts: Facts) -> Iterator[Metric]:
+    counted = facts.postgres.dead_letters.consumers if facts.postgres else ()
+    text = "Dead letters of a watched group's consumer, if its inbox is in the pipeline's database."
+    yield _by("consumer", "outbox_group_dead_letters", text, {one.consumer: one.count for one in counted})
 
 
 def _relay(facts: Facts) -> Iterator[Metric]:
@@ -278,7 +297,9 @@ def _relay(facts: Facts) -> Iterator[Metric]:
     if relay is None or not relay.set_up:
         return
     unowned = relay.unowned if relay.stripes else None
+    is_publisher = publishes and not facts.on_standby
     yield from _gauges(
+        ("outbox_relay_waiting_position", RELAY_POSITION, relay.waiting_position if is_publisher else None),
         ("outbox_relay_workers", "Sessions of the relay's workers.", relay.workers),
         ("outbox_relay_stripes", "Stripes of the relay.", relay.stripes),
         ("outbox_relay_unowned_stripes", "Stripes that no worker owns.", unowned),

@@ -22,21 +22,12 @@ def read(name: str) -> str:
         similar = get_close_matches(name, names(), n=1)
         remedy = f"did you mean {similar[0]}?" if similar else "run outboxctl runbook to list the names"
         raise UsageError(f"no verdict or alert is named {name!r}", remedy=remedy)
-    text = _read_template(name)
-    if "$verdicts" not in text:
-        return text
-    from outbox_pipeline.watch.output.alerting import verdicts_of  # loads every rule
-
-    return text.replace("$verdicts", "\n".join(f"- `{key}`" for key in verdicts_of(name)))
-
-
-def _read_template(name: str) -> str:
     return (_FOLDER / f"{name}.md").read_text("utf-8")
 
 
 def summary(name: str) -> str:
     """Return the sentence below a runbook's title."""
-    return " ".join(_read_template(name).split("\n\n")[1].split())
+    return " ".join(read(name).split("\n\n")[1].split())
 
 
 def command(name: str) -> str:

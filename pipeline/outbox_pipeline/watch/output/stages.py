@@ -17,9 +17,13 @@ from outbox_pipeline.watch.assessment import Assessment
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts
 from outbox_pipeline.watch.estimates.pins import nearest
 from outbox_pipeline.watch.rules import declared, delivery, figures, severity_by_time
-from outbox_pipeline.watch.rules.groups import group_lagging, group_stopped, records_expired
+from outbox_pipeline.watch.rules.groups import (
+    group_dead_letters,
+    group_lagging,
+    group_stopped,
+    records_expired,
+)
 from outbox_pipeline.watch.rules.relay import relayed
-from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.sources.sample import ConnectSample, RelaySample
 from outbox_pipeline.watch.verdict import End, UnreachableSource, rank
 
@@ -267,7 +271,7 @@ def _slot_severity(facts: Facts, slot: Slot) -> Severity:
     if slot.lost or slot.wal_status == "unreserved":
         return Severity.CRITICAL
 
-    needs_no_reader = facts.is_copy or snapshot_session(facts)
+    needs_no_reader = facts.is_copy or facts.sample.snapshot_session
     by_use = Severity.OK if slot.active or needs_no_reader else Severity.WARNING
     if facts.will_be_gone:
         return by_use
@@ -329,7 +333,9 @@ def _group(facts: Facts, group: GroupFacts, lag: int) -> Stage:
     # Run the rules on this group alone, so that other groups do not affect its severity.
     names = replace(facts.names, groups=(group.group.name,))
     alone = replace(facts, groups=(group,), sample=replace(facts.sample, names=names))
-    finding = records_expired(alone) or group_stopped(alone) or group_lagging(alone)
+    finding = (
+        records_expired(alone) or group_stopped(alone) or group_lagging(alone) or group_dead_letters(alone)
+    )
     severity = finding.severity if finding else Severity.OK
     return Stage(4, "group", group.group.name, state, f"{count(lag, 'record')} behind{age}", severity)
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise, takewhile
 from math import inf
 
 from outbox_pipeline.watch.sources.sample import ConnectSample, KafkaSample, PostgresSample, Sample
@@ -43,6 +44,7 @@ class Point:
     other_restart: int | None = None  # the oldest restart_lsn among the slots that are not ours
     next_xid: int | None = None  # the next transaction id; known only while a standby holds vacuum back
     pid: int | None = None  # of the process that holds the slot
+    snapshot_pid: int | None = None  # of the session in which the connector takes a snapshot
     spill_bytes: int | None = None
     total_txns: int | None = None
     counted_since: float | None = None  # the last reset of the statistics that `total_txns` is part of
@@ -56,6 +58,7 @@ class Point:
     relayed: bool | None = None  # whether the relay publishes the outbox
     relay_workers: int | None = None
     unowned_stripes: int | None = None
+    relay_position: int | None = None  # see `RelaySample.waiting_position`
     in_first_pass: bool | None = None  # True while the reconciliation is in its first pass
     groups: Mapping[str, GroupPoint] = field(default_factory=dict)
     topics: tuple[str, ...] = ()  # the definition's topics that existed
@@ -105,6 +108,8 @@ def point_of(sample: Sample) -> Point:
 
     if isinstance(sample.connect, ConnectSample):
         point = replace(point, offset=sample.connect.offset_lsn, offset_at=sample.connect.offset_at)
+    if snapshot := sample.snapshot_session:
+        point = replace(point, snapshot_pid=snapshot.pid)
 
     if isinstance(sample.kafka, KafkaSample):
         totals = sample.kafka.own_totals()
@@ -132,6 +137,7 @@ def _with_postgres(point: Point, postgres: PostgresSample, slot_name: str) -> Po
         relayed=postgres.by_relay(slot_name),
         relay_workers=relay.workers if relay else None,
         unowned_stripes=relay.unowned if relay else None,
+        relay_position=relay.waiting_position if relay else None,
     )
 
     slot = postgres.slot(slot_name)
@@ -163,30 +169,36 @@ def _other_restart(postgres: PostgresSample, slot_name: str) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class Restarts:
-    """A restart loop: the slot's consumer reconnected `sessions` times within `seconds`."""
+    """A restart loop: the connector opened a new session `sessions` times within `seconds`."""
 
     sessions: int
     seconds: float
 
 
 def restarts_of(points: Sequence[Point], at_least: int) -> Restarts | None:
-    """Detect whether the connector keeps reconnecting to the slot. Return None if it does not.
+    """Detect whether the connector has reconnected to the slot `at_least` times within LATELY_SECONDS."""
+    began = _new_sessions(points, lambda point: point.pid)
+    return _loop([at for at in began if points[-1].at - at <= LATELY_SECONDS], at_least, points[-1].at)
 
-    Each change of the process id that holds the slot counts as one reconnection. A restart loop requires
-    `at_least` reconnections within the last LATELY_SECONDS. The loop ends after a period without
-    reconnections, even if the slot is inactive. That period is CALM times the mean interval between
-    reconnections, but at least a minute.
+
+def snapshot_restarts_of(points: Sequence[Point]) -> Restarts | None:
+    """Detect whether the connector has started its snapshot over at least twice since it read the slot."""
+    unread = list(takewhile(lambda point: point.pid is None, reversed(points)))
+    return _loop(_new_sessions(unread[::-1], lambda point: point.snapshot_pid), 2, points[-1].at)
+
+
+def _new_sessions(points: Sequence[Point], pid: Callable[[Point], int | None]) -> list[float]:
+    """Return the times at which a process id differed from the previous known one."""
+    known = [point for point in points if pid(point) is not None]
+    return [after.at for before, after in pairwise(known) if pid(before) != pid(after)]
+
+
+def _loop(began: Sequence[float], at_least: int, now: float) -> Restarts | None:
+    """Return the restart loop that the sessions with these start times form, or None if there is none.
+
+    A loop ends after a period without a new session. That period is CALM times the mean interval between the
+    sessions, but at least a minute.
     """
-    now = points[-1].at
-    began: list[float] = []
-    last_pid: int | None = None
-    for point in points:
-        if point.pid is None or point.pid == last_pid:
-            continue
-        if last_pid is not None and now - point.at <= LATELY_SECONDS:
-            began.append(point.at)
-        last_pid = point.pid
-
     if len(began) < at_least:
         return None
     usual_seconds = (began[-1] - began[0]) / (len(began) - 1)

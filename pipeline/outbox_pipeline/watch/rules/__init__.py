@@ -22,8 +22,6 @@ from outbox_pipeline.watch.estimates.facts import Facts
 from outbox_pipeline.watch.thresholds import Thresholds
 from outbox_pipeline.watch.verdict import SecondsLeft, rank
 
-DEFAULT_ALERT = "OutboxHousekeeping"
-
 # Findings that are the effects of many causes, for `VerdictKind.explains`.
 UNREAD = frozenset({"connector_down", "heartbeat_missing"})
 NO_TASK = UNREAD | {"task_failed", "kafka_not_acking"}
@@ -92,10 +90,9 @@ class VerdictKind:
     precedence: int
     setups: Setup = Setup.OUTBOX
     precedence_in: Mapping[Setup, int] = field(default_factory=dict)
-    alerts: tuple[str, ...] = (DEFAULT_ALERT,)  # those of `alerts.yml` that it fires
     effect: Effect = Effect.NONE
     explains: frozenset[str] = frozenset()  # findings that this one causes; shown as "same cause"
-    hides: frozenset[str] = frozenset()  # findings that are dropped, as their steps would do harm
+    hides: frozenset[str] = frozenset()  # findings that are dropped, as they would mislead or do harm
     # Set this if a critical finding means that rows are skipped. It is the cause of the gap that is then
     # stored, unless the rows can be compared with Kafka. The string is formatted with `WatchedNames`.
     gap: str = ""

@@ -18,7 +18,7 @@ from outbox_pipeline.servers.postgres.positions import HolderKind, PositionCode
 from outbox_pipeline.servers.postgres.shell_commands import psql
 from outbox_pipeline.watch.estimates.facts import Facts, unchanged_seconds
 from outbox_pipeline.watch.estimates.replies import silence_of
-from outbox_pipeline.watch.past.points import restarts_of
+from outbox_pipeline.watch.past.points import restarts_of, snapshot_restarts_of
 from outbox_pipeline.watch.rules import (
     NO_TASK,
     UNREAD,
@@ -34,7 +34,6 @@ from outbox_pipeline.watch.rules.privileges import missing_privilege
 from outbox_pipeline.watch.rules.slot_and_offset import (
     holder,
     position,
-    snapshot_session,
     task_runs,
 )
 from outbox_pipeline.watch.sources.sample import ConnectSample, PostgresSample
@@ -77,7 +76,6 @@ def down_seconds(facts: Facts) -> float:
     Severity.CRITICAL,
     precedence=320,  # before the offset: nothing can be recovered while another process holds the slot
     setups=Setup.CONNECTOR,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
     explains=NO_TASK,
 )
@@ -200,7 +198,6 @@ def unknown_holder(facts: Facts) -> str | None:
     Severity.CRITICAL,
     precedence=460,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
     explains=UNREAD,
 )
@@ -261,20 +258,23 @@ def _explained(facts: Facts, exceptions: tuple[str, ...]) -> task_failures.Expla
     Severity.WARNING,
     precedence=480,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxConnectorLeftStopped",),
     effect=Effect.STANDSTILL,
-    explains=UNREAD | {"kafka_not_acking"},
+    hides=UNREAD | {"kafka_not_acking"},
 )
 def connector_stopped(facts: Facts) -> Diagnosis | None:
+    """Report a stopped or paused connector. A pause becomes critical only if little time is left."""
     connect = facts.connect
     if connect is None or connect.state not in ("STOPPED", "PAUSED"):
         return None
-    words = "is stopped" if connect.state == "STOPPED" else "is paused (but still holds its slot)"
+
+    words, stalled = "is paused (but still holds its slot)", 0.0
+    if connect.state == "STOPPED":
+        words, stalled = "is stopped", max(down_seconds(facts), facts.unacknowledged_seconds)
     return Diagnosis(
         f"connector {facts.names.connector} {words}, so nothing is delivered",
         RESUME,
         evidence={"connector_state": connect.state, "worker": connect.worker},
-        stalled=max(down_seconds(facts), facts.unacknowledged_seconds),  # as severe as what it explains
+        stalled=stalled,
         details=wal_figures(facts),
     )
 
@@ -286,7 +286,6 @@ def connector_stopped(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=520,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
     explains=UNREAD | {"connect_unreachable"},
 )
@@ -369,7 +368,6 @@ def may_be_frozen(facts: Facts) -> bool:
     Severity.WARNING,
     precedence=540,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
     explains=UNREAD | {"connector_flapping"},
 )
@@ -421,18 +419,24 @@ def decode_loop(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=560,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
     explains=UNREAD,
 )
 def connector_flapping(facts: Facts) -> Diagnosis | None:
-    """Report a reader that has reconnected to the slot `thresholds.flapping` times within ten minutes."""
+    """Report a reader that has reconnected to the slot `thresholds.flapping` times within ten minutes.
+
+    Otherwise, report a snapshot that keeps starting over.
+    """
     slot = facts.slot
     if slot is None or slot.lost or facts.is_copy:
         return None
     restarts = restarts_of(facts.points, facts.thresholds.flapping)
     if restarts is None:
-        return None
+        return _snapshot_repeats(facts)
+
+    # An idle connector confirms nothing even if it works, for example between several updates.
+    has_work = facts.waiting.written or facts.heartbeat_sender_seconds or facts.records_arrive
+    stalled = facts.confirmed_still if facts.offset_still is None else facts.offset_still
 
     progress = "and has confirmed nothing in that time"
     if facts.confirmed_still < restarts.seconds:
@@ -448,7 +452,23 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
         f"{duration(restarts.seconds)}, {progress}; {why}",
         step,
         evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
-        stalled=min(facts.confirmed_still, restarts.seconds),
+        stalled=min(stalled, restarts.seconds) if has_work else 0.0,
+        details=wal_figures(facts),
+    )
+
+
+def _snapshot_repeats(facts: Facts) -> Diagnosis | None:
+    restarts = snapshot_restarts_of(facts.points)
+    if restarts is None:
+        return None
+    return Diagnosis(
+        f"the snapshot of connector {facts.names.connector} has started again {restarts.sessions} times "
+        f"within {duration(restarts.seconds)}, and has not finished. Each attempt sends the same rows",
+        look_at_connector(
+            "check the worker's log and the PostgreSQL log to find out what interrupts the snapshot"
+        ),
+        evidence={"sessions": restarts.sessions, "seconds": restarts.seconds},
+        stalled=restarts.seconds,
         details=wal_figures(facts),
     )
 
@@ -460,7 +480,6 @@ def connector_flapping(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=620,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
     explains=UNREAD,
 )
@@ -498,7 +517,6 @@ def connect_unreachable(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=640,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
 )
 def connector_down(facts: Facts) -> Diagnosis | None:
@@ -508,7 +526,7 @@ def connector_down(facts: Facts) -> Diagnosis | None:
     reported by a separate verdict.
     """
     slot, connect = facts.slot, facts.connect
-    if slot is None or facts.is_copy or snapshot_session(facts):
+    if slot is None or facts.is_copy or facts.sample.snapshot_session:
         return None
 
     is_held = slot.active and slot.confirmed_lsn is not None  # otherwise it is still being created

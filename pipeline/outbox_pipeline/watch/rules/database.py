@@ -21,7 +21,6 @@ from outbox_pipeline.watch.verdict import rank
     Severity.CRITICAL,
     precedence=890,  # after the verdicts about delivery, because this one can last while events flow
     setups=Setup.CONNECTOR,
-    alerts=("OutboxDatabaseProblem",),
 )
 def database_problem(facts: Facts) -> Diagnosis | None:
     """Report the problems in the connector's database. The first problem sets the severity and next step."""

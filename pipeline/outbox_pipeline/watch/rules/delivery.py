@@ -18,10 +18,10 @@ from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.slot_and_offset import remembered
 
 # Verdicts for a pipeline without problems. If any shard is unverified, so is the whole pipeline.
-VerdictKind("unverified", "", "Delivery cannot be verified", Severity.OK, precedence=9000, alerts=())
-VerdictKind("verifying", "", "Delivery is being verified", Severity.OK, precedence=9010, alerts=())
-VerdictKind("healthy", "", "The pipeline is healthy", Severity.OK, precedence=9020, alerts=())
-VerdictKind("idle", "", "The pipeline is idle", Severity.OK, precedence=9040, alerts=())
+VerdictKind("unverified", "", "Delivery cannot be verified", Severity.OK, precedence=9000)
+VerdictKind("verifying", "", "Delivery is being verified", Severity.OK, precedence=9010)
+VerdictKind("healthy", "", "The pipeline is healthy", Severity.OK, precedence=9020)
+VerdictKind("idle", "", "The pipeline is idle", Severity.OK, precedence=9040)
 
 NO_FAULT = frozenset({"unverified", "verifying", "healthy", "idle"})
 
@@ -50,7 +50,6 @@ PUBLISH_UNKNOWN = NextStep(
     Severity.CRITICAL,
     precedence=680,  # after the faults that exist now
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxEventsAtRisk",),
 )
 def events_missing(facts: Facts) -> Diagnosis | None:
     """Report the events that the reconciliation could not find in Kafka, and any open gaps.
@@ -201,7 +200,6 @@ def _decide_unknown(status: ReconciliationStatus) -> NextStep:
     Severity.WARNING,
     precedence=1010,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxEventsUnknown",),
 )
 def events_unknown(facts: Facts) -> Diagnosis | None:
     """Report events that were not found in Kafka for a reason that may be harmless, such as retention."""
@@ -250,7 +248,6 @@ def oldest_in_flight(facts: Facts) -> float | None:
     Severity.WARNING,
     precedence=1020,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxReconciliationStale",),
 )
 def reconciliation_stale(facts: Facts) -> Diagnosis | None:
     """Report that the reconciliation is failing or has fallen too far behind.
@@ -367,7 +364,6 @@ def _describe_delivered(facts: Facts, status: ReconciliationStatus) -> str:
     "The connector's configuration has drifted",
     Severity.WARNING,
     precedence=660,
-    alerts=("OutboxEventsAtRisk", "OutboxHousekeeping"),
     gap="connector {0.connector} did not route events to their topics",
 )
 def configuration_drift(facts: Facts) -> Diagnosis | None:

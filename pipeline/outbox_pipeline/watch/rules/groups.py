@@ -18,6 +18,7 @@ from outbox_pipeline.servers.state.scope import write_off_command
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
 from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind
 from outbox_pipeline.watch.rules.slot_and_offset import open_gaps
+from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
 
 GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})  # the states of a group without a running consumer
 
@@ -29,7 +30,6 @@ GONE = frozenset({"EMPTY", "DEAD", "UNKNOWN"})  # the states of a group without 
     Severity.CRITICAL,
     precedence=760,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxEventsAtRisk",),
 )
 def records_expired(facts: Facts) -> Diagnosis | None:
     """Report the open gaps for records that Kafka removed before a watched group had read them."""
@@ -79,7 +79,6 @@ def _replay_command(expired: ExpiredRecords) -> str:
     Severity.WARNING,
     precedence=780,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxGroupBehind",),
 )
 def group_stopped(facts: Facts) -> Diagnosis | None:
     """Report a consumer group that has no running consumer or has stopped committing offsets.
@@ -152,8 +151,7 @@ def _topic_without_member(facts: Facts) -> Diagnosis | None:
 
 
 def _is_critical(facts: Facts, stopped: GroupFacts) -> bool:
-    # A group that has never committed may belong to a consumer that is not deployed yet.
-    return bool(stopped.group.committed) and stopped.still_seconds >= facts.thresholds.stalled_critical
+    return stopped.group.is_deployed and stopped.still_seconds >= facts.thresholds.stalled_critical
 
 
 def _why_stopped(facts: Facts, group: GroupFacts) -> str:
@@ -255,7 +253,6 @@ def _look_at_record(facts: Facts, stuck: StuckPartition) -> NextStep:
     Severity.WARNING,
     precedence=800,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxGroupBehind",),
 )
 def group_lagging(facts: Facts) -> Diagnosis | None:
     """Report a running group that is stuck on one record. Otherwise, report the group that lags the most.
@@ -288,3 +285,54 @@ def group_lagging(facts: Facts) -> Diagnosis | None:
         NextStep("start more consumers (at most one per partition), or find out why the handler is slow"),
         evidence={"lag": worst.lag, "lag_seconds": worst.lag_seconds, "growing": worst.growing},
     )
+
+
+@VerdictKind(
+    "group_dead_letters",
+    "group",
+    "A consumer has dead letters",
+    Severity.WARNING,
+    precedence=810,
+    setups=Setup.OUTBOX | Setup.RELAY,
+)
+def group_dead_letters(facts: Facts) -> Diagnosis | None:
+    """Report the dead letters of watched groups. The step is for the consumer that has the most."""
+    counted = facts.postgres.dead_letters.consumers if facts.postgres else ()
+    affected = [one for one in counted if one.count and one.group in facts.names.groups]
+    if not affected:
+        return None
+
+    worst = max(affected, key=lambda one: one.count)
+    at_least = "at least " if worst.count >= DEAD_LETTERS_COUNTED else ""
+    cause = (
+        f"consumer group {worst.group} has {at_least}{count(worst.count, 'dead letter')}. Those events "
+        "were rejected or failed too often, so their effects are missing"
+    )
+    if others := sorted({one.group for one in affected} - {worst.group}):
+        cause += f". There are also dead letters in {some_of(others)}"
+
+    advice = "check why each event failed, then retry or discard the events"
+    step = NextStep(f"run outboxctl dead-letters list as the consumer's role to {advice}")
+    if worst.inbox.may_list:
+        command = shell.command(
+            "outboxctl dead-letters list --dsn {} --table {} --consumer {}",
+            facts.names.target.conninfo,
+            f"{worst.inbox.schema}.{worst.inbox.name}",
+            worst.consumer,
+        )
+        step = NextStep(advice, (command,))
+    return Diagnosis(cause, step, evidence={"dead_letters": worst.count, "consumer": worst.consumer})
+
+
+def unchecked_dead_letters(facts: Facts) -> str | None:
+    """Return a note for the user if the dead letters of a watched group could not be counted."""
+    if facts.postgres is None:
+        return None
+    found = facts.postgres.dead_letters
+    unchecked = [group for group in facts.names.groups if found.of(group) is None]
+    if not unchecked:
+        return None
+    reason = found.problem or "no inbox in this database belongs to " + (
+        "that group" if len(unchecked) == 1 else "those groups"
+    )
+    return f"dead letters were not checked for {some_of(unchecked)}, because {reason}"

@@ -20,7 +20,6 @@ from outbox_pipeline.watch.rules.relay import relayed
     Severity.CRITICAL,
     precedence=5,
     setups=Setup.OTHER_DATABASE,
-    alerts=("OutboxEventsAtRisk",),
     effect=Effect.UNVERIFIED,
 )
 def other_database(facts: Facts) -> Diagnosis | None:

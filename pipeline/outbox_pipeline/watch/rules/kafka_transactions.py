@@ -16,7 +16,6 @@ from outbox_pipeline.watch.rules import Effect, Setup, VerdictKind
     Severity.CRITICAL,
     precedence=450,  # before the faults of a connector, whose task may be waiting for the transaction
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxEventsAtRisk",),
     effect=Effect.UNVERIFIED,
 )
 def transaction_hanging(facts: Facts) -> Finding | None:

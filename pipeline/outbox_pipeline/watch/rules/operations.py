@@ -31,7 +31,6 @@ _REPAIRED: Final = {"slot_lost", "slot_missing", "slot_taken", "history_diverged
     Severity.CRITICAL,
     precedence=130,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxEventsAtRisk",),
     effect=Effect.STANDSTILL,
     explains=NO_TASK | _REPAIRED,
     # The recovery has stopped the connector and replaced its offset. Resuming it would break the order.

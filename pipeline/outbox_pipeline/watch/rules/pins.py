@@ -22,7 +22,6 @@ from outbox_pipeline.watch.rules import (
 )
 from outbox_pipeline.watch.rules.figures import disk_figures, wal_figures, wal_limit
 from outbox_pipeline.watch.rules.next_steps import look_at, look_at_connector, look_at_slot
-from outbox_pipeline.watch.rules.slot_and_offset import snapshot_session
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.verdict import End, SecondsLeft, rank
 
@@ -34,7 +33,6 @@ from outbox_pipeline.watch.verdict import End, SecondsLeft, rank
     Severity.WARNING,
     precedence=720,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxEndIsNear", "OutboxPinned"),
     effect=Effect.WAL_GROWS,
 )
 def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
@@ -47,7 +45,7 @@ def pinned_by_transaction(facts: Facts) -> Diagnosis | None:
     slot, transaction = facts.slot, facts.pin
     if slot is None or transaction is None or facts.retained is None or facts.unconfirmed is None:
         return None
-    if transaction == snapshot_session(facts):
+    if transaction == facts.sample.snapshot_session:
         return None
 
     left = facts.left
@@ -133,7 +131,6 @@ def _pinned_bytes_limit(facts: Facts) -> int:
     Severity.WARNING,
     precedence=880,
     setups=Setup.ANY_SLOT | Setup.RELAY,
-    alerts=("OutboxEndIsNear", "OutboxHousekeeping"),
     effect=Effect.WAL_GROWS,
 )
 def wal_kept_by_other_slot(facts: Facts) -> Diagnosis | None:
@@ -178,7 +175,6 @@ def _grows_unchecked(facts: Facts, postgres: PostgresSample, other: Slot) -> boo
     Severity.WARNING,
     precedence=940,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxEndIsNear",),
 )
 def time_running_out(facts: Facts) -> Diagnosis | None:
     """Report that the slot will soon be invalidated or the disk will soon be full, and list likely causes.
@@ -262,7 +258,7 @@ def _likely_causes(facts: Facts, slot: Slot, left: SecondsLeft) -> Iterator[tupl
     if postgres is None:
         return
 
-    if snapshot_session(facts) is not None:
+    if facts.sample.snapshot_session is not None:
         advice = "allow enough WAL space for the snapshot to finish. A restart would repeat the snapshot"
         yield "the connector is taking a snapshot", NextStep(advice, ("outboxctl slots",))
         return

@@ -26,7 +26,6 @@ from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED
     Severity.WARNING,
     precedence=422,  # no relay can start without the broker and the exchange
     setups=Setup.RELAY,
-    alerts=("OutboxRelayStopped",),
     effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
@@ -49,7 +48,6 @@ def rabbitmq_unreachable(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=426,
     setups=Setup.RELAY,
-    alerts=("OutboxRelayStopped",),
     effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
@@ -65,7 +63,6 @@ def rabbitmq_blocked(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=424,
     setups=Setup.RELAY,
-    alerts=("OutboxRelayStopped",),
     effect=Effect.UNVERIFIED,
     explains=RELAY_WAITS,
 )
@@ -87,7 +84,6 @@ def queue_unbound(facts: Facts) -> Finding | None:
     Severity.WARNING,
     precedence=428,
     setups=Setup.RELAY,
-    alerts=("OutboxRelayDeadLetters",),
 )
 def events_unroutable(facts: Facts) -> Diagnosis | None:
     """Report events that became dead letters because RabbitMQ could not route them to any queue."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.text import shell
@@ -67,7 +68,6 @@ def seen(facts: Facts) -> RelaySample | None:
     Severity.CRITICAL,
     precedence=160,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxRelayStopped",),
     effect=Effect.UNVERIFIED,
     hides=_STEPS_OF_A_SWITCH,
 )
@@ -111,7 +111,6 @@ def switch_unfinished(facts: Facts) -> Diagnosis | None:
     Severity.CRITICAL,
     precedence=180,
     setups=Setup.OUTBOX | Setup.RELAY,
-    alerts=("OutboxEventsAtRisk", "OutboxRelayStopped"),
     hides=_STEPS_OF_A_SWITCH,
 )
 def two_publishers(facts: Facts) -> Diagnosis | None:
@@ -153,7 +152,6 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=590,
     setups=Setup.RELAY,
-    alerts=("OutboxRelayStopped",),
     effect=Effect.UNVERIFIED,
 )
 def relay_not_running(facts: Facts) -> Diagnosis | None:
@@ -191,9 +189,16 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     """Rate a relay fault by how long outbox rows have been waiting to be published.
 
     Returns CRITICAL once the wait reaches `thresholds.stalled_critical`, and WARNING before that. Rows are
-    ignored if they are blocked by a dead letter.
+    ignored if they are blocked by a dead letter. A row's age is based on occurred_at, which the application
+    can set, so the wait is limited to the time since the relay was last seen to advance.
     """
-    waited = relay.oldest_free_seconds or 0.0
+    others = [point.at for point in facts.past if point.relay_position not in (None, relay.waiting_position)]
+    if facts.records_arrive or (
+        relay.workers and not facts.past
+    ):  # the first row may be just about to advance
+        others.append(facts.points[0].at)
+
+    waited = min(relay.oldest_free_seconds or 0.0, facts.sample.at - max(others, default=-inf))
     return Severity.CRITICAL if waited >= facts.thresholds.stalled_critical else Severity.WARNING
 
 
@@ -204,7 +209,6 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     Severity.WARNING,
     precedence=610,
     setups=Setup.RELAY,
-    alerts=("OutboxRelayStopped",),
 )
 def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     """Report stripes that have no worker although the relay is running.
@@ -247,15 +251,10 @@ def relay_stripe_unowned(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=605,
     setups=Setup.RELAY,
-    alerts=("OutboxRelayStopped",),
     effect=Effect.UNVERIFIED,
 )
 def relay_behind(facts: Facts) -> Diagnosis | None:
-    """Report a running relay whose oldest publishable row is `thresholds.relay_behind` or more seconds old.
-
-    A row's age is based on occurred_at, which the application can set. The finding stays a warning while
-    records are arriving in Kafka.
-    """
+    """Report a running relay if its oldest publishable row is at least `thresholds.relay_behind` old."""
     relay = seen(facts)
     if relay is None or not relayed(facts) or not relay.workers:
         return None
@@ -268,7 +267,7 @@ def relay_behind(facts: Facts) -> Diagnosis | None:
         f"the relay is running, but the oldest publishable event is {duration(oldest_seconds)} old: {why}",
         step,
         evidence={"oldest_free_seconds": oldest_seconds, "workers": relay.workers, "stripes": relay.stripes},
-        severity=Severity.WARNING if facts.records_arrive else severity_by_wait(facts, relay),
+        severity=severity_by_wait(facts, relay),
     )
 
 
@@ -325,7 +324,6 @@ def _why_behind(facts: Facts) -> tuple[str, NextStep]:
     precedence=960,
     setups=Setup.OUTBOX | Setup.RELAY,
     precedence_in={Setup.RELAY: 690},
-    alerts=("OutboxRelayDeadLetters",),
 )
 def relay_dead_letters(facts: Facts) -> Diagnosis | None:
     relay = seen(facts)

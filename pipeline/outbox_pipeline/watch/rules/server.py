@@ -44,7 +44,6 @@ ACKNOWLEDGED_SECONDS = 5.0  # what Kafka accepted before an outage may be confir
     Severity.WARNING,
     precedence=420,
     setups=Setup.ANY_SLOT | Setup.RELAY,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.UNVERIFIED,
 )
 def postgres_unreachable(facts: Facts) -> Diagnosis | None:
@@ -73,7 +72,6 @@ def postgres_unreachable(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=600,  # before Connect, which keeps its state in Kafka and cannot respond without it
     setups=Setup.CONNECTOR,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.UNVERIFIED,
     explains=NO_KAFKA,
 )
@@ -445,7 +443,6 @@ def slots_nearly_full(facts: Facts) -> Diagnosis | None:
     Severity.WARNING,
     precedence=570,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxDeliveryStopped", "OutboxHousekeeping"),
 )
 def failover_not_ready(facts: Facts) -> Diagnosis | None:
     """Report a slot that would not survive a failover, or that is blocked by a disconnected standby.

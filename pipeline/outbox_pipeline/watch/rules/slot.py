@@ -59,7 +59,6 @@ _REASONS = {
     "The replication slot is lost",
     Severity.CRITICAL,
     precedence=140,
-    alerts=("OutboxEventsAtRisk",),
     effect=Effect.STANDSTILL,
     explains=NO_TASK,
     gap="slot {0.slot} was lost",
@@ -106,7 +105,6 @@ def _awaits_relay(facts: Facts) -> bool:
     "The replication slot does not exist",
     Severity.CRITICAL,
     precedence=200,
-    alerts=("OutboxEventsAtRisk",),
     effect=Effect.STANDSTILL,
     explains=NO_TASK,
     gap="slot {0.slot} did not exist",
@@ -150,7 +148,6 @@ def slot_missing(facts: Facts) -> Diagnosis | None:
     Severity.CRITICAL,
     precedence=220,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxEventsAtRisk",),
     explains=NO_TASK,
 )
 def slot_foreign(facts: Facts) -> Diagnosis | None:
@@ -173,7 +170,6 @@ def slot_foreign(facts: Facts) -> Diagnosis | None:
     Severity.CRITICAL,
     precedence=240,
     setups=Setup.ANY_SLOT,
-    alerts=("OutboxSlotUnreserved",),
     effect=Effect.STANDSTILL,
 )
 def slot_unreserved(facts: Facts) -> Diagnosis | None:
@@ -247,7 +243,6 @@ def _due(seconds: float) -> str:
     "The publication does not exist",
     Severity.CRITICAL,
     precedence=260,
-    alerts=("OutboxEventsAtRisk",),
     explains=NO_TASK | {"connector_flapping"},
     gap="publication {0.publication} was missing",
 )
@@ -288,7 +283,6 @@ def publication_missing(facts: Facts) -> Diagnosis | None:
     precedence=280,
     setups=Setup.OUTBOX | Setup.RELAY,
     precedence_in={Setup.RELAY: 150},
-    alerts=("OutboxEventsAtRisk",),
     effect=Effect.UNVERIFIED,
     gap="table {0.table} was missing or renamed",
 )
@@ -324,7 +318,6 @@ def _find_table(names: WatchedNames) -> NextStep:
     "The publication leaves out events",
     Severity.CRITICAL,
     precedence=300,
-    alerts=("OutboxEventsAtRisk",),
     gap="publication {0.publication} did not publish every row of {0.table}",
 )
 def table_not_published(facts: Facts) -> Diagnosis | None:
@@ -378,7 +371,6 @@ def table_not_published(facts: Facts) -> Diagnosis | None:
     Severity.CRITICAL,
     precedence=360,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxEventsAtRisk",),
 )
 def history_diverged(facts: Facts) -> Diagnosis | None:
     """Report a stored offset that points into WAL which this server does not have, as after a restore."""
@@ -403,7 +395,6 @@ def history_diverged(facts: Facts) -> Diagnosis | None:
     Severity.CRITICAL,
     precedence=380,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxEventsAtRisk",),
     explains=NO_TASK,
     gap="the stored offset was older than the slot's oldest WAL",
 )
@@ -458,7 +449,6 @@ def offset_behind_slot(facts: Facts) -> Diagnosis | Finding | None:
     Severity.CRITICAL,
     precedence=400,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxEventsAtRisk",),
     explains=NO_TASK,
 )
 def offset_unreadable(facts: Facts) -> Diagnosis | None:
@@ -486,7 +476,6 @@ def others_are_live(facts: Facts) -> bool:
     Severity.CRITICAL,
     precedence=120,
     setups=Setup.OUTBOX | Setup.OTHER_SHARDS,
-    alerts=("OutboxShardsDiffer",),
     effect=Effect.UNVERIFIED,
 )
 def shards_differ(facts: Facts) -> Finding | None:

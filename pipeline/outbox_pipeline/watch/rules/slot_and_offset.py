@@ -12,10 +12,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from outbox_connectors.connector.config_view import View
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Finding
-from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, OpenTransaction, Slot
+from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import (
     HolderKind,
     LogMark,
@@ -132,33 +131,6 @@ def holder(facts: Facts) -> HolderKind:
 def task_runs(connect: ConnectSample | None) -> bool:
     """Return whether any task of the connector is running."""
     return connect is not None and any(task.state == "RUNNING" for task in connect.tasks)
-
-
-def is_snapshot_due(facts: Facts) -> bool:
-    """Return whether the connector will take a snapshot when its task starts."""
-    if facts.connect is None:
-        return False
-    # `offset_type` is also empty if no offset is stored, or if the worker cannot show it.
-    return View(facts.connect.config or {}).takes_snapshot(has_offset=bool(facts.connect.offset_type))
-
-
-def snapshot_session(facts: Facts) -> OpenTransaction | None:
-    """Return the transaction that the connector is using for a snapshot before it reads the slot, if any."""
-    if facts.postgres is None or facts.slot is None or facts.slot.active or not task_runs(facts.connect):
-        return None
-    # The connector also opens such a transaction at every start, to read the schema of its tables.
-    if not is_snapshot_due(facts):
-        return None
-
-    user = facts.names.connector_user  # if it is empty, any user matches
-    ours = (
-        transaction
-        for transaction in facts.postgres.transactions
-        if transaction.database == facts.names.database and user in ("", transaction.user)
-    )
-    return next(
-        (transaction for transaction in ours if (transaction.application or "").startswith(DEBEZIUM)), None
-    )
 
 
 def _slot_as_before(facts: Facts, slot: Slot) -> Slot:

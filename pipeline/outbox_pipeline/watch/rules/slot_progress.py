@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.table_topics import table_topics
@@ -29,8 +30,9 @@ from outbox_pipeline.watch.rules.figures import wal_figures
 from outbox_pipeline.watch.rules.next_steps import RECREATE_TOPIC
 from outbox_pipeline.watch.rules.pins import time_running_out_severity
 from outbox_pipeline.watch.rules.server import still_delivers
-from outbox_pipeline.watch.rules.slot_and_offset import offset_unknown, snapshot_session
+from outbox_pipeline.watch.rules.slot_and_offset import offset_unknown
 
+YOUNG_SNAPSHOT_SECONDS = 120.0  # well below the four minutes of the alert OutboxDeliveryStopped
 _RESTART_WORKER = "perform the check described in this verdict's runbook, then restart the worker"
 LET_CONNECT_CREATE = (
     'let Connect create topics by setting topic.creation.default.partitions="-1" and '
@@ -49,7 +51,6 @@ _CHECK_KAFKA = NextStep(
     Severity.WARNING,
     precedence=580,
     setups=Setup.CONNECTOR,
-    alerts=("OutboxDeliveryStopped",),
     effect=Effect.STANDSTILL,
     explains=NO_KAFKA,
 )
@@ -60,9 +61,9 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
     delivers nothing. A missing topic can be reported before any data is waiting for it. A frozen connector is
     reported by `connector_frozen` instead.
     """
-    if snapshot := snapshot_session(facts):
+    if snapshot := facts.sample.snapshot_session:
         is_overdue = (snapshot.seconds or facts.confirmed_still) >= facts.thresholds.stuck
-        return (_topic_not_created(facts) or _snapshot_unsent(facts)) if is_overdue else None
+        return _snapshot_stalled(facts) if is_overdue else None
 
     slot, sender = facts.slot, facts.sender
     if slot is None or not slot.active or facts.unconfirmed is None or is_frozen(facts):
@@ -99,7 +100,77 @@ def kafka_not_acking(facts: Facts) -> Diagnosis | None:
             "flush_lag": sender.flush_lag if sender else None,
             "inserted_since": facts.waiting.count,
         },
-        stalled=stalled,  # makes the finding critical if this lasts, or if little time is left
+        stalled=0.0 if _may_deliver_large_transaction(facts) else stalled,
+        details=wal_figures(facts),
+    )
+
+
+def waiting_position(facts: Facts) -> int | None:
+    """Return a number that changes only if the connector makes progress, or 0 if it has nothing to deliver.
+
+    The number is normally the WAL position that the connector has reached. It comes from the servers, so it
+    does not depend on how long this process has been running. The result is 0 during a pause, and None if it
+    is not known whether anything is waiting.
+    """
+    slot, snapshot = facts.slot, facts.sample.snapshot_session
+    if slot is None or slot.confirmed_lsn is None or facts.is_copy or facts.names.capture is Capture.UNKNOWN:
+        return None
+    if facts.connect is not None and facts.connect.state == "PAUSED":
+        return 0
+    # The records of a young snapshot prove nothing, because the snapshot may keep starting over.
+    if snapshot is not None and (snapshot.seconds is None or snapshot.seconds >= YOUNG_SNAPSHOT_SECONDS):
+        records = _snapshot_records(facts)
+        return 0 if records is None else records + 1
+
+    if not slot.active or _must_advance(facts):
+        # Within a large transaction, only the stored offset advances.
+        offsets = [point.offset for point in facts.points if point.offset is not None]
+        return max([slot.confirmed_lsn, *offsets[-1:]])
+
+    # The statistics show only the rows that were written since the first sample.
+    has_history = facts.sample.at - facts.points[0].at >= facts.thresholds.stuck
+    status = facts.sample.reconciliation
+    is_verified = status is not None and status.covers_every_event and delivery.is_current(facts)
+    return 0 if has_history or is_verified or not facts.undelivered else None
+
+
+def _must_advance(facts: Facts) -> bool:
+    """Return whether events or frequent heartbeats are waiting for the reader of an active slot."""
+    if not facts.undelivered or _may_deliver_large_transaction(facts):
+        return False
+    status = facts.sample.reconciliation
+    if status is not None and status.in_flight and not delivery.is_current(facts):
+        return True
+    return bool(_rows_waiting(facts)) or (sending_heartbeats(facts) and not facts.thresholds.heartbeat_pause)
+
+
+def _may_deliver_large_transaction(facts: Facts) -> bool:
+    """Return whether records are arriving, and no stored offset can show whether they are progress."""
+    return offset_unknown(facts) and facts.records_arrive
+
+
+def _snapshot_records(facts: Facts) -> int | None:
+    """Return the number of records in the connector's topics, or None if a snapshot need not increase it."""
+    topics = table_topics((facts.connect.config if facts.connect else None) or {})
+    return None if topics.unknown or topics.may_drop else facts.present.produced
+
+
+def _snapshot_stalled(facts: Facts) -> Diagnosis | None:
+    """Report a snapshot that cannot send its records, or has sent none for `thresholds.stuck` seconds."""
+    stalled = unchanged_seconds(facts.points, lambda point: point.snapshot_pid)
+    if facts.present.produced is not None:
+        stalled = min(stalled, unchanged_seconds(facts.points, lambda point: point.produced))
+
+    if explained := _topic_not_created(facts) or _snapshot_unsent(facts):
+        return replace(explained, stalled=stalled)
+    if _snapshot_records(facts) is None or stalled < facts.thresholds.stuck:
+        return None
+    return Diagnosis(
+        f"the snapshot of connector {facts.names.connector} has sent no record for {duration(stalled)}. It "
+        "may be waiting for a lock, a slow query or Kafka",
+        NextStep("look for the connector's sessions in pg_stat_activity, and check the worker's log"),
+        evidence={"stalled_seconds": stalled},
+        stalled=stalled,
         details=wal_figures(facts),
     )
 
@@ -309,7 +380,6 @@ def sending_heartbeats(facts: Facts) -> bool:
     precedence=740,
     setups=Setup.CONNECTOR,
     precedence_in={Setup.UNKNOWN: 695},
-    alerts=("OutboxHeartbeatMissing",),
     effect=Effect.WAL_GROWS,
 )
 def heartbeat_missing(facts: Facts) -> Diagnosis | None:
@@ -469,7 +539,6 @@ def _without_heartbeat_sender(facts: Facts) -> NextStep:
     Severity.OK,
     precedence=1060,
     setups=Setup.CONNECTOR,
-    alerts=(),
 )
 def catching_up(facts: Facts) -> Diagnosis | None:
     """Report a backlog of WAL in an active slot, which is not a problem in itself.

@@ -33,7 +33,6 @@ from outbox_pipeline.watch.rules.next_steps import look_at_slot
 from outbox_pipeline.watch.rules.slot_and_offset import (
     fails_before_first_offset,
     seen_before,
-    snapshot_session,
 )
 
 
@@ -101,17 +100,15 @@ def publication_missing(facts: Facts) -> Finding | None:
     Severity.OK,
     precedence=1040,
     setups=Setup.CONNECTOR,
-    alerts=(),
 )
 def snapshot_running(facts: Facts) -> Diagnosis | None:
     """Report that the connector is taking an initial or incremental snapshot. This is not a problem."""
-    session, name = snapshot_session(facts), facts.names.connector
+    session, name = facts.sample.snapshot_session, facts.names.connector
     if session is not None:
         began = f" for {duration(session.seconds)}" if session.seconds is not None else ""
-        cause = (
-            f"connector {name} has been taking a snapshot{began}, and will read the slot afterwards. The "
-            "snapshot's progress is not checked"
-        )
+        cause = f"connector {name} has been taking a snapshot{began}, and will read the slot afterwards"
+        if facts.present.produced is None:
+            cause += ". The snapshot's progress is not checked"
     elif facts.connect is not None and facts.connect.incremental_snapshot:
         cause = f"connector {name} is taking an incremental snapshot, and reads the slot at the same time"
     else:

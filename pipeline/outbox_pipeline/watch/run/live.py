@@ -367,9 +367,9 @@ class RunningWatch:
         """Assess the pipeline in a loop until the watch stops.
 
         Each assessment is shown, and may lead to a notification or to the restart of a failed task. The
-        history is saved every SAVE_SECONDS.
+        history is saved every SAVE_SECONDS, and more often at first, in case the process is soon killed.
         """
-        due = saved_at = time.monotonic()
+        due = saved_at = began = time.monotonic()
         while not self._stopped.is_set():
             with turn():
                 if self._stopped.is_set():
@@ -383,7 +383,7 @@ class RunningWatch:
                 for shard, shard_facts in zip(self._shards, facts, strict=True):
                     shard.restarts.consider(shard_facts)
 
-            if time.monotonic() - saved_at >= SAVE_SECONDS:
+            if time.monotonic() - saved_at >= min(SAVE_SECONDS, saved_at - began):
                 self._save()
                 saved_at = time.monotonic()
 

@@ -115,6 +115,7 @@ class RelaySource:
             backlog_known=bool(ages),
             oldest_seconds=age(ages.get("oldest")),
             oldest_free_seconds=age(ages.get("oldest_free")),
+            oldest_free_position=ages.get("oldest_free_position"),
             history_seconds=age(answers.get(_HISTORY, {}).get("oldest")),
             dead_letters=counts.get("dead_letters"),
             dead_letter_ids=tuple(counts.get("ids", ())),

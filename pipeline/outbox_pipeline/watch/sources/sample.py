@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.drift import Drift
 from outbox_connectors.definition import Capture, CaptureShard
 from outbox_connectors.findings import Finding
@@ -19,7 +20,8 @@ from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.reconciliation.hanging_transactions import OverdueTransaction
 from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.servers.postgres.captured_tables import SkippedTables
-from outbox_pipeline.servers.postgres.catalog import OpenTransaction, Publication, Slot
+from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, OpenTransaction, Publication, Slot
+from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters
 from outbox_pipeline.servers.postgres.shard_layout import ShardLayout
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
@@ -27,6 +29,11 @@ from outbox_pipeline.servers.state.publisher import Publisher, Why
 from outbox_pipeline.watch.verdict import UnreachableSource
 
 DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months
+
+
+def waiting_position_of(position: int | None) -> int:
+    """Return the value of a waiting position metric: 0 if nothing waits, and otherwise at least 1."""
+    return 0 if position is None else max(1, position)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,14 +66,20 @@ class RelaySample:
     dead_letter_ids: tuple[str, ...] = ()  # of the newest ones
     blocking: int | None = None  # dead letters that block later rows of the same aggregate
     unroutable: int | None = None  # dead letters that RabbitMQ has returned
-    backlog_known: bool = False  # the outbox was read, so None in the next two fields means "no such row"
+    backlog_known: bool = False  # the outbox was read, so None in the next three fields means "no such row"
     oldest_seconds: float | None = None  # age of the oldest row, by occurred_at; None also if there is none
     oldest_free_seconds: float | None = None  # age of the oldest row that is not blocked by a dead letter
+    oldest_free_position: int | None = None  # the position of that row
     history_seconds: float | None = None  # since the history's oldest row was published; None also if empty
 
     @property
     def unowned(self) -> int:
         return max(0, (self.stripes or 0) - len(self.held))
+
+    @property
+    def waiting_position(self) -> int | None:
+        """The position of the first row that waits to be published: 0 if there is none, None if unknown."""
+        return waiting_position_of(self.oldest_free_position) if self.backlog_known else None
 
     @property
     def is_stored(self) -> bool:
@@ -248,6 +261,19 @@ class GapTable:
 
 
 @dataclass(frozen=True, slots=True)
+class GroupDeadLetters:
+    """The dead letters of the watched consumer groups. A group is left out if its inbox was not read."""
+
+    consumers: tuple[ConsumerDeadLetters, ...] = ()
+    problem: str = ""  # why an inbox in this database was not read
+
+    def of(self, group: str) -> int | None:
+        """Return the number of a group's dead letters, or None if they were not checked."""
+        counts = [one.count for one in self.consumers if one.group == group]
+        return sum(counts) if counts else None
+
+
+@dataclass(frozen=True, slots=True)
 class PostgresSample:
     """The state of PostgreSQL.
 
@@ -280,6 +306,7 @@ class PostgresSample:
     layout: ShardLayout = field(default_factory=ShardLayout)
     other_origin: str | None = None  # says that the pipeline was set up on another database
     lock_holder: LockHolder | None = None  # the session that holds the pipeline's lock
+    dead_letters: GroupDeadLetters = GroupDeadLetters()
 
     @property
     def needed_wal_bytes(self) -> int:
@@ -357,6 +384,11 @@ class GroupSample:
     committed: Mapping[tuple[str, int], int]
     assigned: frozenset[str] = frozenset()  # topics that its members read, including those of other pipelines
     unread: Mapping[tuple[str, int], Unread] = field(default_factory=dict)  # see `KafkaSample.unread`
+
+    @property
+    def is_deployed(self) -> bool:
+        """Whether a consumer is known to have used the group. If not, it may not be deployed yet."""
+        return bool(self.committed) or self.state.upper() != "DEAD"
 
     def is_unassigned(self, topic: str) -> bool:
         """Return whether the group is running, but none of its members reads `topic`.
@@ -460,3 +492,28 @@ class Sample:
             for server in (self.postgres, self.connect, self.kafka, self.destination)
             if isinstance(server, UnreachableSource)
         )
+
+    @property
+    def snapshot_session(self) -> OpenTransaction | None:
+        """The transaction in which the connector is taking a snapshot before it reads the slot, if any."""
+        postgres, connect, names = self.postgres, self.connect, self.names
+        if not isinstance(postgres, PostgresSample) or not isinstance(connect, ConnectSample):
+            return None
+        slot = postgres.slot(names.slot)
+        if slot is None or slot.active or not any(task.state == "RUNNING" for task in connect.tasks):
+            return None
+
+        # The connector also opens such a transaction at every start, to read the schema of its tables.
+        # `offset_type` is empty if no offset is stored, or if the worker cannot show it.
+        if not View(connect.config or {}).takes_snapshot(has_offset=bool(connect.offset_type)):
+            return None
+
+        ours = [
+            transaction
+            for transaction in postgres.transactions
+            if transaction.database == names.database
+            and names.connector_user in ("", transaction.user)
+            and (transaction.application or "").startswith(DEBEZIUM)
+        ]
+        # A parallel snapshot has several sessions. The first one lasts until the end.
+        return min(ours, key=lambda one: (-(one.seconds or 0.0), one.pid or 0), default=None)
