@@ -33,6 +33,7 @@ jobs:
           - random-faults
           - administration
           - worker-faults
+          - alerts
           - surroundings
           - steps-connector
           - steps-shards
