@@ -287,6 +287,7 @@ RELAY_METRICS = {
     "outbox_relay_healthy",
     "outbox_relay_maintenance_failures_total",
     "outbox_relay_oldest_waiting_seconds",
+    "outbox_relay_other_databases",
     "outbox_relay_owned_stripes",
     "outbox_relay_pruning_failed",
     "outbox_relay_published_total",

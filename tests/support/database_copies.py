@@ -5,9 +5,10 @@ from __future__ import annotations
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -53,7 +54,14 @@ class CopiedServer:
     """A server that was started from a base backup. It has its source's identity, and no slots."""
 
     port: int
+    conninfo: str
+    launch: Callable[[], subprocess.Popen[bytes]]
     process: subprocess.Popen[bytes]
+
+    def restart(self) -> None:
+        self.stop()
+        self.process = self.launch()
+        until(lambda: _answers(self.conninfo), "the copy restarts")
 
     def stop(self) -> None:
         self.process.send_signal(2)  # SIGINT is the fast shutdown
@@ -93,7 +101,8 @@ def physical_copy(source: Database, *, follows: str = "") -> Iterator[CopiedServ
         assert instance.postgres_base is not None
         major = str(conn.info.server_version // 10000)
         conn.close()
-        process = subprocess.Popen(
+        launch = partial(
+            subprocess.Popen,
             [
                 Path(instance.postgres_base, "lib", "postgres", major, "bin", "postgres"),
                 "-D",
@@ -108,9 +117,9 @@ def physical_copy(source: Database, *, follows: str = "") -> Iterator[CopiedServ
             group=account.gid if account else None,
             extra_groups=[] if account else None,
         )
-        server = CopiedServer(port, process)
+        server = CopiedServer(port, make_conninfo(source.conninfo, port=port), launch, launch())
         try:
-            until(lambda: _answers(make_conninfo(source.conninfo, port=port)), "the copy starts")
+            until(lambda: _answers(server.conninfo), "the copy starts")
             yield server
         finally:
             server.stop()

@@ -367,11 +367,11 @@ def destroy(
         removals = destruction.plan(pipeline, data=data, skip=skip)
         if _removes_outside_postgres(definition, skip):
             try:
-                identity.refuse_copy(pipeline)  # a reachable Connect may reveal that this is a copy
+                identity.refuse_copy(pipeline, deletes=True)  # a reachable Connect may reveal a copy
             except Unreachable:
                 if destruction.CONNECT not in skip:
                     raise
-                identity.refuse_copy(pipeline, ask_connect=False)
+                identity.refuse_copy(pipeline, ask_connect=False, deletes=True)
 
         rows = [(removal.action, removal.kind, removal.name, removal.why) for removal in removals]
         invocation.show(CommandResult(None, output.table(rows, ("ACTION", "KIND", "NAME", "WHY"))))

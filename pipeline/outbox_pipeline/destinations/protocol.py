@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 UNROUTABLE: Final = "unroutable"
 _SLOWEST_WITH_PROGRESS: Final = 5  # attempts; the pause is then 1.6 s
 _DELIVERED_PER_REJECTED: Final = 4
-PROGRESS_DELAY_SECONDS: Final = 2.0  # a batch number that cannot be written in this time is dropped
+PROGRESS_DELAY_SECONDS: Final = 2.0  # a progress record that cannot be written in this time is dropped
 
 _NO_CONNECTOR: Final = (
     "there is no connector or slot. Use outboxctl relay to publish, and outboxctl status to monitor it"
@@ -129,13 +129,14 @@ class Producers:
 
     create: Callable[[int, RowFormat], Producer]  # for a stripe
     is_cut_off: Callable[[], bool] = lambda: False  # if so, other workers should take over
-    write_progress: Callable[[int, int], None] = lambda stripe, number: None
+    write_progress: Callable[[int, int, str], None] = lambda stripe, database, description: None
 
 
 class ProgressRecord(NamedTuple):
-    """The latest batch number of a stripe. `offset` increases each time a relay writes a batch number."""
+    """A sign of life from the worker that owns a stripe."""
 
-    number: int
+    database: int  # see `relay.other_databases`
+    description: str
     offset: int
 
 
@@ -230,8 +231,8 @@ class Destination(ABC):
     def admit(self) -> None:
         """Raise OutboxError if the relay cannot currently publish to this destination."""
 
-    def read_progress(self) -> dict[int, ProgressRecord]:
-        """Return the last progress record of each stripe.
+    def read_progress(self) -> dict[int, list[ProgressRecord]]:
+        """Return the latest progress records of each stripe, oldest first.
 
         Raises OutboxError within a few seconds if the records cannot be read.
         """

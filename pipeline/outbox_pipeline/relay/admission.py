@@ -1,11 +1,6 @@
 """Check that the relay can safely publish an outbox.
 
 The checks run at startup and whenever a worker opens a database session.
-
-The relay numbers its batches, and stores each number first in PostgreSQL, then in Kafka. If Kafka's number is
-higher, this database is missing commits. If higher numbers keep arriving, this database is a copy, and a
-relay is still running on the original. Otherwise the database was restored or has failed over, and the relay
-may repeat some events.
 """
 
 from __future__ import annotations
@@ -16,15 +11,13 @@ from threading import Event
 from typing import Final
 
 from outbox_connectors.definition import DESTINATIONS, Definition
-from outbox_connectors.errors import Failed, OutboxError, Refused
-from outbox_connectors.shared.service import backoff
+from outbox_connectors.errors import Failed, Refused
 from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
 from outbox_pipeline.destinations import destination_of
-from outbox_pipeline.destinations.protocol import PROGRESS_DELAY_SECONDS, ProgressRecord
 from outbox_pipeline.handle import Pipeline, silent
 from outbox_pipeline.provision import tables
-from outbox_pipeline.relay import history_columns, relay_objects
+from outbox_pipeline.relay import history_columns, other_databases, relay_objects
 from outbox_pipeline.relay.wakeup import Waiter
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers import Connection, OnProgress, postgres
@@ -35,7 +28,6 @@ from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 SWITCH_POLL_SECONDS: Final = 0.2  # between two attempts to register while a switch locks out the workers
-OTHER_RELAY_SECONDS: Final = 4.0  # a running relay writes its batch numbers more often, even if it is idle
 _SET_UP: Final = "run outboxctl relay --init"
 TO_RELAY = "run outboxctl switch --to relay: it removes the already published rows from the outbox"
 _FROM_POLLER = (
@@ -102,21 +94,21 @@ def check_start(conn: Connection, definition: Definition, on_progress: OnProgres
 
 
 def open_session(
-    definition: Definition, stripes: int, *, on_progress: OnProgress, waiter: Waiter, stop: Event
+    definition: Definition, stripes: int, *, previous: int | None, waiter: Waiter, stop: Event
 ) -> RelaySession | None:
     """Open a database session and register it as a relay worker.
 
     Waits while `outboxctl switch` is blocking new workers. Returns None if `stop` is set during the wait.
+    `previous` is the id of the database of the worker's previous session (see `other_databases`).
 
     Raises Refused if the connector now publishes the outbox, or if this database is a copy. Other failures
     raise Unreachable or psycopg.Error.
     """
     # This check can take longer than a worker's session may be idle.
     with postgres.connect_as_admin(definition, "outboxctl relay") as conn:
-        numbers_ahead = refuse_relay_elsewhere(conn, definition, on_progress)
+        refuse_relay_elsewhere(conn, definition, previous)
 
     session = RelaySession.open(definition, stripes)
-    session.numbers_ahead = numbers_ahead
     try:
         while not session.try_enter():
             if stop.is_set():
@@ -130,14 +122,10 @@ def open_session(
         publisher.check_still_relay(session.conn, definition)
         tables.refuse_referenced(session.conn, definition.outbox.table)  # it may have been added since
         _refuse_other_destination(session.conn, definition, relay_names(definition))
+        session.store_database()
     except BaseException:
         session.close()
         raise
-
-    if numbers_ahead:
-        on_progress(
-            "the database has lost commits in a failover or a restore, so the relay may repeat some events"
-        )
     return session
 
 
@@ -162,43 +150,23 @@ def _refuse_other_destination(conn: Connection, definition: Definition, names: R
 
 
 def refuse_relay_elsewhere(
-    conn: Connection, definition: Definition, on_progress: OnProgress = silent
-) -> dict[int, int]:
-    """Raise Refused if this database is a physical copy, and a relay is still running on the original.
+    conn: Connection, definition: Definition, previous: int | None = None, *, anywhere: bool = False
+) -> None:
+    """Raise Refused if this database was copied from one whose relay is still running.
 
-    Otherwise, return the batch numbers in Kafka that are higher than those in this database, keyed by stripe.
-    The check takes about six seconds if such numbers exist. If Kafka cannot be read, a warning is logged.
+    A worker that has lost its session with the database `previous` is following a restart or a failover, and
+    is accepted at once. With `anywhere`, a relay on any other database is a reason to refuse.
     """
     if publisher.read_stored(conn, definition) is not Publisher.RELAY:
-        return {}
+        return
     if publisher.read_relay_settings(conn, relay_names(definition)) is None:
-        return {}
-    if not (ahead := _read_stripes_ahead(conn, definition, on_progress)):
-        return {}
+        return
 
-    time.sleep(PROGRESS_DELAY_SECONDS)  # numbers from before a failover may still be on their way
-    first = _read_stripes_ahead(conn, definition, on_progress)
-    for _ in backoff.pace_attempts(OTHER_RELAY_SECONDS, 1.0):
-        for stripe, record in _read_stripes_ahead(conn, definition, on_progress).items():
-            if record.offset > first.setdefault(stripe, record).offset:
-                raise identity.refusal(conn, definition, "its relay is publishing from another database")
-    return {stripe: record.number for stripe, record in ahead.items()}
-
-
-def _read_stripes_ahead(
-    conn: Connection, definition: Definition, on_progress: OnProgress = silent
-) -> dict[int, ProgressRecord]:
-    # If PostgreSQL were read first, a batch between the two reads would make Kafka appear ahead.
-    try:
-        written = destination_of(definition).read_progress()
-    except OutboxError as error:
-        on_progress(f"warning: the relay cannot check whether this database is a copy: {error}")
-        return {}
-
-    names = relay_names(definition)
-    query = statements.compose("relay_read_batches", batch=names.qualified(names.batch))
-    noted = {int(stripe): int(n) for stripe, n in conn.execute(query)}
-    return {stripe: record for stripe, record in written.items() if record.number > noted.get(stripe, 0)}
+    current, stored = other_databases.read_ids(conn, definition)
+    if anywhere:
+        other_databases.refuse_if_running(definition, lambda database: database != current)
+    elif stored not in (None, current, previous):
+        other_databases.refuse_if_running(definition, lambda database: database == stored)
 
 
 def _check_table(conn: Connection, definition: Definition) -> None:
@@ -275,6 +243,7 @@ def _prove_unpublished(conn: Connection, definition: Definition, found: Publishe
     # Another relay may have been admitted and have published rows since this one started.
     if not count or publisher.read_stored(conn, definition) is Publisher.RELAY:
         return
-    if not _read_stripes_ahead(conn, definition):  # or this is a backup from before the relay's first start
+    # If a relay has run before, this is a backup from before its first start.
+    if not other_databases.read_latest(definition, lambda _: True):
         problem = f"{count:,} rows are in the topics already. The relay would publish them again"
         raise Refused(problem, where=table, remedy=TO_RELAY)

@@ -311,7 +311,7 @@ def _missing(
     wanted: tuple[tuple[bool, str, tuple[LiteralString, ...]], ...] = (
         (live.settings, "table of settings", ("relay_create_settings",)),
         (settings is not None, "settings", ("relay_write_settings",)),
-        (live.batch, "table of batches", ("relay_create_batch",)),
+        (live.batch, "table of batches", ("relay_create_batch", "relay_write_database")),
         (live.dead_letter, "dead letters", (dead_letter, "relay_create_blocking_index")),
         (live.notify or not options.notify, "wake-up function", ("relay_create_notify_function",)),
         (live.wakes or not options.notify, "wake-up trigger", ("relay_create_notify_trigger",)),

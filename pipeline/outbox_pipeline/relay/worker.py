@@ -80,6 +80,7 @@ class RelayWorker:
         self._waiter = waiter
         self._stop = stop
         self._rng = random.Random()
+        self._database: int | None = None  # the id of the latest session's database
 
         self._mine: dict[int, OwnedStripe] = {}
         self._logged: dict[str, str] = {}  # the current problem of each aggregate type that has one
@@ -114,6 +115,7 @@ class RelayWorker:
             if session is None:
                 break
 
+            self._database = session.database
             began, done = time.monotonic(), self.counters.batches
             try:
                 self._work(session)
@@ -146,9 +148,7 @@ class RelayWorker:
             session.until = self._until
             return session
 
-        return admission.open_session(
-            *place, on_progress=self._on_progress, waiter=self._waiter, stop=self._stop
-        )
+        return admission.open_session(*place, previous=self._database, waiter=self._waiter, stop=self._stop)
 
     def _back_off(self, failures: int, why: str) -> int:
         # Only the first failure of an outage is reported.
@@ -262,8 +262,8 @@ class RelayWorker:
                 )
                 self._send(session, self._mine[stripe], ())  # connects before the first event
 
-        for owned in self._mine.values():
-            self._producers.write_progress(owned.stripe, owned.number)
+        for stripe in self._mine:
+            self._producers.write_progress(stripe, session.database, session.description)
 
     def _release_within(self, seconds: float, *stripes: int) -> None:
         for stripe in stripes:
@@ -455,7 +455,6 @@ class RelayWorker:
             return
 
         owned.number += 1
-        self._producers.write_progress(owned.stripe, owned.number)
         if broken := [(row, cause) for row in rows if (cause := session.row_format.why_undeliverable(row))]:
             self._handle_failure(session, owned, BrokenRows(broken))
         elif due_type and due_rows:

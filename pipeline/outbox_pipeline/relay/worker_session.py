@@ -17,6 +17,7 @@ from psycopg.rows import args_row
 from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.record import Row
 from outbox_pipeline import sql as statements
+from outbox_pipeline.relay import other_databases
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import IDLE_SESSION_MS, LAST_POSITION, MAX_BATCH_BYTES
 from outbox_pipeline.servers import Connection, postgres
@@ -54,7 +55,8 @@ class RelaySession:
         self._stripes = stripes
         self._composed: dict[str, bytes] = {}
         self.has_notification = True  # rows may have been written before LISTEN
-        self.numbers_ahead: Mapping[int, int] = {}  # the broker's batch numbers that this database has lost
+        self.database, _ = other_databases.read_ids(conn, rows.definition)
+        self.description = other_databases.describe(conn)
         self._is_cut_off = False
         self._starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
@@ -105,6 +107,10 @@ class RelaySession:
         Registration fails while `outboxctl switch` is changing the outbox's publisher.
         """
         return self._lock("relay_try_worker_lock")
+
+    def store_database(self) -> None:
+        """Store this database's id in it, so that a later copy can tell which database it comes from."""
+        self.conn.execute(self._statement("relay_write_database"))
 
     def set_cut_off(self, is_cut_off: bool) -> None:
         """Tell the other workers whether this worker is cut off from the broker and should own no stripes."""
@@ -172,12 +178,7 @@ class RelaySession:
         )
 
     def take_over(self, stripe: int) -> tuple[int, list[str]]:
-        """Return the batch number and event ids of a stripe's last batch. Call this after locking the stripe.
-
-        After a failover or a restore, the stored batch number is first increased to the one in the broker.
-        """
-        if number := self.numbers_ahead.get(stripe):
-            self.conn.execute(self._statement("relay_adopt_batch_number"), {"stripe": stripe, "n": number})
+        """Return the number and event ids of a stripe's last batch. Call this after locking the stripe."""
         row = self.conn.execute(self._statement("relay_read_batch"), {"stripe": stripe}).fetchone()
         return (row[0], row[1]) if row else (0, [])
 

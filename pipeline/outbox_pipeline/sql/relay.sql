@@ -1,17 +1,5 @@
 -- Reading and removing rows, and the locks of the relay's workers.
 
--- name: relay_adopt_batch_number
--- Raise a stripe's batch number to the one in Kafka, after a failover or a restore.
-WITH seen AS (
-    SELECT n FROM {batch} WHERE stripe = %(stripe)s
-),
-forgotten AS (
-    DELETE FROM {batch} WHERE stripe = %(stripe)s AND n < %(n)s
-)
-INSERT INTO {batch} (stripe, n, ids)
-SELECT %(stripe)s, %(n)s, '{{}}'
-WHERE NOT EXISTS (SELECT FROM seen WHERE n >= %(n)s)
-
 -- name: relay_archive_batch
 -- Move the rows of a published batch to the history, in one statement.
 WITH gone AS (
@@ -73,9 +61,13 @@ CROSS JOIN LATERAL (
 -- Read the number and the row ids of a stripe's last batch.
 SELECT n, ids::text[] FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1
 
--- name: relay_read_batches
--- Read, for each stripe, the number of its last batch in flight.
-SELECT stripe, n FROM {batch}
+-- name: relay_read_database
+-- Read the id of this database, which is a hash of its oid and its server's start time, and the id that relay_write_database has stored.
+SELECT
+    hashtextextended(extract(epoch FROM pg_postmaster_start_time())::text || ' ' || oid::text, 0),
+    (SELECT max(n) FROM {batch} WHERE stripe = -1)
+FROM pg_database
+WHERE datname = current_database()
 
 -- name: relay_read_lowest_positions
 -- Read the lowest position at which each stripe has a row or a dead letter, at most `until` + 1. Uses the relay's index; reads all dead letters.
@@ -237,3 +229,17 @@ SELECT pg_try_advisory_lock_shared(hashtext(%(lock)s), 0) AS entered
 -- name: relay_unmark_cut_off
 -- Release the lock of relay_mark_cut_off.
 SELECT pg_advisory_unlock_shared(hashtext(%(lock)s || ' cut off'), 0) AS unmarked
+
+-- name: relay_write_database
+-- Store the id of this database (see relay_read_database) in the table of batches, under stripe -1. Writes nothing if it is stored already.
+WITH this AS (
+    SELECT hashtextextended(extract(epoch FROM pg_postmaster_start_time())::text || ' ' || oid::text, 0) AS id
+    FROM pg_database
+    WHERE datname = current_database()
+),
+forgotten AS (
+    DELETE FROM {batch} WHERE stripe = -1 AND n <> (SELECT id FROM this)
+)
+INSERT INTO {batch} (stripe, n, ids)
+SELECT -1, id, '{{}}' FROM this
+ON CONFLICT DO NOTHING

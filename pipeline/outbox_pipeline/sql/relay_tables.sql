@@ -13,7 +13,7 @@ ALTER TABLE {table} ALTER COLUMN {column} DROP NOT NULL
 ALTER TABLE {table} ALTER COLUMN {column} TYPE {type} USING {value}
 
 -- name: relay_create_batch
--- Create the table of the batches in flight: stripe, number and row ids of each. Needs CREATE on the schema.
+-- Create the table of the batches in flight: stripe, number and row ids of each. Stripe -1 holds the id of the database. Needs CREATE on the schema.
 CREATE TABLE {batch} (
     stripe integer NOT NULL,
     n bigint NOT NULL,

@@ -286,23 +286,5 @@ def test_a_physical_copy_does_not_publish_beside_a_working_relay(own_pipeline: P
         tests = write(copy)
         until(lambda: own_pipeline.sql("SELECT 1 FROM outbox_history"), "the original's relay publishes")
         commands = (("relay", "--until-empty"), REPLAY, ("destroy", "--yes", "--data"))
-        refuses(copy, *commands, because="its relay is publishing from another database")
+        refuses(copy, *commands, because="is being published from another database")
     assert not set(tests) & set(on_kafka(own_pipeline))
-
-
-@pytest.mark.slow
-def test_a_physical_copy_publishes_only_after_an_idle_original_has_stopped(own_pipeline: Pipeline) -> None:
-    assert own_pipeline.run("relay", "--init", "--stripes", "1").code == 0
-    assert own_pipeline.run("relay", "--until-empty").code == 0
-    with physical_copy(own_pipeline.site.database) as server:
-        copy = at(own_pipeline, own_pipeline.site.database.name, server.port)
-        written = write(own_pipeline) + write(copy)
-        with own_pipeline.start("relay") as original:
-            try:
-                until(lambda: not own_pipeline.sql("TABLE outbox"), "the original's relay publishes")
-                refuses(copy, ("relay", "--until-empty"), because="publishing from another database")
-            finally:
-                original.terminate()
-                original.communicate(timeout=PATIENCE_SECONDS)
-        assert copy.run("relay", "--until-empty").code == 0
-    assert on_kafka(own_pipeline) == Counter(written)

@@ -10,7 +10,6 @@ import pytest
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline.destinations.kafka import progress
 from outbox_pipeline.servers.state.relay_names import relay_names
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
@@ -31,7 +30,6 @@ def test_a_relay_continues_after_a_failover_that_lost_commits(new_relayed: NewRe
     relayed.copied()
     process = relayed.start()
     relayed.await_left(0)
-    until(lambda: progress.read(relayed.definition)[0].number == 2, "the number of the batch")
     os.kill(process.pid, signal.SIGSTOP)
     relayed.restored()
     until(lambda: relayed.end_sessions() == 0, "the end of the worker's session")
@@ -41,33 +39,9 @@ def test_a_relay_continues_after_a_failover_that_lost_commits(new_relayed: NewRe
     process.terminate()
     code, out = end(process)
     assert code == ExitCode.OK, out
-    assert "a failover or a restore, so the relay may repeat some events" in out
+    assert "the relay will reconnect and may repeat some events" in out
     ledger = relayed.ledger()
     assert (ledger.duplicated, ledger.at_least_once) == (20, True)
-
-
-@pytest.mark.slow
-def test_an_admitted_copy_needs_no_second_proof(new_relayed: NewRelayed) -> None:
-    """The numbers are raised to Kafka's, so that a later session does not report the restore again."""
-    relayed = new_relayed(stripes=2)
-    for _ in range(3):
-        relayed.write(20)
-        relayed.carry()
-    with relayed.connect() as conn:
-        conn.execute("UPDATE outbox_relay_batch SET n = 1, ids = '{}'")
-        relayed.write(20)
-        process = relayed.start()
-        relayed.await_left(0)
-        for _ in range(3):
-            relayed.write(20)
-            until(relayed.end_sessions, "a worker's session")
-            relayed.await_left(0)
-        behind = conn.execute("SELECT count(*) FROM outbox_relay_batch WHERE n < 4").fetchone()
-    process.send_signal(signal.SIGTERM)
-    code, out = end(process)
-    assert (code, out.count("a failover or a restore")) == (0, 1), out
-    assert behind == (0,)
-    assert relayed.ledger().at_least_once
 
 
 @pytest.mark.slow

@@ -11,9 +11,10 @@ from confluent_kafka import KafkaError
 from outbox_connectors.record import Record, Row
 from outbox_pipeline.destinations.kafka.outages import REMEMBER_SECONDS, TimeLimit
 from outbox_pipeline.destinations.kafka.producers import count_fitting, fault_of, size_of
-from outbox_pipeline.destinations.protocol import Fault
+from outbox_pipeline.destinations.protocol import Fault, ProgressRecord
 from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerReport
 from outbox_pipeline.relay.history_columns import can_store
+from outbox_pipeline.relay.other_databases import find_others
 from outbox_pipeline.relay.refusals import LONGEST_SECONDS, TypeRetry
 from outbox_pipeline.relay.stripes import OwnedStripe, moves
 from outbox_pipeline.relay.wakeup import PollingDelay
@@ -179,3 +180,21 @@ def test_only_a_worker_that_hangs_fails_liveness(
     report = WorkerReport(came_round_at=time.monotonic() - silent_seconds, database=database)
     health = MonitoredRelay("shop", 1, lambda: [report]).health()
     assert (health.alive, health.healthy) == (alive, healthy)
+
+
+@pytest.mark.parametrize(
+    ("stripes", "others"),
+    [
+        pytest.param(["111", "11"], "", id="alone"),
+        pytest.param(["2211", "21"], "", id="after a failover"),
+        pytest.param(["1122"], "", id="on a server that has been replaced"),
+        pytest.param(["2121"], "2", id="two databases"),
+        pytest.param(["111", "11211"], "2", id="one short run on a copy"),
+        pytest.param(["4121", "131"], "23", id="three databases"),
+        pytest.param(["222"], None, id="our records do not arrive"),
+        pytest.param([], None, id="no records"),
+    ],
+)
+def test_which_other_databases_are_publishing(stripes: list[str], others: str | None) -> None:
+    records = [[ProgressRecord(int(one), one, at) for at, one in enumerate(ids)] for ids in stripes]
+    assert find_others(1, records) == (None if others is None else {int(one): one for one in others})

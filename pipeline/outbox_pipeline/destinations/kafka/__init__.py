@@ -33,7 +33,7 @@ from outbox_pipeline.servers.plan import (
 from outbox_pipeline.servers.postgres import snapshots
 from outbox_pipeline.servers.state.relay_names import relay_names
 
-# The progress topic is compacted, because only the newest number is needed.
+# The progress topic is compacted, because only the newest records are needed.
 _PROGRESS_CONFIG = {"cleanup.policy": "compact", "segment.bytes": "16777216"}
 _USUAL_REPLICAS = 3
 _UNDECLARED = "kafka.aggregates does not list it, so it may belong to another pipeline"
@@ -99,7 +99,7 @@ class KafkaDestination(Destination):
     def admit(self) -> None:
         reach_brokers(self.definition.kafka, time_limits.KAFKA_ADMIN)
 
-    def read_progress(self) -> dict[int, ProgressRecord]:
+    def read_progress(self) -> dict[int, list[ProgressRecord]]:
         return progress.read(self.definition)
 
     def read_risks(self) -> Iterator[Finding]:

@@ -1,11 +1,12 @@
 """The progress topic, which shows whether a relay is running on another copy of the database.
 
-The topic has one partition per stripe, and each record contains the number of the stripe's latest batch.
+The topic has one partition per stripe, and the stripe's worker keeps writing which database it reads.
 Delivery does not depend on these records, so they have a separate producer, and no batch waits for them.
 """
 
 from __future__ import annotations
 
+import re
 import time
 from contextlib import closing, suppress
 from threading import Event
@@ -25,11 +26,12 @@ from outbox_pipeline.servers.state.relay_names import relay_names
 READ_SECONDS: Final = 5.0
 RECONNECT_SECONDS: Final = 20.0  # how long a new producer is kept, even if its records time out
 _LAST_RECORDS: Final = -2010  # librdkafka's RD_KAFKA_OFFSET_TAIL(10)
+_RECORD: Final = re.compile(rb"(-?[0-9]{1,19}) (.{1,500})")
 _REMEDY: Final = "run outboxctl relay --init, and check that the relay may read and write this topic"
 
 
 class ProgressWriter:
-    """Writes batch numbers in the background. Write errors are ignored, but the first ACL error is logged."""
+    """Writes records in the background. Write errors are ignored, but the first ACL error is logged."""
 
     def __init__(self, definition: Definition, on_progress: OnProgress) -> None:
         self._topic = topic = relay_names(definition).progress_topic
@@ -60,10 +62,10 @@ class ProgressWriter:
         self._producer = new_client(Producer, config)
         self._keep_until = time.monotonic() + RECONNECT_SECONDS
 
-    def write(self, stripe: int, number: int) -> None:
+    def write(self, stripe: int, database: int, description: str) -> None:
         with suppress(KafkaException, BufferError):  # `read` and `doctor` report a missing topic
             self._producer.poll(0)
-            self._producer.produce(self._topic, str(number), str(stripe), stripe)
+            self._producer.produce(self._topic, f"{database} {description}", str(stripe), stripe)
 
         if self._timed_out.is_set() and time.monotonic() >= self._keep_until:
             self._keep_until = time.monotonic() + RECONNECT_SECONDS
@@ -80,8 +82,8 @@ class ProgressWriter:
         self._producer.flush(PROGRESS_DELAY_SECONDS)
 
 
-def read(definition: Definition) -> dict[int, ProgressRecord]:
-    """Return the last record of each stripe. Partitions that do not respond in READ_SECONDS are left out.
+def read(definition: Definition) -> dict[int, list[ProgressRecord]]:
+    """Return the last ten records of each stripe whose partition responds within READ_SECONDS.
 
     Raises Failed if no partition can be read.
     """
@@ -94,20 +96,22 @@ def read(definition: Definition) -> dict[int, ProgressRecord]:
             raise Failed(error.args[0].str(), where=f"topic {names.progress_topic}", remedy=_REMEDY) from None
 
 
-def _read_last_records(consumer: Consumer, name: str) -> dict[int, ProgressRecord]:
+def _read_last_records(consumer: Consumer, name: str) -> dict[int, list[ProgressRecord]]:
     deadline = time.monotonic() + READ_SECONDS
     topic = consumer.list_topics(name, READ_SECONDS).topics[name]
     available = [number for number, partition in topic.partitions.items() if partition.leader >= 0]
     consumer.assign([TopicPartition(name, number, _LAST_RECORDS) for number in available])
 
-    found: dict[int, ProgressRecord] = {}
+    found: dict[int, list[ProgressRecord]] = {}
     finished: set[int] = set()
     while len(finished) < len(available) and time.monotonic() < deadline:
         for message in consumer.consume(500, 0.05):
             error, stripe, value = message.error(), message.partition() or 0, message.value()
             if error is None:
-                if value and value.isdigit() and len(value) < 19:
-                    found[stripe] = ProgressRecord(int(value), message.offset() or 0)
+                if match := _RECORD.match(value or b""):
+                    description = match[2].decode(errors="replace")
+                    record = ProgressRecord(int(match[1]), description, message.offset() or 0)
+                    found.setdefault(stripe, []).append(record)
             elif error.code() == KafkaError._PARTITION_EOF:
                 finished.add(stripe)
             elif error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
@@ -115,4 +119,4 @@ def _read_last_records(consumer: Consumer, name: str) -> dict[int, ProgressRecor
 
     if not finished:
         raise KafkaException(topic.error or KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
-    return {stripe: record for stripe, record in found.items() if stripe in finished}
+    return {stripe: records for stripe, records in found.items() if stripe in finished}

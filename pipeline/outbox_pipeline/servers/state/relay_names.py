@@ -88,7 +88,7 @@ class RelayNames:
 
     @property
     def progress_topic(self) -> str:
-        """The topic in which a running relay writes its batch numbers, with one partition per stripe."""
+        """The topic in which a running relay writes the id of its database. Each stripe has a partition."""
         return f"{self.pipeline}.relay"
 
     def qualified(self, name: str) -> sql.Identifier:
