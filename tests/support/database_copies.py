@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import psycopg
 from psycopg import sql
@@ -55,8 +56,8 @@ class CopiedServer:
 
     port: int
     conninfo: str
-    launch: Callable[[], subprocess.Popen[bytes]]
-    process: subprocess.Popen[bytes]
+    launch: Callable[[], subprocess.Popen[Any]]
+    process: subprocess.Popen[Any]
 
     def restart(self) -> None:
         self.stop()

@@ -243,7 +243,13 @@ def _prove_unpublished(conn: Connection, definition: Definition, found: Publishe
     # Another relay may have been admitted and have published rows since this one started.
     if not count or publisher.read_stored(conn, definition) is Publisher.RELAY:
         return
-    # If a relay has run before, this is a backup from before its first start.
-    if not other_databases.read_latest(definition, lambda _: True):
+    if not _is_from_before_first_start(conn, definition):
         problem = f"{count:,} rows are in the topics already. The relay would publish them again"
         raise Refused(problem, where=table, remedy=TO_RELAY)
+
+
+def _is_from_before_first_start(conn: Connection, definition: Definition) -> bool:
+    """Return whether a relay has run, although this database has no batch, as in an old backup."""
+    names = relay_names(definition)
+    [(has_batch,)] = conn.execute(statements.compose("relay_has_batch", batch=names.qualified(names.batch)))
+    return not has_batch and bool(other_databases.read_latest(definition, lambda _: True))

@@ -15,6 +15,10 @@ SELECT {columns} FROM gone
 DELETE FROM {table}
 WHERE {id} = ANY (%(published)s::{id_type}[])
 
+-- name: relay_has_batch
+-- Read whether a relay has ever started a batch in this database.
+SELECT EXISTS (SELECT FROM {batch} WHERE stripe >= 0)
+
 -- name: relay_last_position
 -- Read the last value of the outbox's position sequence, independent of any snapshot. Returns no row if sessions cache values or writers can set the position themselves.
 SELECT coalesce(pg_sequence_last_value(seqrelid), 0)
