@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from outbox_pipeline.operations.relay_backlog import BacklogReading
 from outbox_pipeline.operations.relay_metrics import MaintenanceReport, collect
 from outbox_pipeline.reconciliation import ReconciliationStatus
-from outbox_pipeline.relay import other_databases
-from outbox_pipeline.relay.health import MonitoredRelay, WorkerReport, gauge
+from outbox_pipeline.relay.health import MonitoredRelay, WorkerReport
 
 
 def monitored_relay() -> MonitoredRelay:
     report = MaintenanceReport(ReconciliationStatus(), pruning_failed=False)
-    metrics = [
-        *collect("shop", report, BacklogReading(0, 0), 0, compares=True),
-        gauge("shop", "other_databases", 0, other_databases.HELP),
-    ]
-    return MonitoredRelay("shop", 1, lambda: (WorkerReport(),), maintenance=lambda: metrics)
+    maintenance = partial(collect, "shop", report, BacklogReading(0, 0), 0, compares=True, other_databases=0)
+    return MonitoredRelay("shop", 1, lambda: (WorkerReport(),), maintenance=maintenance)

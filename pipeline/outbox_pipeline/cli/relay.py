@@ -19,7 +19,7 @@ from outbox_pipeline.cli.output import CommandResult, Lines
 from outbox_pipeline.connect import identity
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.operations import relay_maintenance
-from outbox_pipeline.relay import dead_letters, relay_objects
+from outbox_pipeline.relay import dead_letters, other_databases, relay_objects
 from outbox_pipeline.relay.health import RelayCounters
 from outbox_pipeline.relay.settings import DEFAULT_BATCH, DEFAULT_STRIPES, MAX_BATCH, MAX_STRIPES
 from outbox_pipeline.relay.wakeup import Waiter
@@ -117,10 +117,11 @@ def _publish(
         stop.set()
         waiter.wake()
 
+    monitor = other_databases.Monitor(definition, output.print_progress)
     beside = (
         nullcontext(tuple)
         if settings.until_empty
-        else relay_maintenance.running(definition, _log, measure_backlog=address is not None)
+        else relay_maintenance.running(definition, _log, monitor, measure_backlog=address is not None)
     )
     with Stopping(end) as stopping, beside as maintenance:
         done = relay.run(
@@ -142,6 +143,7 @@ def _publish(
     if stopping.received:
         return stopping.received, ExitCode.OK, done
 
+    monitor.check()
     why, code = _read_undelivered(invocation, settings, done, began)
     compared = relay_maintenance.run_once(definition, _log).status
     if compared and compared.missing:

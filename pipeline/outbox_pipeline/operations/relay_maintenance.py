@@ -40,6 +40,7 @@ from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.reconciliation.status import PUBLISHER
 from outbox_pipeline.relay import maintenance_rights
 from outbox_pipeline.relay.health import MetricSource
+from outbox_pipeline.relay.other_databases import Monitor
 from outbox_pipeline.servers import Connection, postgres
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state import publisher
@@ -197,9 +198,9 @@ def run_once(definition: Definition, log: Callable[[LogLine], None]) -> Maintena
 
 @contextmanager
 def running(
-    definition: Definition, log: Callable[[LogLine], None], *, measure_backlog: bool
+    definition: Definition, log: Callable[[LogLine], None], monitor: Monitor, *, measure_backlog: bool
 ) -> Iterator[MetricSource]:
-    """Run the child process until the block ends, and yield a function that returns the latest metrics.
+    """Run the child process and `monitor` until the block ends, and yield the source of their metrics.
 
     The process is restarted if it exits. It is killed when the block ends, which is safe because both jobs
     can be interrupted at any point. With `measure_backlog`, a daemon thread also reads the backlog. That
@@ -229,13 +230,15 @@ def running(
         Thread(target=backlog.run, args=(stop,), name="backlog", daemon=True).start()
 
     try:
-        yield lambda: relay_metrics.collect(
-            definition.pipeline,
-            process.latest,
-            backlog.latest,
-            time.monotonic(),
-            compares=_compares(definition),
-        )
+        with monitor.running():
+            yield lambda: relay_metrics.collect(
+                definition.pipeline,
+                process.latest,
+                backlog.latest,
+                time.monotonic(),
+                compares=_compares(definition),
+                other_databases=monitor.count,
+            )
     finally:
         stop.set()
         thread.join()

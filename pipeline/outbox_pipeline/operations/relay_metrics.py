@@ -1,4 +1,4 @@
-"""The relay's metrics for its backlog, reconciliation and pruning. No I/O.
+"""The relay's metrics for its backlog, reconciliation and pruning, and its findings. No I/O.
 
 Unknown values are omitted instead of being reported as 0. One Prometheus may scrape both a relay and a watch,
 so they share a metric's name only where the alert rules combine the values.
@@ -27,6 +27,8 @@ HELP: Final = {
     "relay; 0 if there is none. Rows behind a dead letter are ignored.",
     "waiting_position": RELAY_POSITION,
     "waiting_dead_letters": "Dead letters waiting to be retried or discarded. Counting stops at 10000.",
+    "other_databases": "Other databases, such as a copy for staging, whose relay is publishing this pipeline "
+    "too. Omitted for RabbitMQ.",
     "comparison_current": "1 if this relay compares the published events with Kafka and is less than five "
     "minutes behind. Omitted for RabbitMQ, or if there is no history table.",
     "pruning_failed": f"1 if the last pruning run failed or stopped early. {_IN_CHARGE}",
@@ -39,6 +41,7 @@ _VERDICTS: Final = {
     "events_missing": "events_missing",
     "events_unknown": "events_unknown",
     "waiting_dead_letters": "relay_dead_letters",
+    "other_databases": "two_publishers",
 }
 
 
@@ -67,7 +70,13 @@ def is_comparison_current(report: MaintenanceReport, backlog: BacklogReading | N
 
 
 def collect(
-    pipeline: str, report: MaintenanceReport, backlog: BacklogReading | None, now: float, *, compares: bool
+    pipeline: str,
+    report: MaintenanceReport,
+    backlog: BacklogReading | None,
+    now: float,
+    *,
+    compares: bool,
+    other_databases: int | None = None,
 ) -> Iterator[Metric]:
     """Yield the metrics. `compares` is false if the pipeline's events are never compared with Kafka."""
     text = "Comparisons with Kafka and pruning runs that failed."
@@ -80,6 +89,8 @@ def collect(
         values["oldest_waiting_seconds"] = round(backlog.oldest_seconds, 3)
         values["waiting_position"] = backlog.waiting_position
         values["waiting_dead_letters"] = backlog.dead_letters
+    if other_databases is not None:
+        values["other_databases"] = other_databases
     if compares:
         values["comparison_current"] = is_comparison_current(report, backlog, now)
     if report.pruning_failed is not None:

@@ -21,11 +21,10 @@ from dataclasses import replace
 from threading import Event
 
 import psycopg
-from prometheus_client.core import Metric
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Unreachable
-from outbox_pipeline.relay import admission, other_databases
+from outbox_pipeline.relay import admission
 from outbox_pipeline.relay.health import MetricSource, MonitoredRelay, RelayCounters, serve_health
 from outbox_pipeline.relay.settings import OnPoison, RelaySettings
 from outbox_pipeline.relay.wakeup import Waiter
@@ -74,31 +73,20 @@ def run(
         raise Unreachable(problem, where=where, remedy="run the command again") from error
 
     on_progress(f"publishing {definition.outbox.table} to {definition.destination.title}")
-    waiter, monitor = waiter or Waiter(), other_databases.Monitor(definition, on_progress)
+    waiter = waiter or Waiter()
+    if settings.workers > 1:
+        return supervise(
+            definition,
+            stripes,
+            settings,
+            on_progress=on_progress,
+            stop=stop,
+            waiter=waiter,
+            listen=listen,
+            maintenance=maintenance,
+        )
 
-    def metrics() -> list[Metric]:
-        return [*maintenance(), *monitor.collect()]
-
-    with monitor.running():
-        if settings.workers > 1:
-            done = supervise(
-                definition,
-                stripes,
-                settings,
-                on_progress=on_progress,
-                stop=stop,
-                waiter=waiter,
-                listen=listen,
-                maintenance=metrics,
-            )
-        else:
-            worker = RelayWorker(
-                definition, stripes, settings, on_progress=on_progress, waiter=waiter, stop=stop
-            )
-            shown = MonitoredRelay(definition.pipeline, 1, lambda: (worker.report,), maintenance=metrics)
-            with serve_health(shown, listen, on_progress):
-                done = worker.run()
-
-    if settings.until_empty and not stop.is_set():  # such a run may end before the first check
-        monitor.check()
-    return done
+    worker = RelayWorker(definition, stripes, settings, on_progress=on_progress, waiter=waiter, stop=stop)
+    shown = MonitoredRelay(definition.pipeline, 1, lambda: (worker.report,), maintenance=maintenance)
+    with serve_health(shown, listen, on_progress):
+        return worker.run()

@@ -61,11 +61,10 @@ class WorkerReport:
     stripes: int = 0  # the number of stripes that it owns
 
 
-def gauge(pipeline: str, name: str, number: float, text: str) -> Metric:
-    """Return the gauge `outbox_relay_NAME` with one value."""
-    family = GaugeMetricFamily(f"outbox_relay_{name}", text, labels=["pipeline"])
-    family.add_metric([pipeline], number)
-    return family
+def _gauge(pipeline: str, name: str, number: float, text: str) -> Metric:
+    gauge = GaugeMetricFamily(f"outbox_relay_{name}", text, labels=["pipeline"])
+    gauge.add_metric([pipeline], number)
+    return gauge
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +148,7 @@ class MonitoredRelay:
                 "Seconds since the slowest worker last started a loop iteration",
             ),
         ):
-            yield gauge(self._pipeline, name, number, text)
+            yield _gauge(self._pipeline, name, number, text)
 
         yield from self._maintenance()
 

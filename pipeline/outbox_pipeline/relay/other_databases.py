@@ -21,7 +21,6 @@ from threading import Event, Thread
 from typing import Final
 
 import psycopg
-from prometheus_client.core import Metric
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import OutboxError, Refused
@@ -30,17 +29,12 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect.identity import GUIDE
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.destinations.protocol import ProgressRecord
-from outbox_pipeline.relay.health import gauge
 from outbox_pipeline.servers import Connection, OnProgress, postgres
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 APPLICATION_NAME: Final = "outboxctl copy check"
 OTHER_RELAY_SECONDS: Final = 4.0  # a running relay writes its records more often, even if it is idle
 CHECK_SECONDS: Final = 10.0  # between two checks; the records that a check reads cover a longer time
-HELP: Final = (
-    "Other databases, such as a copy for staging, whose relay is publishing this pipeline too. "
-    "Omitted for RabbitMQ."
-)
 
 
 def read_ids(conn: Connection, definition: Definition) -> tuple[int, int | None]:
@@ -166,8 +160,3 @@ class Monitor:
                 return find_others(read_ids(conn, self._definition)[0], stripes.values())
         except (OutboxError, psycopg.Error):
             return None  # the workers log an outage of PostgreSQL
-
-    def collect(self) -> Iterator[Metric]:
-        """Yield the gauge, unless its value is unknown."""
-        if (count := self.count) is not None:
-            yield gauge(self._definition.pipeline, "other_databases", count, HELP)

@@ -88,6 +88,10 @@ def test_two_databases_both_publish_and_report_each_other(new_relayed: NewRelaye
         deliver(first, "first")
         of_first.await_values(one, other_databases=1)
         of_second.await_values(two, other_databases=1)
+        for relays in (of_first, of_second):
+            assert [value for name, value in relays.scrapes[-1].items() if "two_publishers" in name] == [
+                "2.000000"
+            ]
         assert f"{ALARM} database {first.site.database.name} at " in log_of(of_first, one)
         assert f":{server.port} (relay on " in log_of(of_first, one)
         assert f":{port_of(first)} (relay on " in log_of(of_second, two)
