@@ -93,7 +93,7 @@ class PagedPipeline:
     def sql(self, text: str, *values: object) -> list[Any]:
         with self.database.connect() as conn:
             cursor = conn.execute(text.encode(), values or None)
-            return cursor.fetchall() if cursor.description else []
+            return cursor.fetchall() if cursor.description is not None else []
 
     def write(self, events: int = 1, age: str = "0s") -> None:
         self.sql(_INSERT_EVENTS, age, events)
