@@ -287,7 +287,17 @@ class KafkaClients(Topics):
             "queued.max.messages.kbytes": 16_384,
             "queued.min.messages": 20_000,
         }
+        if _may_be_compressed(self._kafka):
+            # The client decompresses a whole response, however full its queue is. It rejects a
+            # fetch.max.bytes below message.max.bytes. A broker still returns a batch that is larger.
+            settings |= dict.fromkeys(("fetch.max.bytes", "message.max.bytes"), 65_536)
         return open_groupless_consumer(self._kafka, "outboxctl-reconciliation", settings, self._reasons)
+
+
+def _may_be_compressed(kafka: Kafka) -> bool:
+    configs = (kafka.client, *(spec.config for spec in (kafka.defaults, *kafka.aggregates.values())))
+    codecs = {config.get(key) for config in configs for key in ("compression.type", "compression.codec")}
+    return bool(codecs - {None, "none", "uncompressed", "producer"})
 
 
 def _digest(message: Message) -> RecordDigest:

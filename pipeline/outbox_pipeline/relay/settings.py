@@ -10,7 +10,11 @@ DEFAULT_STRIPES: Final = 8
 MAX_STRIPES: Final = 256
 DEFAULT_BATCH: Final = 2000
 MAX_BATCH: Final = 10_000
-MAX_BATCH_BYTES: Final = 8_000_000
+# Sizes are those of the uncompressed rows. A worker needs several times as much memory, because it also holds
+# the records and the client's copies of them.
+MAX_BATCH_BYTES: Final = 2_000_000  # a batch ends with the row that reaches this size
+MAX_WORKER_BYTES: Final = 16_000_000  # a worker starts no batch while it is sending this much
+BYTES_PER_ROW: Final = 500  # is added to a row's size in the worker's budget, for its Python objects
 # If a worker is frozen for this long, PostgreSQL terminates its session, which releases its locks.
 IDLE_SESSION_MS: Final = 10_000
 LAST_POSITION: Final = 2**63 - 1

@@ -23,7 +23,7 @@ aggregate types. All rows of such an outbox are treated as one type, named after
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Final
@@ -32,6 +32,7 @@ from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
 from outbox_pipeline.destinations.protocol import Fault, Producer
 from outbox_pipeline.relay.refusals import TypeRetry
+from outbox_pipeline.relay.settings import MAX_WORKER_BYTES
 
 FIRST_PAUSE_SECONDS: Final = 0.05
 LONGEST_PAUSE_SECONDS: Final = 10.0
@@ -75,6 +76,7 @@ class Batch:
     producer: Producer
     rows: Sequence[Row]
     future: Future[Sequence[Row]]
+    size: int  # its share of the worker's budget, in bytes
     retried_type: str | None = None  # a retry has rows of only this aggregate type
     in_background: bool = False
     confirmed: int = 0  # rows so far
@@ -96,6 +98,7 @@ class OwnedStripe:
     release_at: float | None = None  # set to release the stripe; batches in flight have until then
     attempts: int = 0  # consecutive failures that paused the whole stripe
     resume_at: float = 0.0
+    read_at: float = 0.0
     move_has_failed: bool = False
 
     def type_of(self, row: Row) -> str:
@@ -133,3 +136,13 @@ class OwnedStripe:
             if now >= retry.at and name not in in_flight and len(self.batches) + reserved < MAX_BATCHES:
                 return name
         return None
+
+
+def is_within_budget(stripes: Iterable[OwnedStripe]) -> bool:
+    """Return whether a worker with these stripes may read another batch into its memory.
+
+    Batches in the background are not counted, or a topic that hangs could use up the budget and stop all
+    others. While such a batch waits, it holds only the rows of one request.
+    """
+    sizes = (batch.size for owned in stripes for batch in owned.batches if not batch.in_background)
+    return sum(sizes) < MAX_WORKER_BYTES

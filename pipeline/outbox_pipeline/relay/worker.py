@@ -31,8 +31,8 @@ from outbox_pipeline.destinations.protocol import BrokenRows, Fault, RefusedBatc
 from outbox_pipeline.relay import admission, refusals
 from outbox_pipeline.relay.health import RelayCounters, WorkerReport
 from outbox_pipeline.relay.refusals import TypeRetry
-from outbox_pipeline.relay.settings import OnPoison, RelaySettings
-from outbox_pipeline.relay.stripes import Batch, OwnedStripe, moves
+from outbox_pipeline.relay.settings import BYTES_PER_ROW, OnPoison, RelaySettings
+from outbox_pipeline.relay.stripes import Batch, OwnedStripe, is_within_budget, moves
 from outbox_pipeline.relay.wakeup import PollingDelay, Waiter
 from outbox_pipeline.relay.worker_session import RelaySession, only_topic
 from outbox_pipeline.servers import OnProgress, postgres
@@ -227,7 +227,7 @@ class RelayWorker:
         moments = [self._next_rebalance, self._next_read]
         moments += [self._next_backlog_check] if self._settings.until_empty else []
         for owned in self._mine.values():
-            if owned.should_read(now):
+            if owned.should_read(now) and is_within_budget(self._mine.values()):
                 return 0.0
             pauses = (owned.resume_at, *(retry.at for retry in owned.retries.values()))
             moments += [at for at in pauses if at > now]
@@ -260,7 +260,7 @@ class RelayWorker:
                 self._mine[stripe] = OwnedStripe(
                     stripe, *session.take_over(stripe), only_topic(self._definition)
                 )
-                self._send(session, self._mine[stripe], ())  # connects before the first event
+                self._send(session, self._mine[stripe], (), 0)  # connects before the first event
 
         for stripe in self._mine:
             self._producers.write_progress(stripe, session.database, session.description)
@@ -388,10 +388,12 @@ class RelayWorker:
 
     def _advance(self, session: RelaySession) -> None:
         now = time.monotonic()
-        for owned in list(self._mine.values()):
+        # The stripe that has waited longest goes first, because the budget may not suffice for all.
+        for owned in sorted(self._mine.values(), key=lambda owned: owned.read_at):
             if owned.should_release(now):
                 self._release(session, owned)
-            elif owned.should_read(now):
+            elif owned.should_read(now) and is_within_budget(self._mine.values()):
+                owned.read_at = now
                 with self._pausing_if_move_fails(owned):
                     self._read(session, owned, now)
 
@@ -439,7 +441,7 @@ class RelayWorker:
             owned.inherited = ()
 
         due_type = owned.due_type(now)
-        rows = session.take_next_rows(
+        rows, size = session.take_next_rows(
             owned.stripe,
             owned.number + 1,
             self._settings.batch,
@@ -458,12 +460,17 @@ class RelayWorker:
         if broken := [(row, cause) for row in rows if (cause := session.row_format.why_undeliverable(row))]:
             self._handle_failure(session, owned, BrokenRows(broken))
         elif due_type and due_rows:
-            self._send(session, owned, owned.retries[due_type].select(due_rows), due_type)
+            self._send(session, owned, owned.retries[due_type].select(due_rows), size, due_type)
         else:
-            self._send(session, owned, rows)
+            self._send(session, owned, rows, size)
 
     def _send(
-        self, session: RelaySession, owned: OwnedStripe, rows: Sequence[Row], retried_type: str | None = None
+        self,
+        session: RelaySession,
+        owned: OwnedStripe,
+        rows: Sequence[Row],
+        size: int,
+        retried_type: str | None = None,
     ) -> None:
         # A retry may break its producer, so keep one connected producer for the other types.
         if len(owned.idle_producers) > (1 if retried_type else 0):
@@ -473,7 +480,8 @@ class RelayWorker:
 
         failures = owned.retries[retried_type].failures if retried_type else 0
         future = self._run_in_thread(producer.send, rows, failures)
-        owned.batches.append(Batch(producer, rows, future, retried_type, in_background=bool(retried_type)))
+        size += BYTES_PER_ROW * len(rows)
+        owned.batches.append(Batch(producer, rows, future, size, retried_type, bool(retried_type)))
 
     def _backlog_is_done(self, session: RelaySession) -> bool:
         """Return whether the worker can exit because `until_empty` is set and the backlog is finished.

@@ -12,7 +12,6 @@ from typing import Final, LiteralString
 
 import psycopg
 from psycopg import sql
-from psycopg.rows import args_row
 
 from outbox_connectors.definition import Definition, Payload
 from outbox_connectors.record import Row
@@ -184,8 +183,8 @@ class RelaySession:
 
     def take_next_rows(
         self, stripe: int, n: int, limit: int, *, published: Sequence[str], held_types: Collection[str]
-    ) -> list[Row]:
-        """Remove the rows with the `published` ids from the outbox, and return the stripe's next batch.
+    ) -> tuple[list[Row], int]:
+        """Remove the `published` ids from the outbox. Return the stripe's next batch and its size in bytes.
 
         Keep this a single SQL statement. Sending several statements in psycopg's pipeline mode can disable
         PostgreSQL's idle_session_timeout, because a final Flush message stops the timer. A frozen worker
@@ -202,8 +201,9 @@ class RelaySession:
             "held_types": list(held_types),
         }
 
-        with self.conn.cursor(row_factory=args_row(Row), binary=True) as cursor:
-            return cursor.execute(self._statement("relay_read_next"), choice).fetchall()
+        with self.conn.cursor(binary=True) as cursor:
+            found = cursor.execute(self._statement("relay_read_next"), choice).fetchall()
+        return [Row(*values[1:]) for values in found], found[-1][0] if found else 0
 
     def remove(self, published: Sequence[str]) -> int:
         """Move the rows with these ids to the history table, or delete them. Return their number."""
@@ -255,10 +255,12 @@ def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str
     columns, history = _column_lists(rows.shape), names.qualified(names.history)
     archived = sql.SQL(", archived AS (INSERT INTO {history} ({columns}) SELECT {columns} FROM gone)")
     archives = rows.definition.keeps_history
+    header_columns = () if rows.texts else rows.shape.header_columns
 
     return {
         **places,
         **columns,
+        "header_array": sql.SQL("CAST(ARRAY[{}] AS text[])").format(column_list(header_columns)),
         "returning": sql.SQL("RETURNING *" if archives else ""),
         "archived": archived.format(history=history, **columns) if archives else sql.SQL(""),
         "settings": names.qualified(names.settings),

@@ -94,7 +94,7 @@ SELECT
 FROM unnest(%(stripes)s::integer[], %(starts)s::bigint[]) AS s (stripe, start)
 
 -- name: relay_read_next
--- Delete or archive a stripe's published rows, select the next rows in the order of their positions, and store them as batch n, in one statement.
+-- Delete or archive a stripe's published rows, select the next rows in the order of their positions, and store them as batch n, in one statement. The batch ends with the row that reaches `max_bytes`, uncompressed. `bytes` is the running total.
 WITH published AS MATERIALIZED (
     SELECT %(published)s::{id_type}[] AS ids
 ),
@@ -117,15 +117,35 @@ found AS (
     ORDER BY position
     LIMIT %(limit)s
 ),
-sized AS (
+-- Without OFFSET, a payload would be converted once for each use. Without ORDER BY, all rows would be converted
+-- and then sorted for the window.
+texts AS (
+    SELECT
+        position, id, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
+        occurred_at::text, traceparent, correlation_id, causation_id, headers::text, {header_array} AS header_values
+    FROM found
+    ORDER BY position
+    OFFSET 0
+),
+sized AS MATERIALIZED (
     SELECT
         *,
-        sum(coalesce(pg_column_size(payload), 0)) OVER (ORDER BY position)
-            - coalesce(pg_column_size(payload), 0) AS bytes_before
-    FROM found
+        row_number() OVER so_far AS number,
+        sum(
+            coalesce(octet_length(payload), 0) + coalesce(octet_length(headers), 0) + octet_length(concat(
+                aggregate_type, aggregate_id, event_type, traceparent, correlation_id, causation_id, header_values
+            ))
+        ) OVER so_far AS bytes
+    FROM texts
+    WINDOW so_far AS (ORDER BY position ROWS UNBOUNDED PRECEDING)
+),
+-- PostgreSQL evaluates only the rows of a WITH query that are fetched (docs, "SELECT in WITH"). The next two
+-- LIMITs therefore keep it from decompressing the rows after the batch.
+last AS MATERIALIZED (
+    SELECT coalesce((SELECT number FROM sized WHERE bytes >= %(max_bytes)s LIMIT 1), %(limit)s) AS number
 ),
 next AS MATERIALIZED (
-    SELECT * FROM sized WHERE bytes_before < %(max_bytes)s
+    SELECT * FROM sized WHERE number <= (SELECT number FROM last) LIMIT (SELECT number FROM last)
 ),
 noted AS (
     INSERT INTO {batch} (stripe, n, ids)
@@ -143,8 +163,8 @@ gone AS (
     {returning}
 ){archived}
 SELECT
-    id::text, aggregate_type, aggregate_id, event_type, event_version::text, {payload_on_the_wire} AS payload,
-    occurred_at::text, traceparent, correlation_id, causation_id, headers::text{header_values}
+    bytes, id::text, aggregate_type, aggregate_id, event_type, event_version, payload,
+    occurred_at, traceparent, correlation_id, causation_id, headers, header_values
 FROM next
 ORDER BY position
 

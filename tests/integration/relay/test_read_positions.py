@@ -47,7 +47,7 @@ class Reader:
         self.session.take_notifications()
         for stripe in range(STRIPES):
             n = self.last[stripe] + 1
-            rows = self.session.take_next_rows(
+            rows, _ = self.session.take_next_rows(
                 stripe, n, limit, published=self.published.get(stripe, ()), held_types=()
             )
             self.published[stripe] = [row.id for row in rows]
@@ -163,7 +163,7 @@ def test_a_retried_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader
     read = [
         row.id
         for stripe in range(STRIPES)
-        for row in reader.session.take_next_rows(stripe, 99, 100, published=(), held_types=())
+        for row in reader.session.take_next_rows(stripe, 99, 100, published=(), held_types=())[0]
     ]
     assert (read[0], len(read) > 1) == (first.id, blocking)
 

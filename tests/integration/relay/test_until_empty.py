@@ -90,7 +90,7 @@ def test_it_waits_for_the_stripe_of_another_relay_and_reports_its_dead_letter(
     with another_owner(relayed) as other:
         process = relayed.start("--until-empty", log=log)
         until(lambda: "waiting for other workers" in log.read_text(), "it says why it waits")
-        (row,) = other.take_next_rows(0, 1, 1, published=(), held_types=())
+        (row,), _ = other.take_next_rows(0, 1, 1, published=(), held_types=())
         other.add_dead_letter(row, "too large", attempts=1, blocks=False)
     assert process.wait(PATIENCE_SECONDS) == ExitCode.WARNING
     assert "rows that became dead letters: 1" in log.read_text()
