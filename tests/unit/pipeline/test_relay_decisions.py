@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import KafkaError
 
 from outbox_connectors.record import Record, Row
-from outbox_pipeline.destinations.kafka.outages import REMEMBER_SECONDS, TimeLimit
+from outbox_pipeline.destinations.kafka.outages import TimeLimit
 from outbox_pipeline.destinations.kafka.producers import count_fitting, fault_of, size_of
 from outbox_pipeline.destinations.protocol import Fault, ProgressRecord
 from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerReport
@@ -51,20 +51,11 @@ def test_a_request_is_given_up_only_while_kafka_responds_to_others() -> None:
     assert not TimeLimit(responded_at=101, failed_at=100).is_exceeded(0, 0, now=105)
 
 
-@pytest.mark.parametrize("seconds", [2, 12, 25, 55])
-def test_a_slow_broker_causes_only_a_few_repeats(seconds: int) -> None:
-    limit, now, failures, repeats = TimeLimit(responded_at=1e9), 0.0, 0, 0
-    for _ in range(1000):
-        sent_at, now = now, now + seconds
-        if limit.is_exceeded(sent_at, failures, now):
-            failures, repeats = failures + 1, repeats + 1
-        else:
-            failures = 0
-            limit.note_confirmation(sent_at, now)
-
-    assert repeats <= 3
-    later = now + REMEMBER_SECONDS
-    assert limit.is_exceeded(later, 0, later + 11)
+@pytest.mark.parametrize(("seconds", "repeats"), [(2, 0), (9, 0), (12, 1), (25, 2), (55, 3), (150, 4)])
+def test_a_request_to_a_slow_broker_is_confirmed_after_a_few_repeats(seconds: int, repeats: int) -> None:
+    limit = TimeLimit(responded_at=1e9)
+    given_up = [limit.is_exceeded(0, failures, now=seconds) for failures in range(10)]
+    assert given_up.index(False) == repeats
 
 
 @pytest.mark.parametrize(

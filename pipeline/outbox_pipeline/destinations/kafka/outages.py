@@ -29,7 +29,6 @@ from outbox_pipeline.servers.kafka import open_administrator, place
 # Kafka replaces a silent leader after 9 seconds (broker.session.timeout.ms).
 FIRST_LIMIT_SECONDS: Final = 10.0
 LONGEST_LIMIT_SECONDS: Final = 160.0
-REMEMBER_SECONDS: Final = 300.0  # for how long a slow confirmation raises the limit
 SLOW_SECONDS: Final = 5.0  # how long a producer may wait before the reason is looked for
 CHECK_SECONDS: Final = 2.0  # between two checks
 ANSWER_SECONDS: Final = 5.0  # for the brokers' answer to the new client
@@ -55,25 +54,14 @@ class TimeLimit:
 
     responded_at: float = -inf  # when a new client last reached Kafka
     failed_at: float = -inf  # when a new client last failed to reach Kafka
-    raised_to: float = 0.0
-    raised_until: float = -inf
 
     def is_exceeded(self, sent_at: float, failures: int, now: float) -> bool:
         """Return whether a request has timed out. The limit doubles with each earlier failure."""
         limit = backoff.delay(failures + 1, FIRST_LIMIT_SECONDS, LONGEST_LIMIT_SECONDS)
-        if now < self.raised_until:
-            limit = max(limit, self.raised_to)
 
         # The time starts again after an outage, so that the producer can reconnect.
         since = max(sent_at, self.failed_at)
         return self.responded_at > since and now - since > limit
-
-    def note_confirmation(self, sent_at: float, now: float) -> None:
-        """Increase the timeout after a slow confirmation, so that a slow broker causes fewer duplicates."""
-        seconds = now - max(sent_at, self.failed_at)
-        if seconds > FIRST_LIMIT_SECONDS:
-            self.raised_to = min(2 * seconds, LONGEST_LIMIT_SECONDS)
-            self.raised_until = now + REMEMBER_SECONDS
 
 
 class OutageMonitor:
@@ -108,9 +96,8 @@ class OutageMonitor:
     def request_check(self) -> None:
         self._check_wanted.set()
 
-    def note_confirmation(self, sent_at: float, now: float) -> None:
+    def note_confirmation(self, now: float) -> None:
         self._confirmed_at = now
-        self.time_limit.note_confirmation(sent_at, now)
         self._set_outage(None)
 
     def _run(self) -> None:

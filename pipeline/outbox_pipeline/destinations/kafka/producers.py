@@ -296,7 +296,7 @@ class KafkaProducer(protocol.Producer):
         self.confirmed += [self._in_flight.pop(at)[0].id for at, error in reports.items() if error is None]
         rows, now = [row for row, _ in self._in_flight.values()], time.monotonic()
         if not rows:
-            self._outages.note_confirmation(self._sent_at, now)
+            self._outages.note_confirmation(now)
             return ()
 
         for at, error in reports.items():
