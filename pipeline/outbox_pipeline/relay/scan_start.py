@@ -5,6 +5,9 @@ minutes, a scan from the start of the index must skip ten minutes of deleted eve
 avoid this by remembering a "scan start" for each stripe: a position below which the stripe has no rows.
 It never moves past a dead letter, which may be retried at its old position at any time.
 
+It does move past the rows of aggregate types that wait for a retry, or each scan would read all of them.
+Such a start applies only to scans that leave out those types. Any other scan starts from the beginning.
+
 The scan start must never move past a row that is not committed yet. A worker finds a safe limit like this:
 
 1. It reads the last value of the sequence that fills the `position` column, say 500.
@@ -16,11 +19,12 @@ The scan start must never move past a row that is not committed yet. A worker fi
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-# After this time a stripe is read from the beginning again, for rows inserted by hand at an old position.
+# After this time a stripe is read from the beginning again, in case rows have appeared at old positions:
+# after TRUNCATE ... RESTART IDENTITY, or because somebody has put them back by hand.
 FORGET_SECONDS: Final = 60.0
 
 
@@ -44,25 +48,28 @@ class ScanStarts:
     A scan start is valid only while the worker holds the stripe's lock.
     """
 
-    _lowest: dict[int, int] = field(default_factory=dict)
+    _lowest: dict[int, tuple[int, frozenset[str]]] = field(default_factory=dict)  # with the types passed over
     _candidate: Horizon | None = None
-    _since: float = 0.0
+    _forget_at: float = 0.0
 
-    def of(self, stripe: int) -> int:
-        """Return the position from which the stripe has to be read; 0 means from the beginning."""
-        return self._lowest.get(stripe, 0)
+    def of(self, stripe: int, held_types: Collection[str] = ()) -> int:
+        """Return where a scan of the stripe starts if it leaves out `held_types`; 0 is the beginning."""
+        position, passed_over = self._lowest.get(stripe, (0, frozenset()))
+        return position if passed_over.issubset(held_types) else 0
 
-    def forget(self, stripe: int | None = None) -> None:
-        """Make the next outbox scan for `stripe` start from the beginning. None means all stripes.
+    def forget(self, stripe: int) -> None:
+        """Make the next outbox scan for `stripe` start from the beginning.
 
         Call this when acquiring a stripe. Another worker may have owned the stripe in the meantime, so the
         remembered start position may be out of date.
         """
-        if stripe is None:
+        self._lowest.pop(stripe, None)
+
+    def expire(self, now: float) -> None:
+        """Forget everything once it is old. Call this regularly, even while nothing is published."""
+        if now >= self._forget_at:
             self._lowest.clear()
             self._candidate = None
-        else:
-            self._lowest.pop(stripe, None)
 
     def settled(self, seen: Horizon, now: float) -> int | None:
         """Return an outbox position at or below which no new row can appear, or None if not yet known.
@@ -71,9 +78,8 @@ class ScanStarts:
         the saved reading have finished. The next call then returns the saved position and saves the new
         `seen`.
         """
-        if now >= self._since + FORGET_SECONDS:
-            self.forget()
-            self._since = now
+        if not self._lowest:
+            self._forget_at = now + FORGET_SECONDS
 
         candidate = self._candidate
         if candidate is not None and candidate.writers & seen.writers:
@@ -82,12 +88,12 @@ class ScanStarts:
         self._candidate = seen
         return candidate.position if candidate is not None else None
 
-    def raise_to(self, lowest: Mapping[int, int]) -> None:
+    def raise_to(self, lowest: Mapping[int, int], passed_over: frozenset[str]) -> None:
         """Set, for each stripe in `lowest`, the outbox position at which future scans start.
 
         First call `settled`, which returns a position up to which no new row can appear. Only then query the
         position of each stripe's first row or dead letter. Pass that position, capped at the result of
         `settled` plus one. If you query first, a row could still be committed at a lower position, and scans
-        would miss that row.
+        would miss that row. `passed_over` holds the aggregate types that the query has left out.
         """
-        self._lowest.update(lowest)
+        self._lowest |= {stripe: (position, passed_over) for stripe, position in lowest.items()}

@@ -47,7 +47,7 @@ FIRST_BACKOFF_SECONDS: Final = 0.1
 LONGEST_BACKOFF_SECONDS: Final = 10.0
 BACKOFF_JITTER: Final = 0.3
 RAISE_SECONDS: Final = 1.0  # minimum time between two updates of the scan starts (see `scan_start`)
-RAISE_ROWS: Final = 500  # minimum number of rows published between two such updates
+RAISE_ROWS: Final = 500  # minimum number of rows published between two such updates, unless a type waits
 BACKLOG_SECONDS: Final = 0.1  # between two checks whether the backlog is published
 QUIET_SECONDS: Final = 5.0  # how long a worker waits for other workers' backlog before logging it
 
@@ -427,8 +427,14 @@ class RelayWorker:
             owned.move_has_failed = False
 
     def _raise_scan_starts(self, session: RelaySession) -> None:
-        if self.counters.published >= self._raise_at and time.monotonic() >= self._next_raise:
-            session.raise_scan_starts(self._mine, time.monotonic())
+        now = time.monotonic()
+        session.starts.expire(now)
+        if now < self._next_raise:
+            return
+
+        waiting_types = {stripe: frozenset(owned.retries) for stripe, owned in self._mine.items()}
+        if self.counters.published >= self._raise_at or any(waiting_types.values()):
+            session.raise_scan_starts(waiting_types, now)
             self._raise_at = self.counters.published + RAISE_ROWS
             self._next_raise = time.monotonic() + RAISE_SECONDS
 

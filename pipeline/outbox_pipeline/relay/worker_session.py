@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, LiteralString
+from typing import Any, Final, LiteralString
 
 import psycopg
 from psycopg import sql
@@ -57,7 +57,7 @@ class RelaySession:
         self.database, _ = other_databases.read_ids(conn, rows.definition)
         self.description = other_databases.describe(conn)
         self._is_cut_off = False
-        self._starts = ScanStarts()
+        self.starts = ScanStarts()
         conn.add_notify_handler(self._on_notify)  # for notifications that arrive with a query's result
 
     @classmethod
@@ -123,7 +123,7 @@ class RelaySession:
         return WorkersSeen(max(0, workers - cut_off), frozenset(held), slot)
 
     def try_lock_stripe(self, stripe: int) -> bool:
-        self._starts.forget(stripe)
+        self.starts.forget(stripe)
         return self._lock("relay_try_stripe_lock", stripe=stripe)
 
     def release_stripe(self, stripe: int) -> None:
@@ -135,23 +135,31 @@ class RelaySession:
 
     # -- scan starts --------------------------------------------------------------------------------------
 
-    def raise_scan_starts(self, stripes: Collection[int], now: float) -> None:
-        """Advance the position at which scans of these stripes start, as far as is safe.
+    def raise_scan_starts(self, waiting_types: Mapping[int, frozenset[str]], now: float) -> None:
+        """Advance the position at which scans of some stripes start, as far as is safe.
 
-        Takes three round trips.
+        `waiting_types` has these stripes, each with the aggregate types that wait for a retry. Usually takes
+        three round trips.
         """
-        settled = self._starts.settled(self._read_horizon(), now)
+        settled = self.starts.settled(self._read_horizon(), now)
         if settled is None:
             return
 
+        for types in set(waiting_types.values()):
+            stripes = [stripe for stripe in waiting_types if waiting_types[stripe] == types]
+            lowest = self._scan("relay_read_lowest_positions", stripes, types, settled)
+            self.starts.raise_to(dict(lowest), types)
+
+    def _scan(
+        self, name: LiteralString, stripes: Collection[int], held_types: Collection[str], until: int
+    ) -> list[Any]:
         values = {
             "stripes": list(stripes),
-            "starts": [self._starts.of(stripe) for stripe in stripes],
-            "until": settled,
+            "starts": [self.starts.of(stripe, held_types) for stripe in stripes],
+            "held_types": list(held_types),
+            "until": until,
         }
-        self._starts.raise_to(
-            dict(self.conn.execute(self._statement("relay_read_lowest_positions"), values).fetchall())
-        )
+        return self.conn.execute(self._statement(name), values).fetchall()
 
     def _read_horizon(self) -> Horizon:
         # Read the sequence first: any writer with an earlier position then either holds a lock or is done.
@@ -166,15 +174,8 @@ class RelaySession:
     def read_waiting_stripes(
         self, stripes: Collection[int], held_types: Collection[str], until: int = LAST_POSITION
     ) -> frozenset[int]:
-        values = {
-            "stripes": list(stripes),
-            "starts": [self._starts.of(stripe) for stripe in stripes],
-            "held_types": list(held_types),
-            "until": min(until, self.until),
-        }
-        return frozenset(
-            found for (found,) in self.conn.execute(self._statement("relay_read_waiting_stripes"), values)
-        )
+        found = self._scan("relay_read_waiting_stripes", stripes, held_types, min(until, self.until))
+        return frozenset(stripe for (stripe,) in found)
 
     def take_over(self, stripe: int) -> tuple[int, list[str]]:
         """Return the number and event ids of a stripe's last batch. Call this after locking the stripe."""
@@ -196,7 +197,7 @@ class RelaySession:
             "limit": limit,
             "max_bytes": MAX_BATCH_BYTES,
             "published": list(published),
-            "start": self._starts.of(stripe),
+            "start": self.starts.of(stripe, held_types),
             "until": self.until,
             "held_types": list(held_types),
         }

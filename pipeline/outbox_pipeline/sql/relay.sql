@@ -74,7 +74,7 @@ FROM pg_database
 WHERE datname = current_database()
 
 -- name: relay_read_lowest_positions
--- Read the lowest position at which each stripe has a row or a dead letter, at most `until` + 1. Uses the relay's index; reads all dead letters.
+-- Read the lowest position at which each stripe has a dead letter, or a row that is not of `held_types`, at most `until` + 1. Uses the relay's index; reads all dead letters.
 WITH dead AS MATERIALIZED (
     SELECT {stripe_of} AS stripe, min(position) AS position FROM {dead_letter} GROUP BY 1
 )
@@ -85,6 +85,7 @@ SELECT
             SELECT o.position
             FROM {rows} AS o
             WHERE {stripe_of} = s.stripe AND o.position >= s.start AND o.position <= %(until)s
+                AND coalesce({only_topic}, o.aggregate_type, '') <> ALL (%(held_types)s::text[])
             ORDER BY o.position
             LIMIT 1
         ),

@@ -1,6 +1,6 @@
 """The relay does not read dead rows again and again, and never overlooks one that commits late.
 
-Sessions of the relay without Kafka. The queue in fast motion runs for longer in `make soak`.
+Mostly sessions of the relay without Kafka. The queue in fast motion runs for longer in `make soak`.
 """
 
 from __future__ import annotations
@@ -8,8 +8,10 @@ from __future__ import annotations
 import json
 import os
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from threading import Event
 from typing import Any
 
 import psycopg
@@ -18,8 +20,8 @@ from psycopg.rows import TupleRow
 
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import Row
-from outbox_pipeline import outbox
-from outbox_pipeline.relay import dead_letters
+from outbox_pipeline import outbox, relay
+from outbox_pipeline.relay import dead_letters, scan_start, worker
 from outbox_pipeline.relay.scan_start import Horizon, ScanStarts
 from outbox_pipeline.relay.settings import LAST_POSITION
 from outbox_pipeline.relay.worker_session import RelaySession
@@ -28,6 +30,7 @@ from support.run_length import sized
 HOURS = sized(6, 24)
 EVENTS = sized(1000, 20_000)
 STRIPES = 2
+TYPES = ("order", "invoice")
 
 
 class Reader:
@@ -41,27 +44,25 @@ class Reader:
             assert self.session.try_lock_stripe(stripe)
             self.last[stripe] = self.session.take_over(stripe)[0]
 
-    def read(self, limit: int = 1000) -> list[Row]:
+    def read(self, limit: int = 1000, held_types: Collection[str] = ()) -> list[Row]:
         """Clear away the last batches and read the next."""
         found: list[Row] = []
         self.session.take_notifications()
         for stripe in range(STRIPES):
             n = self.last[stripe] + 1
             rows, _ = self.session.take_next_rows(
-                stripe, n, limit, published=self.published.get(stripe, ()), held_types=()
+                stripe, n, limit, published=self.published.get(stripe, ()), held_types=held_types
             )
             self.published[stripe] = [row.id for row in rows]
             self.last[stripe] += bool(rows)
             found += rows
         return found
 
-    def lift(self) -> None:
-        # The clock stands still. A session forgets its scan starts once a minute, and the speed of the
-        # machine would decide whether that happens while a test counts blocks.
-        self.session.raise_scan_starts(range(STRIPES), now=0.0)
+    def lift(self, *waiting_types: str) -> None:
+        self.session.raise_scan_starts(dict.fromkeys(range(STRIPES), frozenset(waiting_types)), now=0.0)
 
     def start(self) -> int:
-        return max(self.session._starts.of(stripe) for stripe in range(STRIPES))
+        return max(self.session.starts.of(stripe) for stripe in range(STRIPES))
 
 
 @pytest.fixture
@@ -119,7 +120,7 @@ def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Rea
             conn, mine = writers[at], open_rows[at]
             action = rng.random()
             if action < 0.5:
-                event = relayed.events([f"k{rng.randrange(9)}"])[0]
+                event = relayed.events([f"k{rng.randrange(9)}"], aggregate_type=rng.choice(TYPES))[0]
                 outbox.add_many(conn, [event])
                 mine.append(str(event.id))
             elif action < 0.7:
@@ -131,12 +132,12 @@ def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Rea
                     del relayed.written[event_id]
                 mine.clear()
             elif action < 0.9:
-                found = numbers(reader.read(rng.choice((1, 5, 100))))
+                found = numbers(reader.read(rng.choice((1, 5, 100)), rng.sample(TYPES, rng.randrange(2))))
                 assert not found & seen
                 seen |= found
             else:
                 before = reader.start()
-                reader.lift()
+                reader.lift(*rng.sample(TYPES, rng.choice((0, 0, 1))))
                 lifted += reader.start() > before
         for conn in writers:
             conn.commit()
@@ -168,6 +169,47 @@ def test_a_retried_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader
     assert (read[0], len(read) > 1) == (first.id, blocking)
 
 
+def test_rows_of_a_waiting_type_are_passed_over_until_it_is_retried(relayed: Relayed, reader: Reader) -> None:
+    relayed.write(3000, aggregate_type="invoice")
+    invoices = set(relayed.written)
+    reader.lift("invoice")
+    reader.lift("invoice")
+    relayed.write(10)
+
+    counted = "SELECT pg_stat_get_xact_tuples_returned('public.outbox_relay_order'::regclass)"
+    with reader.session.conn.transaction():
+        [(before,)] = reader.session.conn.execute(counted)
+        assert reader.session.read_waiting_stripes(range(STRIPES), ["invoice"])
+        assert numbers(reader.read(held_types=["invoice", "payment"])) == relayed.written.keys() - invoices
+        [(after,)] = reader.session.conn.execute(counted)
+    assert 0 < after - before < 100
+
+    assert reader.read(held_types=["invoice"]) == []
+    assert reader.session.read_waiting_stripes(range(STRIPES), ["payment"])
+    reader.lift("payment")
+    assert numbers(reader.read(3000, held_types=["payment"])) == invoices
+
+
+def test_rows_at_old_positions_are_found_while_nothing_else_is_published(
+    relayed: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scan_start, "FORGET_SECONDS", 2.0)
+    monkeypatch.setattr(worker, "RAISE_SECONDS", 0.0)
+    monkeypatch.setattr(worker, "RAISE_ROWS", 1)
+    stop = Event()
+    with ThreadPoolExecutor() as pool, ExitStack() as stack, relayed.connect() as conn:
+        stack.callback(stop.set)
+        pool.submit(relay.run, relayed.definition, relay.RelaySettings(), on_progress=print, stop=stop)
+        for _ in range(3):
+            add(conn, relayed, 50)
+            relayed.await_left(0)
+
+        conn.execute("ALTER TABLE outbox ALTER position RESTART")
+        add(conn, relayed, 7)
+        relayed.await_left(0)
+    assert relayed.ledger().clean
+
+
 def test_many_dead_letters_are_not_read_for_the_rows_of_other_aggregates(
     relayed: Relayed, reader: Reader
 ) -> None:
@@ -197,7 +239,7 @@ def blocks(relayed: Relayed, reader: Reader) -> Callable[[bool], int]:
     def touched(with_starts: bool) -> int:
         session = reader.session
         query = session._statement("relay_read_waiting_stripes")
-        starts = [session._starts.of(stripe) if with_starts else 0 for stripe in range(STRIPES)]
+        starts = [session.starts.of(stripe) if with_starts else 0 for stripe in range(STRIPES)]
         values: Mapping[str, Any] = {
             "stripes": list(range(STRIPES)),
             "starts": starts,
@@ -261,8 +303,10 @@ def test_starts_are_forgotten_now_and_then() -> None:
     assert starts.settled(Horizon(10, frozenset({"3/1"})), 100.0) is None
     assert starts.settled(Horizon(12, frozenset({"3/1"})), 101.0) is None
     assert starts.settled(Horizon(14, frozenset({"3/2"})), 102.0) == 10
-    starts.raise_to({0: 11})
+    starts.raise_to({0: 11}, frozenset())
     assert starts.settled(Horizon(20, frozenset()), 103.0) == 14
+    starts.expire(161.0)
     assert starts.of(0) == 11
-    assert starts.settled(Horizon(21, frozenset()), 161.0) is None
+    starts.expire(162.0)
     assert starts.of(0) == 0
+    assert starts.settled(Horizon(21, frozenset()), 163.0) is None
