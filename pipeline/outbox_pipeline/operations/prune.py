@@ -56,8 +56,7 @@ Pages = Mapping[str, str]  # the first and the last page of a range in a table
 RELAYED_AT = sql.Identifier("relayed_at")
 BATCH_PAGES = 128  # of 8 kB: a few thousand rows
 BATCH_PARTITIONS = 20  # empty partitions that are dropped under one lock of the outbox
-# While a snapshot older than this exists, nothing is deleted: VACUUM could not remove the dead rows.
-OLD_SNAPSHOT_SECONDS = 60.0
+OLD_SNAPSHOT_SECONDS = 60.0  # an older snapshot causes a warning
 SETTLE_SECONDS = 2.0  # old rows are not in flight on a working pipeline, so a longer wait gains nothing
 EXPIRED_REMEDY: Final = (
     "to delete such rows, set outbox.prune_expired: true; outboxctl doctor lists the topics in which "
@@ -106,7 +105,6 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
 
     Raises Unreachable if a server does not respond. Raises Refused in these cases:
 
-    - An old snapshot would prevent vacuuming.
     - A foreign key refers to the outbox.
     - None of the old rows is known to be delivered.
     """
@@ -174,6 +172,8 @@ def _remove_old_rows(run: _Run, old_tables: Sequence[_OldTable], undelivered: Po
 
     done = run.done
     done.expired = min(done.expired, done.unverified)  # the run may have stopped early
+    if done.reusable_bytes:
+        _warn_of_old_snapshot(pipeline)
     if done.rows and not dry_run and deletable.rows.state.sequence is not None:
         with Reconciler(definition) as reconciler:
             reconciler.note_pruned(deletable.numbers)
@@ -469,10 +469,6 @@ def _delete(run: _Run, table: _OldTable) -> None:
             run.done.rows += rows
             run.done.unverified += old - rows
             continue
-        if not run.done.stopped:
-            _check_snapshots(run)
-        if run.done.stopped:
-            return
         with delete_trigger.allow_deletes(run.pipeline.conn):
             rows, size = run.run_on_old("prune_delete", name, moment, pages, deletable=condition)
         run.done.rows += rows
@@ -482,33 +478,15 @@ def _delete(run: _Run, table: _OldTable) -> None:
         run.pipeline.on_progress(RunningTotal(f"{run.done.rows:,} rows deleted"))
 
 
-def _check_snapshots(run: _Run) -> None:
-    """Stop pruning if a long-lived snapshot would prevent VACUUM from reclaiming the deleted rows.
-
-    Raises Refused if this run has not removed anything yet. Otherwise the reason is stored in
-    `run.done.stopped`.
-    """
-    conn = run.pipeline.conn
-    [(database,)] = conn.execute("SELECT current_database()")  # a pooler may know it by another name
-    here = (
-        transaction for transaction in catalog.read_transactions(conn) if transaction.database == database
-    )
-    oldest = next(
-        (
-            transaction
-            for transaction in here
-            if transaction.prepared or transaction.backend_type == "client backend"
-        ),
-        None,
-    )
-    if oldest is None or (oldest.seconds or 0) < OLD_SNAPSHOT_SECONDS:
-        return
-    held = f"{oldest.title} has held a snapshot for {oldest.seconds:.0f} s"
-    problem = f"{held}, so VACUUM could not reclaim deleted rows"
-    if run.done.rows or run.done.partitions:
-        run.done.stopped = problem
-        run.pipeline.on_progress(f"stopped: {problem}")
-        return
-    raise Refused(
-        problem, remedy="wait for that session to finish or terminate it, then run outboxctl prune again"
-    )
+def _warn_of_old_snapshot(pipeline: Pipeline) -> None:
+    """Warn if a long-lived snapshot keeps VACUUM from reclaiming the deleted rows."""
+    [(database,)] = pipeline.conn.execute("SELECT current_database()")  # a pooler may use another name
+    for transaction in catalog.read_transactions(pipeline.conn):
+        is_a_user = transaction.prepared or transaction.backend_type == "client backend"
+        seconds = transaction.seconds or 0
+        if is_a_user and transaction.database == database and seconds >= OLD_SNAPSHOT_SECONDS:
+            pipeline.on_progress(
+                f"warning: {transaction.title} has held a snapshot for {seconds:.0f} s, "
+                "so VACUUM cannot reclaim the deleted rows until it finishes"
+            )
+            return

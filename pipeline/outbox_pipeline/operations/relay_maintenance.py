@@ -148,7 +148,7 @@ class _Jobs:
     def prune(self) -> None:
         """Do what `outboxctl prune` does, unless a connector has become the publisher."""
         try:
-            with open_pipeline(self._definition, APPLICATION_NAME) as pipeline:
+            with open_pipeline(self._definition, APPLICATION_NAME, self._log_warnings) as pipeline:
                 if publisher.read_current(pipeline.conn, self._definition) is not Publisher.RELAY:
                     return
                 now = prune.read_clock(pipeline.conn)
@@ -165,6 +165,10 @@ class _Jobs:
         self.report = replace(self.report, pruning_failed=failed, failures=self.report.failures + failed)
         if failed:
             self._log(LogLine(f"maintenance failed: {problem}", is_warning=True))
+
+    def _log_warnings(self, progress: str) -> None:
+        if progress.startswith("warning: "):
+            self._log(LogLine(progress.removeprefix("warning: "), is_warning=True))
 
     def _create_partitions(self, pipeline: Pipeline, now: datetime) -> tuple[str, ...]:
         try:

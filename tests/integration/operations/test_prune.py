@@ -144,22 +144,25 @@ def test_days_are_dropped(new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPat
     assert done.freed_bytes > 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["snapshot", "writer", "prepared"])
-def test_an_old_transaction_is_waited_for(
+@pytest.mark.parametrize("kind", ["snapshot", "writer", "prepared", "young"])
+def test_an_old_transaction_causes_one_warning_and_rows_are_still_deleted(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    """It would keep the deleted rows as dead ones, whatever it has done so far."""
-    delivered_by_a_connector(relayed, 50)
-    age(relayed, "8 days", 50)
-    monkeypatch.setattr(prune, "OLD_SNAPSHOT_SECONDS", 0.0)
-    with confirmed(relayed), relayed.connect() as other:
+    """It keeps the deleted rows as dead ones, whatever it has done so far."""
+    delivered_by_a_connector(relayed, 200)
+    age(relayed, "8 days", 200)
+    monkeypatch.setattr(prune, "BATCH_PAGES", 1)
+    monkeypatch.setattr(prune, "OLD_SNAPSHOT_SECONDS", 3600.0 if kind == "young" else 0.0)
+    lines: list[str] = []
+    with confirmed(relayed), relayed.connect() as other, relayed.site.admin() as conn:
         open_transaction(other, kind)
-        with pytest.raises(Refused, match="has held a snapshot") as refused:
-            run(relayed)
-        assert ("prepared transaction" in refused.value.problem) is (kind == "prepared")
+        done = prune.prune(Pipeline(conn, relayed.definition, lines.append), datetime.now(UTC))
         other.execute("ROLLBACK" if kind != "prepared" else "ROLLBACK PREPARED 'old'")
-    assert relayed.left() == 50
+
+    warnings = [line for line in lines if "has held a snapshot" in line]
+    assert (done.rows, done.stopped, relayed.left()) == (200, "", 0)
+    assert len(warnings) == (kind != "young")
+    assert any("prepared transaction" in line for line in warnings) is (kind == "prepared")
 
 
 def open_transaction(conn: psycopg.Connection, kind: str) -> None:
@@ -173,24 +176,6 @@ def open_transaction(conn: psycopg.Connection, kind: str) -> None:
             conn.execute("PREPARE TRANSACTION 'old'")
         except psycopg.errors.ObjectNotInPrerequisiteState:
             pytest.skip("the server has no prepared transactions")
-
-
-def test_a_prune_stops_when_a_snapshot_gets_old(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
-    delivered_by_a_connector(relayed, 200)
-    age(relayed, "8 days", 200)
-    monkeypatch.setattr(prune, "BATCH_PAGES", 1)
-
-    def and_then_old(text: str) -> None:
-        if text.endswith("rows deleted"):
-            monkeypatch.setattr(prune, "OLD_SNAPSHOT_SECONDS", 0.0)
-
-    with confirmed(relayed), relayed.connect() as reader, relayed.site.admin() as conn:
-        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-        reader.execute("SELECT count(*) FROM outbox")
-        done = prune.prune(Pipeline(conn, relayed.definition, and_then_old), datetime.now(UTC))
-        reader.execute("COMMIT")
-    assert 0 < done.rows == 200 - relayed.left() < 200
-    assert "has held a snapshot" in done.stopped
 
 
 def test_a_history_is_pruned_by_its_own_age(relayed: Relayed) -> None:
