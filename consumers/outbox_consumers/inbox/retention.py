@@ -207,12 +207,12 @@ def maintain(conn: psycopg.Connection[Any], table: str, todo: RetentionPlan) -> 
     """
     locked = [sql.table(table)]
     for day in todo.create:
-        table_locks.run(conn, locked, partial(conn.execute, create_day_statement(table, day)))
+        table_locks.run(conn, locked, partial(conn.execute, create_day_statement(table, day)), exclusive=True)
 
     for consumer in todo.consumers:
         table_locks.run(conn, locked, partial(renew_claims, conn, table, consumer))
     for partition in todo.drop:
-        table_locks.run(conn, locked, partial(drop_day, conn, table, partition, todo))
+        table_locks.run(conn, locked, partial(drop_day, conn, table, partition, todo), exclusive=True)
 
     run_step = partial(table_locks.run, conn, locked)
     return sum(

@@ -118,5 +118,5 @@ def create_partitions(
     wanted = [] if is_adopted else list(tables.missing_partitions(live, outbox, today, taken))
     if wanted and not dry_run:
         only = replace(planned, sql=tuple(statement for _, statement in wanted))
-        execute_sql(Pipeline(conn, definition, on_progress), only)
+        execute_sql(Pipeline(conn, definition, on_progress), only, exclusive=True)
     return tuple(change.subject for change, _ in wanted if change.kind is ChangeKind.MISSING_PARTITION)

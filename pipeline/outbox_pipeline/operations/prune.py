@@ -377,7 +377,7 @@ def _drop(run: _Run, name: str, size: int) -> None:
 
     try:
         if not run.dry_run and not table_locks.run(
-            run.pipeline.conn, [run.names.qualified(run.names.outbox)], drop
+            run.pipeline.conn, [run.names.qualified(run.names.outbox)], drop, exclusive=True
         ):
             run.pipeline.on_progress(f"{name} is kept: a row has just been added")
             return
@@ -415,7 +415,9 @@ def _drop_empty_partitions(run: _Run) -> None:
             names = empty[start : start + BATCH_PARTITIONS]
             if not run.dry_run:
                 drop = partial(_drop_if_empty, run, names)
-                names = table_locks.run(conn, [parent], drop, on_progress=run.pipeline.on_progress)
+                names = table_locks.run(
+                    conn, [parent], drop, exclusive=True, on_progress=run.pipeline.on_progress
+                )
             run.done.partitions += names
             run.done.freed_bytes += sum(sizes[name] for name in names)
     except table_locks.TableBusy as error:

@@ -544,11 +544,12 @@ def _failed(error: psycopg.Error, where: str) -> OutboxError:
     return Failed(problem, where=where, remedy=_CONTINUE)
 
 
-def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
+def execute_sql(pipeline: Pipeline, planned: ObjectPlan, *, exclusive: bool = False) -> None:
     """Execute an object's planned SQL statements in one transaction, and commit it.
 
     Writers queue behind the transaction while it waits for a lock, so it uses a short lock timeout and is
     retried. Raises TableBusy after about a minute of retries, and psycopg.Error if a statement fails.
+    For `exclusive`, see `table_locks.run`.
     """
 
     def execute() -> None:
@@ -556,7 +557,7 @@ def execute_sql(pipeline: Pipeline, planned: ObjectPlan) -> None:
             pipeline.conn.execute(statement)
 
     outbox = tables.identifier(pipeline.definition.outbox.table)
-    table_locks.run(pipeline.conn, [outbox], execute, on_progress=pipeline.on_progress)
+    table_locks.run(pipeline.conn, [outbox], execute, exclusive=exclusive, on_progress=pipeline.on_progress)
 
 
 def build_index(pipeline: Pipeline, planned: ObjectPlan) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from threading import Event
 from typing import Any, Final, LiteralString
 
 import pytest
@@ -18,7 +21,7 @@ from outbox_connectors.errors import Refused
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import handle
 from outbox_pipeline.destinations.kafka import event_topics
-from outbox_pipeline.operations import prune
+from outbox_pipeline.operations import maintenance, prune
 from outbox_pipeline.reconciliation import Reconciler, ReconciliationStatus
 from outbox_pipeline.relay import dead_letters
 from outbox_pipeline.servers.kafka import topics
@@ -195,6 +198,54 @@ def test_an_uncommitted_row_keeps_its_partition_and_others_can_write(
             daily.write(5)
         assert pruning.result().partitions == [empty]
     assert daily.left() == 6
+
+
+@contextmanager
+def writing(relayed: Relayed, lock_timeout: str) -> Iterator[None]:
+    """Keep short transactions open that overlap, and fail if one of them waits too long for a lock."""
+    stop = Event()
+
+    def write() -> None:
+        with relayed.connect() as conn:
+            conn.execute("SELECT set_config('lock_timeout', %s, false)", [lock_timeout])
+            while not stop.is_set():
+                with conn.transaction():
+                    conn.execute(INSERT, [datetime.now(UTC)])
+                    stop.wait(0.03)
+
+    with ThreadPoolExecutor() as pool:
+        writers = [pool.submit(write) for _ in range(3)]
+        try:
+            until(relayed.left, "the first row")
+            yield
+        finally:
+            stop.set()
+    for writer in writers:
+        writer.result()
+
+
+def test_changing_partitions_blocks_no_writer_during_a_dump_and_succeeds_afterwards(
+    daily: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0.0)
+    [old] = add_partitions(daily, 1)
+
+    def create() -> tuple[str, ...]:
+        with daily.site.admin() as conn:
+            return maintenance.create_partitions(
+                conn, daily.definition, datetime.now(UTC) + timedelta(days=2)
+            )
+
+    with writing(daily, "400ms"), daily.connect() as dump, dump.transaction():
+        dump.execute("LOCK TABLE outbox IN ACCESS SHARE MODE")
+        assert f"pid {dump.info.backend_pid} " in pruned(daily).stopped
+        with pytest.raises(table_locks.TableBusy):
+            create()
+
+    monkeypatch.undo()
+    with writing(daily, "0"):
+        assert pruned(daily).partitions == [old]
+        assert create()
 
 
 def test_the_history_is_pruned_even_if_partitions_cannot_be_dropped(

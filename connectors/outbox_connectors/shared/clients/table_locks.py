@@ -60,6 +60,7 @@ def run(
     tables: Sequence[sql.Identifier],
     work: Callable[[], T],
     *,
+    exclusive: bool = False,
     on_progress: Callable[[str], None] = lambda _: None,
 ) -> T:
     """Call `work` in a transaction with a lock timeout of about one second. Commit, and return the result.
@@ -68,6 +69,9 @@ def run(
     pause of one to four seconds. `work` must therefore be safe to repeat. `conn` must be in autocommit mode,
     outside a transaction. `tables` are the tables that `work` locks. The transaction that blocks them is
     reported once through `on_progress`, and again in the error.
+
+    Set `exclusive` if `work` needs ACCESS EXCLUSIVE, which conflicts with every lock. It is then not called
+    while a long transaction, such as that of pg_dump, holds a lock: it would block writers, and still fail.
 
     Raises TableBusy after PATIENCE_SECONDS. Other exceptions from `work` are propagated.
     """
@@ -79,6 +83,8 @@ def run(
     while True:
         held_before = {holder.transaction for holder in _read_holders(conn, tables)}
         try:
+            if exclusive:
+                _await_release(conn, tables, held_before)
             with conn.transaction():
                 conn.execute(set_lock_timeout, {"milliseconds": f"{wait_seconds * 1000:.0f}"})
                 return work()
@@ -100,6 +106,19 @@ def run(
         wait_seconds = WAIT_FOR_VACUUM_SECONDS if vacuumed else WAIT_SECONDS
         time.sleep(pause_seconds)
         pause_seconds = min(2 * pause_seconds, LONGEST_PAUSE_SECONDS)
+
+
+def _await_release(conn: psycopg.Connection[Any], tables: Sequence[sql.Identifier], held: set[str]) -> None:
+    """Wait for the transactions in `held` as a request for a lock would, but without blocking anybody.
+
+    Their age cannot be used instead, because PostgreSQL hides it from other roles. Autovacuum, which has no
+    user, is not waited for, because only a real request cancels it.
+    """
+    deadline = time.monotonic() + WAIT_SECONDS
+    while any(holder.user and holder.transaction in held for holder in _read_holders(conn, tables)):
+        if time.monotonic() >= deadline:
+            raise errors.LockNotAvailable
+        time.sleep(WAIT_SECONDS / 10)
 
 
 def _read_holders(conn: psycopg.Connection[Any], tables: Sequence[sql.Identifier]) -> list[_Holder]:
