@@ -21,6 +21,7 @@ from outbox_consumers import claim
 from outbox_consumers.inbox import schema
 from outbox_pipeline import outbox
 from outbox_pipeline.servers import time_limits
+from support.relay_memory import LARGEST, peak_megabytes, write_backlog
 from support.run_length import sized
 from support.waiting import until
 
@@ -61,6 +62,14 @@ def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: To
     with site.connect() as conn:
         conn.execute("UPDATE outbox_history SET relayed_at = now() - interval '8 days' WHERE position > 12")
     assert "1,000 old rows removed" in site.run("relay", "--until-empty").err
+
+
+@pytest.mark.slow
+def test_a_backlog_of_large_events_needs_little_memory(to_rabbitmq: ToRabbitMQ) -> None:
+    write_backlog(to_rabbitmq, 5000, 38_000)
+    write_backlog(to_rabbitmq, 50, LARGEST)
+    assert peak_megabytes(to_rabbitmq) < 250
+    assert to_rabbitmq.ledger().clean
 
 
 def test_stop_and_skip_keep_returned_rows_too(to_rabbitmq: ToRabbitMQ) -> None:

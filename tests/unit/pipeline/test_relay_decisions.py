@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 import time
+from concurrent.futures import Future
+from unittest import mock
 
 import pytest
 from confluent_kafka import KafkaError
@@ -16,7 +18,8 @@ from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerR
 from outbox_pipeline.relay.history_columns import can_store
 from outbox_pipeline.relay.other_databases import find_others
 from outbox_pipeline.relay.refusals import LONGEST_SECONDS, TypeRetry
-from outbox_pipeline.relay.stripes import OwnedStripe, moves
+from outbox_pipeline.relay.settings import MAX_WORKER_BYTES
+from outbox_pipeline.relay.stripes import Batch, OwnedStripe, is_within_budget, moves
 from outbox_pipeline.relay.wakeup import PollingDelay
 from outbox_pipeline.servers.postgres.row_format import RowFormat
 
@@ -42,6 +45,15 @@ def test_workers_come_to_their_shares_and_leave_no_stripe(stripes: int, workers:
 def test_a_lonely_worker_takes_everything_free_and_nothing_held() -> None:
     todo = moves(8, 1, mine=(), held=(3, 4), rng=random.Random(1))
     assert sorted(todo.take) == [0, 1, 2, 5, 6, 7]
+
+
+def test_stripes_share_one_budget_that_waiting_batches_do_not_use_up() -> None:
+    batches = [Batch(mock.Mock(), [ROW], Future(), MAX_WORKER_BYTES // 2) for _ in range(2)]
+    stripes = [OwnedStripe(number, batches=[batch]) for number, batch in enumerate(batches)]
+    assert (is_within_budget(stripes[:1]), is_within_budget(stripes)) == (True, False)
+
+    batches[0].in_background = True
+    assert is_within_budget(stripes)
 
 
 def test_a_request_is_given_up_only_while_kafka_responds_to_others() -> None:
