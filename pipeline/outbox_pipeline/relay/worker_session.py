@@ -204,7 +204,7 @@ class RelaySession:
 
         with self.conn.cursor(binary=True) as cursor:
             found = cursor.execute(self._statement("relay_read_next"), choice).fetchall()
-        return [Row(*values[1:]) for values in found], found[-1][0] if found else 0
+        return [Row._make(values[1:]) for values in found], found[-1][0] if found else 0
 
     def remove(self, published: Sequence[str]) -> int:
         """Move the rows with these ids to the history table, or delete them. Return their number."""
