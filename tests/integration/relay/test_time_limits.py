@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -21,7 +22,7 @@ from outbox_pipeline.servers.kafka.topic_reader import arrival
 from support.denied_acls import denied
 from support.kafka_admin import administrator
 from support.kept_sessions import query
-from support.network_proxy import NetworkProxy, network_proxy
+from support.network_proxy import HOST, NetworkProxy, network_proxy
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.slow
@@ -94,6 +95,31 @@ def test_a_slow_broker_causes_no_repeats(relayed: Relayed, proxy: NetworkProxy) 
     for proxy.delay_seconds in (2, FIRST_LIMIT_SECONDS + 2):
         deliver(relayed)
     assert relayed.ledger().clean
+
+
+def test_a_slow_confirmation_arrives_and_does_not_delay_the_next_recovery(
+    new_relayed: NewRelayed, proxy: NetworkProxy
+) -> None:
+    relayed = new_relayed(1)
+    topic, delay = relayed.definition.kafka.topic_of("order").encode(), 0.0
+
+    def delay_confirmations(server: socket.socket) -> bytes:
+        data = server.recv(65536)
+        if topic in data and HOST.encode() not in data:  # metadata also lists the broker
+            time.sleep(delay)
+        return data
+
+    proxy.receive_response = delay_confirmations
+    behind(proxy, relayed).start()
+    deliver(relayed)
+    delay = 1.6 * FIRST_LIMIT_SECONDS
+    deliver(relayed)
+
+    delay = 0.0
+    proxy.silent_before = began = time.monotonic()
+    deliver(relayed)
+    assert time.monotonic() - began < 2.5 * FIRST_LIMIT_SECONDS
+    assert relayed.ledger().at_least_once
 
 
 def test_a_silent_connection_is_replaced(relayed: Relayed, proxy: NetworkProxy) -> None:
