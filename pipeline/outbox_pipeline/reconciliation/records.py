@@ -280,17 +280,18 @@ class KafkaClients(Topics):
                 raise unreachable(self.servers, [error])
 
     def _open_consumer(self) -> Consumer:
+        # The client decompresses and keeps a whole response, however full its queue is. A broker still
+        # returns a batch of records that is larger than this.
+        fetch_bytes = 65_536 if _may_be_compressed(self._kafka) else 4_000_000
         settings = {
             **TO_THE_END,
             "auto.offset.reset": "error",
             "fetch.wait.max.ms": 20,
+            "fetch.max.bytes": fetch_bytes,
+            "message.max.bytes": fetch_bytes,  # the client rejects a larger value
             "queued.max.messages.kbytes": 16_384,
             "queued.min.messages": 20_000,
         }
-        if _may_be_compressed(self._kafka):
-            # The client decompresses a whole response, however full its queue is. It rejects a
-            # fetch.max.bytes below message.max.bytes. A broker still returns a batch that is larger.
-            settings |= dict.fromkeys(("fetch.max.bytes", "message.max.bytes"), 65_536)
         return open_groupless_consumer(self._kafka, "outboxctl-reconciliation", settings, self._reasons)
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import random
 import time
-import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
@@ -277,14 +276,15 @@ class RelayWorker:
         """
         future: Future[Sequence[Row]] = Future()
 
-        def work() -> None:
+        def work(future: Future[Sequence[Row]]) -> None:
             try:
                 future.set_result(function(*args))
             except BaseException as error:
                 future.set_exception(error)
+            del future  # the error refers to this frame, and a cycle would keep the rows in memory
             self._waiter.wake()
 
-        Thread(target=work, daemon=True).start()
+        Thread(target=work, args=(future,), daemon=True).start()
         return future
 
     # -- results from the broker ------------------------------------------------------------------
@@ -313,7 +313,6 @@ class RelayWorker:
 
         if error is not None:
             self._handle_failure(session, owned, error)
-            traceback.clear_frames(error.__traceback__)  # or a cycle would keep their rows and clients
         elif batch.confirmed:
             self.counters.batches += 1
             owned.attempts = 0

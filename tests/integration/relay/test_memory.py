@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 from contextlib import closing
 from typing import Final, LiteralString
@@ -12,8 +13,10 @@ from psycopg import sql
 from fixtures.provision import overlaid
 from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.definition_file.loading import load
+from outbox_connectors.record import Row
 from outbox_pipeline.relay import stripes, worker_session
 from outbox_pipeline.relay.settings import MAX_BATCH_BYTES
+from outbox_pipeline.relay.worker import UnwritableRows
 from outbox_pipeline.relay.worker_session import RelaySession
 from support.kept_sessions import query
 from support.relay_memory import LARGEST, peak_megabytes, write_backlog
@@ -82,6 +85,22 @@ def test_the_rows_after_a_batch_are_not_decompressed(new_relayed: NewRelayed, pa
             rows, _ = session.take_next_rows(0, n, 2000, published=(), held_types=())
             [(after,)] = session.conn.execute(values_read)
             assert len(rows) == 2 <= after - before < 15
+
+
+def test_rejected_rows_are_freed_without_the_garbage_collector(new_relayed: NewRelayed) -> None:
+    """It runs after a number of allocations, which is too rarely if the events are large."""
+    relayed = new_relayed(8)
+    relayed.site.document["kafka"]["defaults"] = {"replication_factor": 5}
+    relayed.write(100, aggregate_type="rejected")
+
+    gc.disable()
+    try:
+        with pytest.raises(UnwritableRows):
+            relayed.carry()
+        kept = [one for one in gc.get_objects() if type(one) is Row and one.aggregate_type == "rejected"]
+    finally:
+        gc.enable()
+    assert not kept
 
 
 def test_stripes_take_turns_if_every_event_exceeds_the_budget(
