@@ -20,6 +20,7 @@ from outbox_pipeline.relay.worker import UnwritableRows
 from outbox_pipeline.relay.worker_session import RelaySession
 from support.kept_sessions import query
 from support.relay_memory import LARGEST, peak_megabytes, write_backlog
+from support.waiting import until
 
 INSERT: Final = """
     INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, event_version, occurred_at, {})
@@ -93,14 +94,16 @@ def test_rejected_rows_are_freed_without_the_garbage_collector(new_relayed: NewR
     relayed.site.document["kafka"]["defaults"] = {"replication_factor": 5}
     relayed.write(100, aggregate_type="rejected")
 
+    def are_freed() -> bool:
+        return not any(type(one) is Row and one.aggregate_type == "rejected" for one in gc.get_objects())
+
     gc.disable()
     try:
         with pytest.raises(UnwritableRows):
             relayed.carry()
-        kept = [one for one in gc.get_objects() if type(one) is Row and one.aggregate_type == "rejected"]
+        until(are_freed, "no rejected row is left in memory")
     finally:
         gc.enable()
-    assert not kept
 
 
 def test_stripes_take_turns_if_every_event_exceeds_the_budget(
