@@ -180,7 +180,11 @@ def test_maintenance_forgets_only_the_ids_of_its_own_consumer(database: Database
         assert (NOW - 20 * DAY).date() not in [p.day for p in retention.read_partitions(conn, "inbox")]
 
 
-def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(database: Database) -> None:
+def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # As if the claim began just after the maintenance had looked for open transactions.
+    monkeypatch.setattr(table_locks, "_await_release", lambda *_: None)
     ids = [random_id_near(NOW - 20 * DAY), id_of(NOW - 20 * DAY)]
     with database.connect() as conn, psycopg.connect(database.conninfo) as busy, ThreadPoolExecutor() as pool:
         schema.apply(conn, schema.steps(daily_from=NOW.date()))
