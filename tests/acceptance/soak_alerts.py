@@ -14,7 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import psycopg
 import pytest
+from psycopg import sql
 
 from fixtures.stack import Database, Stack, run, running_stack
 from support.paged_pipeline import PagedPipeline
@@ -22,6 +24,7 @@ from support.waiting import until
 
 NAME = "test-alerts"
 PAGE_SECONDS = 600.0
+USUAL_LIMIT = "10GB"  # what `status` advises; with less, the WAL of the set-up makes the forecast critical
 # The query returns twenty rows a second, so a snapshot takes long without using the CPU.
 SLOW_SNAPSHOT = {
     "snapshot.select.statement.overrides": "public.orders",
@@ -40,12 +43,20 @@ pytestmark = [
 NewPipeline = Callable[[], PagedPipeline]
 
 
+def limit_wal(stack: Stack, size: str) -> None:
+    with psycopg.connect(stack.conninfo(), autocommit=True) as conn:
+        conn.execute(sql.SQL("ALTER SYSTEM SET max_slot_wal_keep_size = {}").format(size))
+        conn.execute("SELECT pg_reload_conf()")
+
+
 @pytest.fixture(scope="module")
 def own_stack() -> Iterator[Stack]:
     run(NAME, "reset")
     try:
         run(NAME, "up")
-        yield running_stack(NAME)
+        stack = running_stack(NAME)
+        limit_wal(stack, USUAL_LIMIT)
+        yield stack
     finally:
         run(NAME, "reset")
 
@@ -63,8 +74,8 @@ def new(own_stack: Stack, new_database: Callable[[Stack], Database], tmp_path: P
         yield create
 
 
-def with_connector(p: PagedPipeline) -> PagedPipeline:
-    p.define()
+def with_connector(p: PagedPipeline, config: dict[str, str] | None = None) -> PagedPipeline:
+    p.define(connect={"config": config or {}})
     p.run("apply")
     p.start("watch")
     p.start_prometheus()
@@ -95,13 +106,11 @@ def with_tables(p: PagedPipeline, rows: int, config: dict[str, str]) -> PagedPip
 def lost_slot(p: PagedPipeline) -> float:
     with_connector(p).run("connectors", "stop")
     p.write()
-    p.sql("ALTER SYSTEM SET max_slot_wal_keep_size = '1MB'")
-    p.sql("SELECT pg_reload_conf()")
+    limit_wal(p.stack, "1MB")
     while not p.sql("SELECT FROM pg_replication_slots WHERE wal_status = 'lost'"):
         for statement in ("SELECT pg_current_xact_id()", "SELECT pg_switch_wal()", "CHECKPOINT"):
             p.sql(statement)
-    p.sql("ALTER SYSTEM RESET max_slot_wal_keep_size")
-    p.sql("SELECT pg_reload_conf()")
+    limit_wal(p.stack, USUAL_LIMIT)
     return time.time()
 
 
@@ -217,9 +226,9 @@ def pause(p: PagedPipeline) -> Check:
 
 
 def backfill_in_one_transaction(p: PagedPipeline) -> Check:
-    p.throttle(f"connector-producer-{p.name}-0", 4000)
-    with_connector(p).write(30_000)
-    return lambda: p.query("outbox_topic_records_total > 1000 < 30000")
+    p.throttle(f"connector-producer-{p.name}-outbox-0", 2000)
+    with_connector(p, {"producer.override.batch.size": "8192"}).write(60_000)
+    return lambda: p.query("outbox_topic_records_total > 1000 < 60000")
 
 
 def backdated_backfill_through_the_relay(p: PagedPipeline) -> Check:

@@ -107,7 +107,9 @@ class PagedPipeline:
         tool = java.tool(instance, ensure_kafka(instance, lambda line: None), "kafka.admin.ConfigCommand")
         entity = ["--entity-type", "clients", "--entity-name", client_id]
         change = ["--alter", "--add-config", f"producer_byte_rate={bytes_per_second}"]
-        subprocess.run([*tool, "--bootstrap-server", self.stack.kafka, *entity, *change], check=True)
+        subprocess.run(
+            [*tool, "--bootstrap-server", self.stack.kafka, *entity, *change], check=True, capture_output=True
+        )
 
     def run(self, *arguments: str) -> str:
         command = [str(PROGRAM), *self._options, *arguments]

@@ -75,6 +75,7 @@ UNKNOWN_READER = replace(
 )
 UNSTARTED = with_connect(down(TABLES), offset_lsn=None, offset_type=None, used_topics=())
 NO_SLOT_YET = with_postgres(UNSTARTED, slots=())
+CREATING = with_postgres(with_sender(with_slot(UNSTARTED, confirmed_lsn=None)), transactions=(WRITER,))
 SNAPSHOT_ONLY = with_connect(with_postgres(TABLES, slots=()), config={"snapshot.mode": "initial_only"})
 PAUSED = with_connect(HEARTBEATS, state="PAUSED", tasks=(TaskSample(0, "PAUSED"),))
 WAITS_FOR_STANDBY = with_settings(with_slot(HEARTBEATS, failover=True), synchronized_standby_slots=("one",))
@@ -155,7 +156,8 @@ def snapshots(*durations: int) -> list[Sample]:
             sample = later(snapshot(second)[0], 10 * len(samples))
             session = replace(postgres_of(sample).transactions[0], pid=600 + attempt)
             sample = with_postgres(sample, transactions=(session,))
-            samples.append(with_connect(sample, used_topics=(PARTITION[0],)))
+            stored = {"offset_lsn": WAL - 900 + 10 * attempt, "has_offset": False}  # as Debezium 3.7 does
+            samples.append(with_connect(sample, used_topics=(PARTITION[0],), **stored))
     return [replace(one, kafka=KafkaSample({PARTITION: 100 * n}, {}, ())) for n, one in enumerate(samples)]
 
 
@@ -327,6 +329,9 @@ PAIRS = [
     Pair("an open transaction will cost the slot / there is ample room",
          lasting(with_postgres(NEAR_LIMIT, transactions=(WRITER,))), "critical pinned_by_transaction",
          SAMPLES["pinned_by_transaction"], "warning pinned_by_transaction"),
+    Pair("an open transaction blocks the creation of the slot / it delays it for a moment",
+         standing(CREATING), "critical pinned_by_transaction",
+         standing(CREATING, 60), "warning pinned_by_transaction"),
     Pair("an open transaction keeps much WAL / it keeps little",
          SAMPLES["pinned_by_transaction"], "warning pinned_by_transaction",
          delivering(with_postgres(HEALTHY, transactions=(WRITER,))), "ok healthy"),

@@ -52,6 +52,7 @@ class Point:
     inserted: int | None = None  # rollbacks included; without an outbox, updates and deletes too
     expected: int | None = None  # the running total of `past.expected_changes`
     offset: int | None = None  # the LSN in Connect's stored offset
+    streamed: int | None = None  # the same, unless a snapshot has stored it
     offset_at: float | None = None  # the time in the offset, which tells equal positions apart
     heartbeat_senders: int | None = None  # sessions of the heartbeat sender
     produced: int | None = None  # sum of the end offsets of the publisher's own topics
@@ -108,6 +109,8 @@ def point_of(sample: Sample) -> Point:
 
     if isinstance(sample.connect, ConnectSample):
         point = replace(point, offset=sample.connect.offset_lsn, offset_at=sample.connect.offset_at)
+        if sample.connect.has_offset is not False:  # each attempt at a snapshot stores a new position
+            point = replace(point, streamed=sample.connect.offset_lsn)
     if snapshot := sample.snapshot_session:
         point = replace(point, snapshot_pid=snapshot.pid)
 

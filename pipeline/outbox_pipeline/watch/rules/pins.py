@@ -110,6 +110,7 @@ def _slot_creation_waits(facts: Facts) -> Diagnosis | None:
         f"{cause}. Slot creation is waiting for a transaction{age}: {writer.title}",
         look_at(writer),
         evidence={"xid": writer.xid, "pid": writer.pid, "gid": writer.gid, "database": writer.database},
+        stalled=facts.session_seconds,
         details=wal_figures(facts),
     )
 

@@ -124,7 +124,7 @@ def waiting_position(facts: Facts) -> int | None:
 
     if not slot.active or _must_advance(facts):
         # Within a large transaction, only the stored offset advances.
-        offsets = [point.offset for point in facts.points if point.offset is not None]
+        offsets = [point.streamed for point in facts.points if point.streamed is not None]
         return max([slot.confirmed_lsn, *offsets[-1:]])
 
     # The statistics show only the rows that were written since the first sample.
