@@ -193,9 +193,7 @@ def severity_by_wait(facts: Facts, relay: RelaySample) -> Severity:
     can set, so the wait is limited to the time since the relay was last seen to advance.
     """
     others = [point.at for point in facts.past if point.relay_position not in (None, relay.waiting_position)]
-    if facts.records_arrive or (
-        relay.workers and not facts.past
-    ):  # the first row may be just about to advance
+    if facts.records_arrive:  # the first row may be just about to advance
         others.append(facts.points[0].at)
 
     waited = min(relay.oldest_free_seconds or 0.0, facts.sample.at - max(others, default=-inf))
