@@ -151,6 +151,13 @@ def find_missing_tables(conn: psycopg.Connection[Any], tables: Iterable[str]) ->
     return tuple(name for quoted, name in names.items() if quoted not in present)
 
 
+def find_in_later_schema(conn: psycopg.Connection[Any], table: str) -> str | None:
+    """Return the schema of a table that search_path finds, unless new tables are created in that schema."""
+    query = sql.get("find_table_in_later_schema")
+    row = cursor_of(conn).execute(query, {"table": sql.table(table).as_string(None)}).fetchone()
+    return str(row[0]) if row else None
+
+
 def relation(table: str, step: Step) -> Identifier:
     """Return the quoted name of the table, partition, index or view that a step creates."""
     schema = table[: table.find(".") + 1]  # an index is in the schema of its table

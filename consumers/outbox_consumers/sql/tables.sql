@@ -151,6 +151,12 @@ JOIN pg_namespace AS n ON n.oid = c.relnamespace
 WHERE n.nspname = ANY(current_schemas(false)) AND c.relkind IN ('r', 'p', 'v') AND NOT c.relispartition
   AND strpos(c.relname || n.nspname, '.') = 0 AND pg_table_is_visible(c.oid)
 
+-- name: find_table_in_later_schema
+-- Return the schema of a table, unless it is the first schema of search_path, in which new tables are created.
+SELECT n.nspname::text
+FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE c.oid = to_regclass(%(table)s) AND n.nspname <> current_schema()
+
 -- name: find_tables
 -- Return those of these tables that exist.
 SELECT name FROM unnest(%(tables)s::text[]) AS name WHERE to_regclass(name) IS NOT NULL

@@ -13,7 +13,7 @@ import click
 import psycopg
 
 from outbox_connectors.definition import Partitioning
-from outbox_connectors.errors import AccessDenied, Failed, UsageError
+from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import quantities
 from outbox_consumers import durable, sql
@@ -114,6 +114,12 @@ def init(
         lines = [line for one in statements for line in f"{one.rstrip()};".split("\n")]
         return CommandResult({"statements": statements}, lines)
     with consumer_database.connect(target.dsn.value, "inbox init", table) as conn:
+        if "." not in table and (other := schema.find_in_later_schema(conn, table)):
+            raise Refused(
+                f"table {table} is in schema {other}, but new tables would be created in an earlier schema "
+                "of this role's search_path, where an empty inbox would hide it",
+                remedy=f"pass --table {other}.{table}",
+            )
         existing = schema.find_existing(conn, table, todo)
         todo = schema.find_missing_columns(conn, todo) + todo
         todo += row_security.steps(

@@ -49,6 +49,22 @@ def outboxctl(capsys: pytest.CaptureFixture[str], *arguments: str, code: int = 0
     return captured.out + captured.err if code == 0 else captured.err
 
 
+def test_setting_up_again_does_not_hide_the_inbox_behind_an_empty_one(
+    database: Database, capsys: pytest.CaptureFixture[str]
+) -> None:
+    init = ("inbox", "init", "--dsn", from_file(database.conninfo))
+    outboxctl(capsys, *init)
+    outboxctl(capsys, *init)
+    with database.connect() as conn:
+        conn.execute("CREATE SCHEMA AUTHORIZATION CURRENT_USER")  # it precedes public in search_path
+
+        assert "pass --table public.inbox" in outboxctl(capsys, *init, code=7)
+        outboxctl(capsys, *init, "--table", "public.inbox")
+        assert conn.execute("SELECT schemaname FROM pg_tables WHERE tablename = 'inbox'").fetchall() == [
+            ("public",)
+        ]
+
+
 @pytest.fixture
 def app_module(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     name = f"app_{bench.topic}"
