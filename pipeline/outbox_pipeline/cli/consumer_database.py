@@ -16,7 +16,7 @@ import psycopg
 from click.core import ParameterSource
 from psycopg.conninfo import conninfo_to_dict
 
-from outbox_connectors.errors import AccessDenied, OutboxError, UsageError
+from outbox_connectors.errors import AccessDenied, OutboxError, Refused, UsageError
 from outbox_connectors.shared.text.masking import Secret
 from outbox_consumers import RecordLayout, application, sql
 from outbox_consumers.application.topics import group_of, receiver_of
@@ -88,7 +88,10 @@ def connect(dsn: str, command: str, table: str) -> Connection:
     try:
         names = [*sql.tables(table).values(), sql.table(f"{table}_worker")]
         names += map(sql.table, webhook_tables.names(table).values())
-        trust.refuse_first(trust.find_untrusted(conn, [name.as_string(None) for name in names]))
+        if untrusted := trust.find_untrusted(conn, [name.as_string(None) for name in names]):
+            first = untrusted[0]
+            remedy = f"connect as that role if it is the consumer's. Otherwise, {first.remedy}"
+            raise Refused(first.why, where=first.object, remedy=remedy)
     except BaseException:
         conn.close()
         raise

@@ -83,7 +83,10 @@ def test_the_monitoring_role_can_count_dead_letters_but_cannot_read_them(relayed
         conn.execute("CREATE SCHEMA billing")
         add_dead_letters(conn, "billing.inbox", consumer="billing", group=group, count=3)
     found = status(relayed, role)
-    assert (dead_letters(found), "may not read billing.inbox_dead_letter" in unchecked(found)) == (None, True)
+    assert (dead_letters(found), "billing.inbox_dead_letter may not be read" in unchecked(found)) == (
+        None,
+        True,
+    )
 
     assert relayed.run("relay", "--init").code == 0
     finding = dead_letters(status(relayed, role))
@@ -113,7 +116,21 @@ def test_an_inbox_that_is_locked_or_untrusted_is_not_checked(relayed: Relayed) -
             sql.SQL("ALTER TABLE inbox_group OWNER TO {}").format(sql.Identifier(relayed.site.writer))
         )
     found = status(relayed)
-    assert (dead_letters(found), "is not trusted" in unchecked(found)) == (None, True)
+    assert (dead_letters(found), "set outbox.owner" in unchecked(found)) == (None, True)
+
+
+def test_an_inbox_of_the_application_is_checked_once_its_role_is_trusted(relayed: Relayed) -> None:
+    [group], owner = relayed.definition.watch.groups, relayed.site.writer
+    with relayed.connect() as conn:
+        conn.execute(sql.SQL("GRANT CREATE ON SCHEMA public TO {}").format(sql.Identifier(owner)))
+    with relayed.site.connect(owner) as conn:
+        add_dead_letters(conn, "inbox", consumer="billing", group=group, count=3)
+    assert "is not trusted" in unchecked(status(relayed))
+
+    relayed.path.write_text(json.dumps(overlaid(relayed.site.document, {"outbox": {"owner": owner}})))
+    finding = dead_letters(status(relayed))
+    assert finding is not None
+    assert finding["next_step"]["commands"] == []  # only the owner can run it
 
 
 def test_the_age_of_the_oldest_unread_record_comes_from_its_timestamp(relayed: Relayed) -> None:

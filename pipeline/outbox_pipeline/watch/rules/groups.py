@@ -332,7 +332,7 @@ def unchecked_dead_letters(facts: Facts) -> str | None:
     unchecked = [group for group in facts.names.groups if found.of(group) is None]
     if not unchecked:
         return None
-    reason = found.problem or "no inbox in this database belongs to " + (
-        "that group" if len(unchecked) == 1 else "those groups"
-    )
-    return f"dead letters were not checked for {some_of(unchecked)}, because {reason}"
+    note = f"dead letters were not checked for {some_of(unchecked)}"
+    if found.problem:
+        return f"{note}. The inbox may be in another database, or it may be this one: {found.problem}"
+    return f"{note}, because no inbox in this database belongs to such a group"

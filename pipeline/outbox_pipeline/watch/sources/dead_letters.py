@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from math import inf
 from typing import Final
 
 from psycopg import errors
+from psycopg.sql import Identifier
 
 from outbox_connectors.errors import Refused
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import inboxes
+from outbox_pipeline.servers.postgres import inboxes, trust
+from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, InboxAccess
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, GroupDeadLetters
 
 TIME_SHARE: Final = 0.01  # the share of the time that may go into counting, which scans the catalog
 # These errors leave the session usable: a revoked privilege, a dropped or locked table, a time-out.
-_FAILED_READS: Final = (errors.ProgrammingError, errors.LockNotAvailable, errors.QueryCanceled, Refused)
+_FAILED_READS: Final = (errors.ProgrammingError, errors.LockNotAvailable, errors.QueryCanceled)
+_GRANT: Final = "outboxctl apply or relay --init grants that to the roles in watch.roles"
+_TRUST: Final = "to trust the application's role, set outbox.owner to it, or make it the owner of the schema"
 
 
 class DeadLetterSource:
@@ -40,15 +45,27 @@ class DeadLetterSource:
         try:
             found = inboxes.find(conn)
         except _FAILED_READS as error:
-            return GroupDeadLetters(problem=" ".join(str(error).split()))
+            return GroupDeadLetters(problem=f"the catalog cannot be read: {' '.join(str(error).split())}")
 
         for inbox in found:
-            if not (inbox.uses_schema and inbox.may_count):
-                problem = f"this role may not read {inbox.dead_letters}"
-                continue
             try:
-                counts += inboxes.count_dead_letters(conn, inbox, self._groups, DEAD_LETTERS_COUNTED)
+                counts += self._count_in(conn, inbox)
+            except Refused as error:
+                problem = f"{inbox.dead_letters} {error.problem}; {error.remedy}"
             except _FAILED_READS as error:
-                reason = error.problem if isinstance(error, Refused) else " ".join(str(error).split())
-                problem = f"{inbox.dead_letters} cannot be read ({reason})"
+                problem = f"{inbox.dead_letters} cannot be read: {' '.join(str(error).split())}"
         return GroupDeadLetters(tuple(counts), problem)
+
+    def _count_in(self, conn: Connection, inbox: InboxAccess) -> list[ConsumerDeadLetters]:
+        if not (inbox.uses_schema and inbox.may_count):
+            raise Refused("may not be read by this role", remedy=_GRANT)
+        try:
+            counts = inboxes.count_dead_letters(conn, inbox, self._groups, DEAD_LETTERS_COUNTED)
+        except Refused as error:
+            raise Refused(error.problem, remedy=_TRUST) from error
+
+        # `outboxctl dead-letters` reads no definition file, so it does not trust `outbox.owner`.
+        table = Identifier(inbox.schema, inbox.dead_letters.name).as_string(conn)
+        if any(one.count for one in counts) and trust.find_untrusted(conn, [table]):
+            return [replace(one, inbox=replace(inbox, may_list=False)) for one in counts]
+        return counts
