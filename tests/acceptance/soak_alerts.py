@@ -19,6 +19,7 @@ import pytest
 from psycopg import sql
 
 from fixtures.stack import Database, Stack, run, running_stack
+from local_stack import java
 from support.paged_pipeline import PagedPipeline
 from support.waiting import until
 
@@ -53,7 +54,10 @@ def limit_wal(stack: Stack, size: str) -> None:
 def own_stack() -> Iterator[Stack]:
     run(NAME, "reset")
     try:
-        run(NAME, "up")
+        run(NAME, "up", "postgres", "kafka")
+        with pytest.MonkeyPatch.context() as patch:  # six connectors, one with a full queue and buffer
+            patch.setenv(java.FLAGS_VARIABLE, "-Xmx1500m")
+            run(NAME, "up")
         stack = running_stack(NAME)
         limit_wal(stack, USUAL_LIMIT)
         yield stack
