@@ -128,6 +128,7 @@ class _Jobs:
         if not _compares(self._definition):
             return True
 
+        self.report = replace(self.report, excused_at=None)
         try:
             status = delivery.catch_up(self._reconciler, settle_seconds(self.report.status), lambda _: None)
         except OutboxError as error:
@@ -252,7 +253,7 @@ class _Process:
     """Manages the child process from the parent, and receives its reports."""
 
     def __init__(self, definition: Definition, log: Callable[[LogLine], None]) -> None:
-        self.latest = MaintenanceReport()
+        self.latest = MaintenanceReport(excused_at=time.monotonic())
         self._definition, self._log = definition, log
         self._earlier_failures = 0  # of the processes that have exited
 
@@ -319,17 +320,17 @@ class _Child:
 
     def _wait_for_lock(self) -> Connection | None:
         while True:
-            is_standby = False
+            excused_at = None
             with suppress(OutboxError, psycopg.Error), ExitStack() as opened:  # the workers log any outage
                 conn = opened.enter_context(postgres.connect_as_admin(self._definition, APPLICATION_NAME))
                 conn.execute(statements.get("relay_set_session"), {"idle_milliseconds": str(IDLE_SESSION_MS)})
                 if _try_lock(conn, self._definition):
                     opened.pop_all()
                     return conn
-                is_standby = True
+                excused_at = time.monotonic()
 
             # Outdated results would keep an alert firing after another relay has seen the problem resolved.
-            self._jobs.report = MaintenanceReport(failures=self._jobs.report.failures, is_standby=is_standby)
+            self._jobs.report = MaintenanceReport(failures=self._jobs.report.failures, excused_at=excused_at)
             self._send(self._jobs.report)
             self._prune_at = min(self._prune_at, self._prune_time(RETRY_PRUNE_SECONDS))
             if self._channel.poll(COMPARE_SECONDS):

@@ -53,7 +53,8 @@ class MaintenanceReport:
     compared_at: float | None = None  # by the monotonic clock; None if the last comparison failed
     pruning_failed: bool | None = None  # None until this relay has tried to prune
     failures: int = 0
-    is_standby: bool = False  # another relay compares and prunes
+    # When this relay started, or last saw another relay in charge. None once it has tried to compare.
+    excused_at: float | None = None
 
 
 def is_comparison_current(report: MaintenanceReport, backlog: BacklogReading | None, now: float) -> bool:
@@ -106,7 +107,8 @@ def collect(
         yield gauge
 
     problems = {key: values[name] for name, key in _VERDICTS.items() if name in values}
-    if compares and not report.is_standby:
+    is_excused = report.excused_at is not None and now - report.excused_at <= SILENT_SECONDS
+    if compares and not is_excused:
         problems["reconciliation_stale"] = not values["comparison_current"]
 
     findings = GaugeMetricFamily("outbox_finding", FINDING, labels=["key", "pipeline"])

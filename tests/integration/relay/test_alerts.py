@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("promtool")]
 def test_an_idle_outbox_and_a_rolling_restart_are_quiet_but_no_relay_is_not(relayed: Relayed) -> None:
     relays = ScrapedRelays(relayed)
     old = relays.start()
-    relays.await_values(old, comparison_current=1, oldest_waiting_seconds=0)
+    relays.await_values(old, comparison_current=1, waiting_position=0)
     relays.assert_firing()
 
     relayed.write(50)
@@ -35,7 +35,7 @@ def test_an_idle_outbox_and_a_rolling_restart_are_quiet_but_no_relay_is_not(rela
     relays.stop(old)
     relayed.write(50)
     relayed.await_left(0)
-    relays.await_values(new, comparison_current=1, oldest_waiting_seconds=0)
+    relays.await_values(new, comparison_current=1, waiting_position=0)
     relays.assert_never_firing()
 
     relays.stop(new)
@@ -102,7 +102,7 @@ def test_a_relay_that_is_killed_again_and_again_pages_only_if_it_publishes_nothi
 def test_no_comparison_is_expected_with_rabbitmq(to_rabbitmq: ToRabbitMQ) -> None:
     to_rabbitmq.write(10)
     relays = ScrapedRelays(to_rabbitmq)
-    relays.await_values(relays.start(), published_total=10, oldest_waiting_seconds=0, comparison_current=None)
+    relays.await_values(relays.start(), published_total=10, waiting_position=0, comparison_current=None)
     relays.assert_firing()
 
 
@@ -121,7 +121,7 @@ def test_a_missing_event_and_a_dead_letter(new_relayed: NewRelayed) -> None:
 
     # The rows behind the dead letter are still there at a later reading, but delivery is not stalled.
     insert(relayed, large("k2"))
-    relays.await_values(port, waiting_dead_letters=2, oldest_waiting_seconds=0)
+    relays.await_values(port, waiting_dead_letters=2, waiting_position=0)
     relays.stop(port)
     relays.assert_firing(*alerts, "OutboxRelayStopped")
 
@@ -134,7 +134,7 @@ def test_a_relay_that_may_not_read_its_topic(new_relayed: NewRelayed) -> None:
 
     with denied(relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("order"), AclOperation.READ):
         port = relays.start()
-        relays.await_values(port, pruning_failed=1, oldest_waiting_seconds=0)
+        relays.await_values(port, pruning_failed=1, waiting_position=0)
         assert len(history(relayed)) == 10
     relays.assert_firing("OutboxWarning:reconciliation_stale", "OutboxNotMaintained")
 
@@ -157,7 +157,7 @@ def test_the_role_of_the_guide_is_quiet_until_the_backlog_cannot_be_read(new_rel
 
     login = make_conninfo(site.database.conninfo, user=site.writer, password=PASSWORD)
     port = relays.start(postgres={"admin": login})
-    relays.await_values(port, pruning_failed=0, comparison_current=1, oldest_waiting_seconds=0)
+    relays.await_values(port, pruning_failed=0, comparison_current=1, waiting_position=0)
     relays.assert_firing()
 
     with relayed.connect() as conn:

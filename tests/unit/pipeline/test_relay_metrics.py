@@ -56,11 +56,11 @@ def test_a_comparison_that_has_failed_or_hangs(compared_at: float | None) -> Non
     assert not is_comparison_current(MaintenanceReport(status, compared_at), EMPTY, 100)
 
 
-@pytest.mark.parametrize(("is_standby", "stale"), [(False, [1]), (True, [])])
-def test_only_a_relay_that_should_compare_reports_a_stale_comparison(
-    is_standby: bool, stale: list[int]
+@pytest.mark.parametrize(("excused_at", "stale"), [(None, [1]), (100.0, [1]), (190.0, [])])
+def test_a_relay_that_starts_or_stands_by_does_not_report_a_stale_comparison(
+    excused_at: float | None, stale: list[int]
 ) -> None:
-    *_, findings = collect("shop", MaintenanceReport(is_standby=is_standby), BLOCKED, 0, compares=True)
+    *_, findings = collect("shop", MaintenanceReport(excused_at=excused_at), BLOCKED, 200, compares=True)
     assert [one.value for one in findings.samples if one.labels["key"] == "reconciliation_stale"] == stale
     assert [one.value for one in findings.samples if one.labels["key"] == "relay_dead_letters"] == [1]
 
