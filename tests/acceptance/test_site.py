@@ -34,7 +34,7 @@ def test_nothing_is_loaded_from_another_host(built_site: Path) -> None:
         ("reference/api", 'id="outbox_consumers.Consumer.handler"'),
         ("reference/definition", "postgres.connector.sslmode"),
         ("reference/verdicts", "PostgreSQL has invalidated the slot."),
-        ("reference/alerts", "Nothing has been delivered for five minutes."),
+        ("reference/alerts", "The watch or the relay reports a critical finding."),
         ("how-to/relay", '<span class="caption-text">When something is wrong'),
     ],
 )

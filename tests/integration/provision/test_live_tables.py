@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, LiteralString
 
 import psycopg
 import pytest
@@ -33,15 +33,18 @@ from support.waiting import until
 
 Connection = psycopg.Connection[Any]
 INVALID = "SELECT count(*) FROM pg_index WHERE NOT indisvalid"
+IN_LOCK_QUEUE = "SELECT FROM pg_locks WHERE pid = %s AND NOT granted"
+WATCHES_LOCKS = "SELECT FROM pg_stat_activity WHERE pid = %s AND strpos(query, 'pg_locks') > 0"
 
 
 def add(conn: Connection) -> None:
     outbox.add(conn, aggregate_type="order", aggregate_id="1", event_type="Placed", payload={})
 
 
-def beside_an_open_transaction(site: Site, command: Callable[[Connection], object]) -> None:
+def beside_an_open_transaction(
+    site: Site, command: Callable[[Connection], object], waits: LiteralString = IN_LOCK_QUEUE
+) -> None:
     """Run a command that has to wait for an open outbox transaction. Fail if another writer waits for 2 s."""
-    waits = "SELECT FROM pg_locks WHERE pid = %s AND NOT granted"
     with (
         site.admin() as conn,
         site.database.connect() as slow,
@@ -108,7 +111,9 @@ def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> N
     relayed, later = new_relayed(outbox={"partition": "daily"}), datetime.now(UTC) + timedelta(days=3)
     made: list[str] = []
     beside_an_open_transaction(
-        relayed.site, lambda conn: made.extend(maintenance.create_partitions(conn, relayed.definition, later))
+        relayed.site,
+        lambda conn: made.extend(maintenance.create_partitions(conn, relayed.definition, later)),
+        WATCHES_LOCKS,
     )
     assert len(made) == 3
 

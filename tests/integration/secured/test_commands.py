@@ -77,7 +77,8 @@ def test_status_sees_every_server(shop: SecuredShop) -> None:
     shop.send()
     document = until(lambda: proves_delivery(seen := status(shop)) and seen, "a proof of delivery")
     assert document
-    assert document["notes"] == []
+    [note] = document["notes"]  # the consumer has a database of its own
+    assert note.startswith("dead letters were not checked for billing")
     assert [group["name"] for group in document["groups"]] == ["billing"]
     assert document["heartbeat"]["allowed"]
 
