@@ -146,7 +146,9 @@ def _lacking_on_inboxes(
         grant = sql.SQL("USAGE ON SCHEMA {}").format(sql.Identifier(schema))
         yield f"USAGE on schema {schema}", grant, is_owned
 
-    for inbox in (inbox for inbox in found if not inbox.may_count):
+    for inbox in found:
+        if inbox.may_count:
+            continue
         for table, columns in inbox.counted_columns.items():
             names = sql.SQL(", ").join(map(sql.Identifier, columns))
             grant = sql.SQL("SELECT ({}) ON {}").format(names, sql.Identifier(table.schema, table.name))

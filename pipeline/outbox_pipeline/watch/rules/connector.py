@@ -572,8 +572,6 @@ def _why_down(connect: ConnectSample | None, name: str) -> tuple[str, NextStep]:
             "in the definition file. Then register the connector",
             ("outboxctl connectors register",),
         )
-    if connect.state == "STOPPED":
-        return f"connector {name} is stopped", RESUME
 
     task_states = ", ".join(task.state for task in connect.tasks)
     tasks = f"task {task_states}" if connect.tasks else "no task"

@@ -134,13 +134,12 @@ def two_publishers(facts: Facts) -> Diagnosis | None:
         )
 
     if relayed(facts) and connect is not None and connect.state not in (None, "STOPPED"):
-        has_running_task = any(task.state == "RUNNING" for task in connect.tasks)
         return Diagnosis(
             f"the relay publishes outbox {names.table}, but connector {names.connector} is {connect.state}. "
             "The connector creates a slot when its task starts, and then publishes the same rows",
             NextStep("stop the connector", ("outboxctl connectors stop",)),
             evidence={"connector_state": connect.state, "workers": relay.workers},
-            severity=Severity.CRITICAL if has_running_task else Severity.WARNING,
+            severity=Severity.CRITICAL if connect.has_running_task else Severity.WARNING,
         )
     return None
 

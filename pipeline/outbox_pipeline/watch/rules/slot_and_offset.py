@@ -130,7 +130,7 @@ def holder(facts: Facts) -> HolderKind:
 
 def task_runs(connect: ConnectSample | None) -> bool:
     """Return whether any task of the connector is running."""
-    return connect is not None and any(task.state == "RUNNING" for task in connect.tasks)
+    return connect is not None and connect.has_running_task
 
 
 def _slot_as_before(facts: Facts, slot: Slot) -> Slot:

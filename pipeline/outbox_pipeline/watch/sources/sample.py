@@ -373,6 +373,10 @@ class ConnectSample:
     too_old: str | None = None  # a warning that the worker or Debezium is too old to be watched reliably
     used_topics: tuple[str, ...] | None = None  # None: not asked, or the worker does not track them
 
+    @property
+    def has_running_task(self) -> bool:
+        return any(task.state == "RUNNING" for task in self.tasks)
+
 
 @dataclass(frozen=True, slots=True)
 class GroupSample:
@@ -500,7 +504,7 @@ class Sample:
         if not isinstance(postgres, PostgresSample) or not isinstance(connect, ConnectSample):
             return None
         slot = postgres.slot(names.slot)
-        if slot is None or slot.active or not any(task.state == "RUNNING" for task in connect.tasks):
+        if slot is None or slot.active or not connect.has_running_task:
             return None
 
         # The connector also opens such a transaction at every start, to read the schema of its tables.
