@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from fixtures.stack import Database
+from outbox_connectors.definition import Definition
+from outbox_pipeline.provision import auxiliary
+from outbox_pipeline.servers import Connection
 
 # Days are left out: a test may run at midnight.
 STRUCTURE = r"""
@@ -23,3 +26,9 @@ STRUCTURE = r"""
 def structure(database: Database) -> set[str]:
     with database.connect() as conn:
         return {line for (line,) in conn.execute(STRUCTURE)}
+
+
+def create_gap_table(conn: Connection, definition: Definition) -> None:
+    """Create the table that `apply` adds after the connector."""
+    for statement in auxiliary.plan_gaps(conn, definition).sql:
+        conn.execute(statement)

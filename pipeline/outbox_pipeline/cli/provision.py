@@ -36,7 +36,13 @@ from outbox_pipeline.connect.client import ConnectClient
 from outbox_pipeline.destinations.kafka import event_topics
 from outbox_pipeline.handle import Pipeline, open_pipeline
 from outbox_pipeline.operations import identity
-from outbox_pipeline.provision import auxiliary, delivery_check, external_connector, newer_servers
+from outbox_pipeline.provision import (
+    auxiliary,
+    debezium_connector,
+    delivery_check,
+    external_connector,
+    newer_servers,
+)
 from outbox_pipeline.provision import destroy as destruction
 from outbox_pipeline.provision.pipeline import awaits_operator, refuse_blocked
 from outbox_pipeline.servers import postgres, time_limits
@@ -209,7 +215,7 @@ def apply(invocation: Invocation, dry_run: bool, no_wait: bool, add_partitions: 
             return _hand_over(pipeline, done)
         if awaits_operator(definition, done):
             title = "applied, except for the connector, which a Kubernetes operator manages:"
-            connectors = Plan(done.objects[-definition.postgres.shards :])  # they are the last steps
+            connectors = Plan(tuple(one for one in done.objects if one.kind == debezium_connector.KIND))
             return CommandResult(
                 _apply_result(done).document, [title, *_plan_lines(connectors)], ExitCode.DIFFERENT
             )
@@ -611,8 +617,11 @@ def _sql_lines(comparison: Plan) -> Lines:
     """Yield the SQL statements of a plan, with an SQL comment in place of each blocked object."""
     if any(planned.sql for planned in comparison.objects):
         yield f"SET {SEARCH_PATH};"
-    for planned in comparison.objects:
-        if planned.state is State.BLOCKED:
+    for number, planned in enumerate(comparison.objects, 1):
+        is_changed_connector = (planned.kind, planned.state) == (debezium_connector.KIND, State.DIFFERENT)
+        if is_changed_connector and any(later.sql for later in comparison.objects[number:]):
+            yield f"-- connector {planned.name} may capture the following tables until it has been updated"
+        elif planned.state is State.BLOCKED:
             yield f"-- {planned.kind} {planned.name} is blocked: {planned.why}; {planned.remedy}"
         elif planned.sql:
             yield from planned.statement.split("\n")

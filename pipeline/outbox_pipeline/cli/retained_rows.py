@@ -109,8 +109,8 @@ def prune_(invocation: Invocation, dry_run: bool) -> CommandResult:
 
     In a table partitioned by day, whole partitions are dropped. Otherwise rows are deleted in small batches.
 
-    The command is refused (exit code 7) if none of the old rows is known to be delivered. It is also refused
-    if a long-running transaction would prevent VACUUM from removing the deleted rows.
+    The command is refused (exit code 7) if none of the old rows is known to be delivered. It warns if a
+    long-running transaction would prevent VACUUM from removing the deleted rows.
     """
     with invocation.open_pipeline() as pipeline:
         done = maintenance.run(pipeline, dry_run=dry_run)

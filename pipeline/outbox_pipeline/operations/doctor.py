@@ -357,7 +357,7 @@ def _stops_delivery(planned: ObjectPlan) -> bool:
         return not (planned.guarded or debezium_connector.halted(planned))
     if planned.kind == tables.KIND and planned.changes:
         return any(change.kind is ChangeKind.MISSING_COLUMN for change in planned.changes)
-    return planned.kind not in _WORK_WHILE_BLOCKED
+    return not planned.optional and planned.kind not in _WORK_WHILE_BLOCKED
 
 
 def _check_slot(conn: Connection, definition: Definition) -> Iterator[Finding]:

@@ -41,7 +41,12 @@ from outbox_pipeline.operations.audit import AuditReport
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.operations.identity import refuse_copy
 from outbox_pipeline.provision import auxiliary, debezium_connector, preflight, tables
-from outbox_pipeline.provision.pipeline import apply_steps, apply_while_stopped, upgrade_steps
+from outbox_pipeline.provision.pipeline import (
+    apply_steps,
+    apply_while_stopped,
+    state_table_steps,
+    upgrade_steps,
+)
 from outbox_pipeline.reconciliation import (
     NoResumePoint,
     OutboxRow,
@@ -497,7 +502,9 @@ def recover(
         if recovery.broken_shards and not has_gap_table:
             # The gap table is created only now, so the first `_record_unread_slots` stored nothing. Until the
             # repair corrected it, an adopted connector might have captured that table.
-            auxiliary.add_gaps(pipeline)
+            apply_steps(
+                pipeline, [step for step in state_table_steps(pipeline) if step.kind == auxiliary.GAP]
+            )
             _record_unread_slots(pipeline, recovery)
 
         if len(recovery.broken_shards) < len(definition.shards):
@@ -709,7 +716,6 @@ def _start(pipeline: Pipeline, recovery: RecoveryPlan) -> None:
     else:
         cutover.wait_for_canary(pipeline)
 
-    origin.record_if_missing(pipeline.conn, pipeline.definition, pipeline.on_progress)
     with suppress(psycopg.errors.InsufficientPrivilege):
         gap_table.mark_repaired(pipeline.conn, pipeline.definition)  # gaps that stand for a loss stay open
 

@@ -10,20 +10,18 @@ the relay deletes its rows. Writers get only INSERT, so they cannot read or remo
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
-import psycopg
 from psycopg import sql
 
 from outbox_connectors.definition import Definition, TableName
 from outbox_connectors.shared.clients.table_upgrades import AddedColumn
 from outbox_pipeline import sql as statements
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import tables
+from outbox_pipeline.provision import monitoring, tables
 from outbox_pipeline.provision.tables import Change
 from outbox_pipeline.reconciliation.reconciler import count_stored_missing
 from outbox_pipeline.servers import Connection
@@ -42,15 +40,15 @@ from outbox_pipeline.servers.postgres import (
     live_table,
     server_major,
     step_sql,
-    trust,
     wide_publications,
 )
 from outbox_pipeline.servers.postgres.live_table import LiveTable
 from outbox_pipeline.servers.postgres.positions import RECOVER
-from outbox_pipeline.servers.state import gap_table
+from outbox_pipeline.servers.state import gap_table, origin
 from outbox_pipeline.servers.state.format_number import UnknownFormat
 
-HEARTBEAT, DEDUP, CHECKPOINT = "heartbeat", "dedup", "checkpoint"  # kinds of objects, and suffixes
+# The kinds of objects, which are also the suffixes of the tables.
+HEARTBEAT, DEDUP, CHECKPOINT, GAP = "heartbeat", "dedup", "checkpoint", "gap"
 KEPT_AT_LEAST: Final = timedelta(days=1)
 _NAME_BYTES: Final = 63
 _TO_WRITE: Final = frozenset({"SELECT", "INSERT", "DELETE"})
@@ -75,11 +73,17 @@ def read(conn: Connection, outbox: TableName, suffix: str) -> tuple[LiveTable | 
 
 
 def _plan(
-    conn: Connection, outbox: TableName, *suffixes: str, needed: Sequence[Change] = (), obstacle: str = ""
+    conn: Connection,
+    outbox: TableName,
+    *suffixes: str,
+    needed: Sequence[Change] = (),
+    obstacle: str = "",
+    monitoring_roles: Sequence[str] = (),
 ) -> ObjectPlan:
     """Plan a group of tables. The plan is named after the first table, and `needed` lists changes to it.
 
-    `obstacle` explains why the current role cannot make the changes, for reasons other than ownership.
+    `obstacle` explains why the current role cannot make the changes, for reasons other than ownership. The
+    `monitoring_roles` get their grants on each new table.
     """
     kind = suffixes[0]
     name = str(auxiliary_tables.name(outbox, kind))
@@ -114,7 +118,8 @@ def _plan(
         obstacle = f"belongs to {live.owner}, so {rights.role} cannot change it"
 
     state = State.MISSING if missing else State.DIFFERENT
-    planned = ObjectPlan(kind, name, state, changes, text_of(ddl), sql=ddl)
+    with_grants = (*ddl, *monitoring.grants_on_new_tables(outbox, missing, monitoring_roles))
+    planned = ObjectPlan(kind, name, state, changes, text_of(with_grants), sql=with_grants)
     if not obstacle:
         return planned
     script = step_sql.script(on_one_line(ddl)) if missing else tables.alter_script(table, on_one_line(ddl))
@@ -290,35 +295,42 @@ def prune_dedup(pipeline: Pipeline, now: datetime) -> None:
 
 
 def plan_checkpoint(conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan the checkpoint table and the table of written-off events."""
-    return _plan(conn, definition.outbox.table, CHECKPOINT, "write_off")
+    """Plan the checkpoint table, the table of written-off events, and the record of the database's identity.
+
+    If only the table's owner could record the identity, the plan has a warning instead.
+    """
+    outbox = definition.outbox.table
+    needed, warnings = [], []
+    if origin.read(conn, definition).recorded is None:
+        live, _ = read(conn, outbox, CHECKPOINT)
+        if live is None or live.ours:
+            change = FieldChange("identity of the database", "missing", "recorded")
+            needed.append((change, origin.record_statement(definition)))
+        else:
+            warnings.append(
+                "copies of this database cannot be detected, because its identity is not recorded; "
+                f"run outboxctl apply as the owner of {auxiliary_tables.name(outbox, CHECKPOINT)}"
+            )
+
+    is_final_step = not definition.ownership.our_connector  # see `pipeline.final_steps`
+    roles = definition.watch.roles if is_final_step else ()
+    planned = _plan(conn, outbox, CHECKPOINT, "write_off", needed=needed, monitoring_roles=roles)
+    if is_final_step:
+        planned = _optional(planned, f"no checkpoint can be stored in table {planned.name}")
+    return replace(planned, warnings=tuple(warnings))
 
 
-def add_checkpoint(pipeline: Pipeline) -> None:
-    """Create the checkpoint table if it is missing. The plan for an adopted connector does not include it."""
-    planned = plan_checkpoint(pipeline.conn, pipeline.definition)
-    _add(pipeline, planned, f"no checkpoint can be stored in table {planned.name}")
-    if planned.sql:
-        pipeline.on_progress(f"{CHECKPOINT} {planned.name}: created")
+def plan_gaps(conn: Connection, definition: Definition) -> ObjectPlan:
+    """Plan the gap table."""
+    planned = _plan(conn, definition.outbox.table, GAP, monitoring_roles=definition.watch.roles)
+    return _optional(planned, "periods in which events may have been skipped cannot be recorded")
 
 
-def add_gaps(pipeline: Pipeline) -> None:
-    """Create the gap table, which is not part of any plan."""
-    planned = _plan(pipeline.conn, pipeline.definition.outbox.table, "gap")
-    _add(pipeline, planned, "periods in which events may have been skipped cannot be recorded")
-
-
-def _add(pipeline: Pipeline, planned: ObjectPlan, otherwise: str) -> None:
-    """Create a table that delivery does not depend on. If its plan is blocked, only print a warning."""
-    conn, outbox = pipeline.conn, pipeline.definition.outbox
-    if planned.state is State.BLOCKED:
-        pipeline.on_progress(f"warning: {otherwise}: {planned.why}")
-    if planned.sql:
-        # If two sessions create the table at once, the second can fail despite IF NOT EXISTS.
-        with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():
-            for statement in planned.sql:
-                conn.execute(statement)
-        trust.refuse_untrusted(conn, outbox)  # raises Refused if an untrusted role has created it meanwhile
+def _optional(planned: ObjectPlan, consequence: str) -> ObjectPlan:
+    """Mark a table that delivery does not depend on. `consequence` describes what fails without it."""
+    if planned.guarded:
+        return planned
+    return replace(planned, optional=True, why=planned.why and f"{consequence}: {planned.why}")
 
 
 def describe_recorded_loss(pipeline: Pipeline) -> str | None:

@@ -13,9 +13,9 @@ from typing import Final, LiteralString
 
 from psycopg import sql
 
-from outbox_connectors.definition import Definition
+from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
-from outbox_pipeline.provision import roles
+from outbox_pipeline.provision import roles, tables
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import (
     FieldChange,
@@ -25,14 +25,16 @@ from outbox_pipeline.servers.plan import (
     on_one_line,
     text_of,
 )
-from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, inboxes, read_rows
+from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, inboxes, live_table, read_rows
 from outbox_pipeline.servers.postgres.catalog import Rights
 
 COMMENT: Final = "created by outboxctl apply to run outboxctl watch"  # `destroy` drops only such a role
 # The auxiliary tables, by suffix.
-_PLANNED: Final = ("checkpoint", "write_off")  # created by an earlier step
 _WRITTEN: Final = ("checkpoint", "gap")
-_READ: Final = ("write_off", "publisher", "relay", "relay_batch", "dead_letter", "history")
+_OF_RELAY: Final = ("publisher", "relay", "relay_batch", "dead_letter")
+_READ: Final = ("write_off", *_OF_RELAY, "history")
+# monitoring_read_role in sql/roles.sql must ask for each of these privileges, or it seems missing.
+_TO_WRITE: Final = "SELECT, INSERT, UPDATE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +90,15 @@ def plan_role(name: str, conn: Connection, definition: Definition) -> ObjectPlan
     return replace(planned, state=State.DIFFERENT, changes=changes) if live.exists else planned
 
 
-def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPlan:
-    """Plan a role's grants. A grant that the current role cannot make only causes a warning."""
+def plan_grants(name: str, conn: Connection, definition: Definition, *, relayed: bool = False) -> ObjectPlan:
+    """Plan a role's grants. A grant that the current role cannot make only causes a warning.
+
+    `relayed` means that earlier steps create the relay's tables.
+    """
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
+    live = read(conn, definition, name)
     needed = [
-        *_lacking(read(conn, definition, name), definition, rights),
+        *_lacking(live, _planned(conn, live, definition, relayed), definition, rights),
         *_lacking_on_inboxes(inboxes.find(conn, name) if definition.watch.groups else [], definition),
     ]
     lacking = [
@@ -112,8 +118,19 @@ def plan_grants(name: str, conn: Connection, definition: Definition) -> ObjectPl
     return ObjectPlan(roles.GRANTS, name, state, changes, text_of(grants), warnings=warnings, sql=grants)
 
 
+def grants_on_new_tables(
+    outbox: TableName, suffixes: Sequence[str], role_names: Sequence[str]
+) -> Iterator[sql.Composed]:
+    """Yield the grants on auxiliary tables that are created after the step of `plan_grants`."""
+    for suffix in suffixes:
+        privileges = sql.SQL(_TO_WRITE if suffix in _WRITTEN else "SELECT")
+        table = sql.Identifier(outbox.schema, auxiliary_tables.name(outbox, suffix).name)
+        for role in role_names:
+            yield sql.SQL("GRANT {} ON {} TO {}").format(privileges, table, sql.Identifier(role))
+
+
 def _lacking(
-    live: LiveWatcher, definition: Definition, rights: Rights
+    live: LiveWatcher, planned: Sequence[str], definition: Definition, rights: Rights
 ) -> Iterator[tuple[str, sql.Composable, bool]]:
     """Yield (description, SQL, whether the current role may grant it) for each missing privilege."""
     schema, database = definition.outbox.table.schema, definition.postgres.database
@@ -128,9 +145,8 @@ def _lacking(
         yield f"USAGE on schema {schema}", grant, rights.owns_schema or not rights.schema_exists
 
     written = _tables(definition, _WRITTEN)
-    for table, have in (dict.fromkeys(_planned(live, definition), ()) | dict(live.privileges)).items():
-        # monitoring_read_role in sql/roles.sql must ask for each of these privileges, or it seems missing.
-        wanted: LiteralString = "SELECT, INSERT, UPDATE" if table in written else "SELECT"
+    for table, have in (dict.fromkeys(planned, ()) | dict(live.privileges)).items():
+        wanted: LiteralString = _TO_WRITE if table in written else "SELECT"
         if not set(wanted.split(", ")) <= set(have):
             grant = sql.SQL(wanted + " ON {}").format(sql.Identifier(schema, table))
             yield f"{wanted} on {schema}.{table}", grant, table not in live.of_others
@@ -155,11 +171,19 @@ def _lacking_on_inboxes(
             yield f"SELECT ({', '.join(columns)}) on {table}", grant, inbox.owns_tables
 
 
-def _planned(live: LiveWatcher, definition: Definition) -> list[str]:
+def _planned(conn: Connection, live: LiveWatcher, definition: Definition, relayed: bool) -> list[str]:
     """List the objects that earlier steps create, so that `plan --sql` includes their grants too."""
     outbox = definition.outbox.table.name
     new = [] if outbox in live.privileges else [outbox, f"{outbox}_position_seq"]
-    return [*new, *_tables(definition, _PLANNED)] if definition.ownership.our_connector else new
+    if tables.adds_position(live_table.read(conn, definition.outbox.table), definition.outbox):
+        new.append(f"{outbox}_position_seq")
+    if definition.ownership.our_connector:
+        new += _tables(definition, ("checkpoint", "write_off"))
+    if relayed and f"{outbox}_relay" not in live.privileges:
+        new += _tables(definition, _OF_RELAY)
+    if relayed and definition.keeps_history:
+        new += _tables(definition, ("history",))
+    return new
 
 
 def _tables(definition: Definition, suffixes: Sequence[str]) -> list[str]:

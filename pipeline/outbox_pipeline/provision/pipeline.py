@@ -20,7 +20,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import identity
 from outbox_pipeline.database_checks import server
 from outbox_pipeline.destinations.kafka import event_topics
-from outbox_pipeline.handle import Pipeline, silent
+from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import (
     auxiliary,
     connector_password,
@@ -47,17 +47,16 @@ from outbox_pipeline.servers.postgres import (
     shard_layout,
     slots,
     trust,
-    wide_publications,
 )
 from outbox_pipeline.servers.state import origin, publisher
 
-# The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
+# The kinds of objects that are not in PostgreSQL. They follow those in PostgreSQL, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
 _SPREAD_SECONDS = 10.0  # for a change to reach every broker or worker
 
 
 def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[ProvisioningStep]:
-    """Yield a provisioning step for each object of the pipeline, in creation order.
+    """Yield a provisioning step for each object that delivery needs, in creation order.
 
     A step reads the live state when its `plan` is called, so it sees what earlier steps have created.
     """
@@ -65,6 +64,38 @@ def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[Provi
     if pipeline.definition.kafka.client:  # without a definition file, the address may be unknown
         yield from _topic_steps(pipeline.definition, add_partitions)
     yield from map(_connector_step, pipeline.shards)
+
+
+def final_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
+    """Yield the steps that follow the connector's. Delivery does not depend on their objects.
+
+    An adopted connector might capture a new table until its configuration has been corrected.
+    """
+    definition = pipeline.definition
+    yield from state_table_steps(pipeline)
+
+    # Without an index on the added column, every step of the watch reads the whole table.
+    if definition.outbox.add_position and not (definition.ownership.our_connector or pipeline.recovering):
+        for index in indexes.outbox_indexes(definition.outbox):
+            yield index_step(pipeline, index)
+
+
+def state_table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
+    """Yield the steps for the gap table and an adopted connector's checkpoint. `watch.roles` must exist."""
+    definition = pipeline.definition
+
+    def create(planned: ObjectPlan) -> None:
+        execute_sql(pipeline, planned)
+        # Another role may have created the table since this session began.
+        trust.refuse_untrusted(pipeline.conn, definition.outbox)
+
+    def step(kind: str, planner: Callable[[Connection, Definition], ObjectPlan]) -> ProvisioningStep:
+        return replace(_sql_step(pipeline, kind, f"{definition.outbox.table}_{kind}", planner), apply=create)
+
+    if not definition.ownership.our_connector:
+        yield step(auxiliary.CHECKPOINT, auxiliary.plan_checkpoint)
+    if definition.has_kafka:
+        yield step(auxiliary.GAP, auxiliary.plan_gaps)
 
 
 def _connector_step(shard: Pipeline) -> ProvisioningStep:
@@ -133,7 +164,7 @@ def table_steps(pipeline: Pipeline, *, pruned: bool = False) -> Iterator[Provisi
     if definition.outbox.writers or (definition.ownership.our_table and definition.ownership.our_connector):
         yield step(auxiliary.DEDUP, f"{definition.outbox.table}_dedup", auxiliary.plan_dedup)
 
-    if definition.ownership.our_connector:  # the plan of an adopted one lists only what loses events
+    if definition.ownership.our_connector:  # otherwise, see `final_steps`
         for index in indexes.outbox_indexes(definition.outbox):
             if pruned or not index.only_for_pruning:
                 yield index_step(pipeline, index)
@@ -159,11 +190,11 @@ def index_step(pipeline: Pipeline, index: indexes.WantedIndex) -> ProvisioningSt
     )
 
 
-def monitoring_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
+def monitoring_steps(pipeline: Pipeline, *, relayed: bool = False) -> Iterator[ProvisioningStep]:
     """Yield the steps for the monitoring roles. Run them after the steps that create the tables."""
     for role in pipeline.definition.watch.roles:
         yield _sql_step(pipeline, roles.KIND, role, partial(monitoring.plan_role, role))
-        yield _sql_step(pipeline, roles.GRANTS, role, partial(monitoring.plan_grants, role))
+        yield _sql_step(pipeline, roles.GRANTS, role, partial(monitoring.plan_grants, role, relayed=relayed))
 
 
 def _topic_steps(definition: Definition, add_partitions: bool) -> Iterator[ProvisioningStep]:
@@ -259,6 +290,7 @@ def compare(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     objects = [step.plan() for step in all_steps if step.kind not in _OUTSIDE_POSTGRES]
     for future in remote_plans:
         objects.extend(future.result())
+    objects += (step.plan() for step in final_steps(pipeline))
     return Plan(tuple(objects))
 
 
@@ -296,7 +328,7 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
     If a step fails, its error is raised and earlier changes are kept. Run `apply` again to continue from that
     step.
     """
-    definition, on_progress = pipeline.definition, pipeline.on_progress
+    definition = pipeline.definition
     with pipeline.hold_lock():
         # If the relay is recorded as the publisher but a slot exists, this records the connector instead of
         # raising an error. That write is not undone if a check below fails.
@@ -306,21 +338,13 @@ def apply(pipeline: Pipeline, *, add_partitions: bool = False) -> Plan:
             debezium_connector.check_start(shard)
 
         done = _apply_all(pipeline, add_partitions)
+        if _awaits_correction(definition, done):
+            return done
 
-        # Until the operator has corrected it, an adopted connector might capture the gap table too. An
-        # external one is adopted only if it does not.
-        if not (definition.connect.has_api and awaits_operator(definition, done)):
-            auxiliary.add_checkpoint(pipeline)
-            _index_added_position(pipeline)
-            origin.record_if_missing(pipeline.conn, definition, on_progress)
-            auxiliary.add_gaps(pipeline)
-            for text in auxiliary.read_loss_warnings(pipeline):
-                pipeline.on_progress(f"warning: {text}")
-
-        # The monitoring roles also need grants on the tables that were just added.
-        for step in monitoring_steps(pipeline):
-            _apply_step(step, replace(pipeline, on_progress=silent))
-        return done
+        final_objects = [_apply_step(step, pipeline) for step in final_steps(pipeline)]
+        for text in auxiliary.read_loss_warnings(pipeline):
+            pipeline.on_progress(f"warning: {text}")
+        return Plan((*done.objects, *final_objects))
 
 
 def _apply_all(pipeline: Pipeline, add_partitions: bool) -> Plan:
@@ -354,6 +378,15 @@ def awaits_operator(definition: Definition, done: Plan) -> bool:
         and planned.state is not State.PRESENT
         for planned in done.objects
     )
+
+
+def _awaits_correction(definition: Definition, done: Plan) -> bool:
+    """Return whether an operator has yet to correct a connector, which might capture new tables until then.
+
+    An external connector is adopted only if it would not capture them.
+    """
+    existing = tuple(planned for planned in done.objects if planned.state is not State.MISSING)
+    return definition.connect.has_api and awaits_operator(definition, Plan(existing))
 
 
 def apply_while_stopped(pipeline: Pipeline) -> None:
@@ -437,7 +470,6 @@ def check(
     )
     refuse_blocked(to_apply, error)
     event_topics.validate(definition, objects)
-    wide_publications.refuse_new_tables(pipeline.conn, definition.outbox.table, "gap")
 
     # Connect can validate the configuration only once the table and the connector's role are ready.
     if any(planned.kind == tables.KIND and planned.state is State.MISSING for planned in objects):
@@ -453,12 +485,12 @@ def check(
 
 
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
-    """Raise a single error that lists all blocked objects, or do nothing if none is blocked.
+    """Raise a single error that lists all blocked objects, apart from optional ones. Otherwise, do nothing.
 
     The first blocked object determines the exception class: Unreachable if it could not be read, Refused if a
     safeguard blocks it, and otherwise `error`.
     """
-    blocked_objects = [planned for planned in objects if planned.state is State.BLOCKED]
+    blocked_objects = [one for one in objects if one.state is State.BLOCKED and not one.optional]
     if not blocked_objects:
         return
 
@@ -475,17 +507,6 @@ def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Fai
     raise error(problem, where=f"{first.kind} {first.name}", remedy=first.remedy)
 
 
-def _index_added_position(pipeline: Pipeline) -> None:
-    """Index the column added by `outbox.add_position`. The plan for an adopted connector omits this index.
-
-    Without the index, every step of the watch reads the whole table. The index is skipped during a recovery.
-    """
-    definition = pipeline.definition
-    if definition.outbox.add_position and not (definition.ownership.our_connector or pipeline.recovering):
-        for index in indexes.outbox_indexes(definition.outbox):
-            _apply_step(index_step(pipeline, index), pipeline)
-
-
 def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
     """Create or update one object, and verify that it then matches the definition.
 
@@ -499,6 +520,9 @@ def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
     if planned.state is State.PRESENT:
         if not pipeline.recovering:
             pipeline.on_progress(f"{title}: present")
+        return planned
+    if planned.state is State.BLOCKED and planned.optional:
+        pipeline.on_progress(f"warning: {planned.why}")
         return planned
     if planned.state is State.BLOCKED:
         raise Failed(planned.why, where=title, remedy=planned.remedy)
@@ -604,7 +628,6 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
         slots.set_failover(pipeline.definition)
         return
 
-    second_reader.note_slot(conn, pipeline.definition)
     writers = catalog.read_writers(conn)
     if writers:
         pipeline.on_progress(
@@ -612,7 +635,8 @@ def _make_slot(pipeline: Pipeline, planned: ObjectPlan) -> None:
         )
 
     with _limit_wait_for_transactions(conn, planned):
-        conn.execute(planned.sql[0])
+        for statement in planned.sql:
+            conn.execute(statement)
 
 
 def _plan_server(conn: Connection, definition: Definition) -> ObjectPlan:
@@ -660,4 +684,4 @@ def _plan_slot(shard: Pipeline) -> ObjectPlan:
     publication = definition.postgres.publication
     too_old = not shard.recovering and slots.is_undecodable(conn, live, publication, time_limits.PEEK_FIRST)
     rights = catalog.read_rights(conn, definition.outbox.table.schema)
-    return slots.plan(live, definition, rights, too_old=too_old)
+    return second_reader.with_comment(conn, definition, slots.plan(live, definition, rights, too_old=too_old))

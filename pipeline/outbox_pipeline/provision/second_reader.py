@@ -23,7 +23,7 @@ from outbox_pipeline.connect.source_server import is_same_server
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import tables
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.plan import ObjectPlan, State, blocked
+from outbox_pipeline.servers.plan import ObjectPlan, State, blocked, text_of
 from outbox_pipeline.servers.postgres import catalog, server_major
 
 _REMEDY: Final = (
@@ -44,19 +44,21 @@ def block(shard: Pipeline, planned: ObjectPlan) -> ObjectPlan:
     return replace(blocked(planned.kind, planned.name, why, _REMEDY), guarded=True)
 
 
-def note_slot(conn: Connection, definition: Definition) -> None:
-    """Record in a publication's comment which slot reads it, so that `block` can match their names.
+def with_comment(conn: Connection, definition: Definition, slot_plan: ObjectPlan) -> ObjectPlan:
+    """Extend the plan of a new slot with a comment on its publication, so that `block` can match their names.
 
     No comment is needed if the names are equal. A publication is left unchanged if it belongs to another role
     or already has a different comment.
     """
     publication, slot = definition.postgres.publication, definition.postgres.slot
-    if publication == slot:
-        return
+    if slot_plan.state is not State.MISSING or publication == slot:
+        return slot_plan
+    if conn.execute(statements.get("read_foreign_publication"), {"publication": publication}).fetchall():
+        return slot_plan
 
-    if conn.execute(statements.get("read_publication_commentable"), {"publication": publication}).fetchall():
-        name, comment = sql.Identifier(publication), f"outboxctl: slot {slot} reads this publication"
-        conn.execute(statements.compose("comment_on_publication", publication=name, comment=comment))
+    name, comment = sql.Identifier(publication), f"outboxctl: slot {slot} reads this publication"
+    ddl = (statements.compose("comment_on_publication", publication=name, comment=comment), *slot_plan.sql)
+    return replace(slot_plan, statement=text_of(ddl), sql=ddl)
 
 
 def _find(shard: Pipeline) -> str | None:

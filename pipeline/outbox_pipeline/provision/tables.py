@@ -33,6 +33,7 @@ from outbox_pipeline.servers.plan import (
     ObjectPlan,
     State,
     blocked,
+    dollar_quote,
     not_permitted,
     quoted,
     text_of,
@@ -472,13 +473,9 @@ def _position_column(live: LiveTable, outbox: Outbox) -> sql.Composed:
     time_column = outbox.column("occurred_at")
     has_times = types.get(time_column, "").startswith("timestamp")
 
-    tag = "position"
-    while f"${tag}$" in f"{outbox.table} {time_column}":  # a name must not close the dollar quote
-        tag += "_"
-
     return statements.compose(
         "add_position",
-        quote=sql.SQL(f"${tag}$"),
+        quote=sql.SQL(dollar_quote(f"{outbox.table} {time_column}")),
         table=outbox.table,
         name=identifier(outbox.table).as_string(None),
         occurred_at=sql.Identifier(time_column) if has_times else sql.SQL("NULL::timestamptz"),

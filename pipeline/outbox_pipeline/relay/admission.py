@@ -33,7 +33,7 @@ TO_RELAY = "run outboxctl switch --to relay: it removes the already published ro
 _FROM_POLLER = (
     "stop the previous publisher, then run outboxctl switch --to relay --published CONDITION. Use a "
     'condition such as "published_at IS NOT NULL", or "false" if no row has been published (see '
-    "docs/how-to/replace-a-poller.md)"
+    "docs/how-to/replace-a-poller.md). If the connector of this pipeline published the rows, omit --published"
 )
 
 
@@ -226,11 +226,10 @@ def _prove_unpublished(conn: Connection, definition: Definition, found: Publishe
         )
 
     if found is None and not definition.ownership.our_table:
-        had_connector = not definition.ownership.our_connector or gap_table.exists(conn, definition)
         raise Refused(
             "has rows from before the relay was set up, and it is not known which of them were published",
             where=table,
-            remedy=TO_RELAY if had_connector else _FROM_POLLER,
+            remedy=_FROM_POLLER if definition.ownership.our_connector else TO_RELAY,
         )
 
     count = destination_of(definition).count_published(conn)

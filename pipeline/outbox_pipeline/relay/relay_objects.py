@@ -21,13 +21,14 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.connect import registration
 from outbox_pipeline.destinations import destination_of
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import auxiliary, indexes, tables
+from outbox_pipeline.provision import indexes, tables
 from outbox_pipeline.provision.pipeline import (
     apply_steps,
     build_index,
     execute_sql,
     index_step,
     monitoring_steps,
+    state_table_steps,
     table_steps,
 )
 from outbox_pipeline.relay import history_columns
@@ -53,7 +54,7 @@ from outbox_pipeline.servers.postgres import (
 )
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.postgres.row_format import RowFormat
-from outbox_pipeline.servers.state import origin, publisher
+from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 KIND = "relay"
@@ -128,12 +129,7 @@ def plan(conn: Connection, definition: Definition, options: SetUpOptions) -> Pla
 def init(conn: Connection, definition: Definition, options: SetUpOptions, *, on_progress: OnProgress) -> Plan:
     """Create the relay's missing objects with `apply_steps`, and return the executed plan. Idempotent."""
     pipeline = Pipeline(conn, definition, on_progress)
-    if read(conn, relay_names(definition)).settings:  # no step would notice a missing gap table
-        _add_gaps(pipeline)
-
-    done = apply_steps(pipeline, tuple(_steps(pipeline, options)))
-    origin.record_if_missing(conn, definition, on_progress)
-    return done
+    return apply_steps(pipeline, tuple(_steps(pipeline, options)))
 
 
 def may_add_history(conn: Connection, definition: Definition) -> bool:
@@ -170,15 +166,6 @@ def add_history(pipeline: Pipeline) -> None:
     apply_steps(pipeline, [table, *of_indexes, *monitoring_steps(pipeline)])
 
 
-def _add_gaps(pipeline: Pipeline) -> None:
-    """Create the gap table, unless `admission` would mistake it for evidence of an earlier connector."""
-    definition = pipeline.definition
-    if not definition.has_kafka:
-        return
-    if definition.ownership.our_table or publisher.read_stored(pipeline.conn, definition):
-        auxiliary.add_gaps(pipeline)
-
-
 def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningStep]:
     conn, definition = pipeline.conn, pipeline.definition
     outbox, names = definition.outbox, relay_names(definition)
@@ -198,24 +185,20 @@ def _steps(pipeline: Pipeline, options: SetUpOptions) -> Iterator[ProvisioningSt
             read(conn, names), publisher.read_relay_settings(conn, names), names, rows, options
         )
 
-    def create_objects(planned: ObjectPlan) -> None:
-        publisher.create_table(conn, definition)  # the relay's own role may have no right to create it
-        execute_sql(pipeline, planned)
-        auxiliary.add_checkpoint(pipeline)
-        _add_gaps(pipeline)
-
     def plan_index() -> ObjectPlan:
         rows = RowFormat(definition, outbox_shape.read_planned(conn, outbox))
         return indexes.plan(indexes.read(conn, outbox.table, names.index), index_key(rows, options.stripes))
 
     yield from table_steps(pipeline)
-    yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", plan_relay_objects, create_objects)
+    execute = partial(execute_sql, pipeline)
+    yield ProvisioningStep(KIND, f"{names.schema}.{names.settings}", plan_relay_objects, execute)
     yield _columns_step(pipeline)
     build = partial(build_index, pipeline)
     yield ProvisioningStep(indexes.KIND, f"{names.schema}.{names.index}", plan_index, build)
     for wanted in indexes.history_indexes(outbox) if definition.keeps_history else ():
         yield index_step(pipeline, wanted)
-    yield from monitoring_steps(pipeline)
+    yield from monitoring_steps(pipeline, relayed=True)
+    yield from state_table_steps(pipeline)
     yield from destination_of(definition).steps(
         options.stripes,
         add_partitions=options.add_partitions,
@@ -290,7 +273,11 @@ def plan_objects(
     if history and history.state is State.BLOCKED:
         return history
 
-    values = {**identifiers(names, rows, options.stripes), "channel": sql.Literal(names.channel)}
+    values = {
+        **identifiers(names, rows, options.stripes),
+        "channel": sql.Literal(names.channel),
+        "publisher": names.qualified(names.publisher),
+    }
     missing = [
         (what, outbox_shape.without_parameters(statements.compose(statement, **values)))
         for what, statement in _missing(live, settings, rows.shape, options)
@@ -309,7 +296,8 @@ def _missing(
 ) -> Iterator[tuple[str, LiteralString]]:
     dead_letter = shape.variant("relay_create_dead_letter")
     wanted: tuple[tuple[bool, str, tuple[LiteralString, ...]], ...] = (
-        (live.settings, "table of settings", ("relay_create_settings",)),
+        # The relay's own role may have no right to create the publisher's table when it first writes to it.
+        (live.settings, "table of settings", ("publisher_create_table", "relay_create_settings")),
         (settings is not None, "settings", ("relay_write_settings",)),
         (live.batch, "table of batches", ("relay_create_batch", "relay_write_database")),
         (live.dead_letter, "dead letters", (dead_letter, "relay_create_blocking_index")),

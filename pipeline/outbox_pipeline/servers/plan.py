@@ -72,6 +72,7 @@ class ObjectPlan:
     warnings: tuple[str, ...] = ()
     unreachable: bool = False  # blocked because the object could not be read
     guarded: bool = False  # blocked because a change would replace a working object that apply did not create
+    optional: bool = False  # delivery does not depend on the object, so `apply` only warns if it is blocked
     sql: tuple[sql.Composed, ...] = field(default=(), repr=False)
     # If only a missing privilege blocks the plan: the state that a role with that privilege would see.
     state_if_permitted: State | None = None
@@ -200,6 +201,14 @@ def on_one_line(statements: Iterable[sql.Composed]) -> str:
     """Join SQL statements with semicolons into one line, dropping comments. Quoted text is unchanged."""
     texts = (statement.as_string(None) for statement in statements)
     return "; ".join(_QUOTED_OR_SPACE.sub(lambda found: found[1] or " ", text).strip() for text in texts)
+
+
+def dollar_quote(text: str) -> str:
+    """Return a dollar quote that does not occur in `text`. A quoted name can contain any characters."""
+    quote = "$$"
+    while quote in text:
+        quote = f"{quote[:-1]}x$"
+    return quote
 
 
 def quoted(name: str) -> str:

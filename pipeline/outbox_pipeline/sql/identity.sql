@@ -1,5 +1,9 @@
 -- Which database a pipeline was set up on.
 
+-- name: identity_forget
+-- Remove the recorded identity. Needs ownership of the table.
+COMMENT ON TABLE {table} IS NULL
+
 -- name: identity_read
 -- Read the identity of this database, and the identity recorded in the checkpoint table's comment. Catalogs only; any role may run it.
 SELECT jsonb_build_object(
@@ -20,6 +24,11 @@ FROM pg_locks
 WHERE locktype = 'object' AND classid = CAST('pg_database' AS regclass) AND mode = 'RowExclusiveLock' AND granted
     AND objid = (SELECT oid FROM pg_database WHERE datname = current_database())
 
--- name: identity_write
--- Record the pipeline's database in a comment, which a dump copies and only the table's owner can change.
-COMMENT ON TABLE {table} IS {comment}
+-- name: identity_record
+-- Record this database's identity in a comment, which a dump copies and only the table's owner can change.
+DO {quote} BEGIN
+    EXECUTE concat('COMMENT ON TABLE ', {name}, ' IS ', quote_literal(concat(
+        'outboxctl: set up on database ', (SELECT oid FROM pg_database WHERE datname = current_database()),
+        ' of server ', (SELECT system_identifier FROM pg_control_system())
+    )));
+END {quote}

@@ -195,6 +195,12 @@ SELECT
 FROM pg_roles AS r
 WHERE r.rolname = %(role)s
 
+-- name: read_foreign_publication
+-- Return a row if another role owns a publication, or somebody else has set its comment.
+SELECT FROM pg_publication
+WHERE pubname = %(publication)s
+    AND (NOT pg_has_role(pubowner, 'USAGE') OR NOT starts_with(obj_description(oid, 'pg_publication'), 'outboxctl: slot '))
+
 -- name: read_publication
 -- Read a publication, whether it covers the outbox table, and the row filters and column lists that restrict it.
 WITH RECURSIVE publication AS (SELECT * FROM pg_publication WHERE pubname = %(publication)s),
@@ -265,12 +271,6 @@ FROM publication AS p
 SELECT age(p.xmin) <= age(s.catalog_xmin) AS late
 FROM pg_publication AS p, pg_replication_slots AS s
 WHERE p.pubname = %(publication)s AND s.slot_name = %(slot)s
-
--- name: read_publication_commentable
--- Return a row if this role owns a publication, and nobody else has set its comment.
-SELECT FROM pg_publication
-WHERE pubname = %(publication)s AND pg_has_role(pubowner, 'USAGE')
-    AND starts_with(obj_description(oid, 'pg_publication'), 'outboxctl: slot ') IS NOT FALSE
 
 -- name: read_publication_comments
 -- Read the comments on the publications whose names begin like the pipeline's, and the name of this database.

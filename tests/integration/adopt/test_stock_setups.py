@@ -88,6 +88,8 @@ def _adopt(existing: ExistingOutbox) -> None:
 
     announced = [change for risk in report["unsafe"] for change in risk["evidence"].get("changes", ())]
     objects = existing.run("--json", "plan", exits=ExitCode.DIFFERENT).document()["objects"]
+    *objects, checkpoint, gaps = objects  # their absence loses no event, so the report omits them
+    assert (checkpoint["kind"], gaps["kind"]) == ("checkpoint", "gap")
     assert {one["kind"] for one in objects if one["state"] != "present"} == {
         "table",
         "heartbeat",

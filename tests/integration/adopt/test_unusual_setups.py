@@ -28,6 +28,11 @@ from support.waiting import PATIENCE_SECONDS, until
 pytestmark = pytest.mark.usefixtures("quick_apply")
 
 
+def read_differing_kinds(existing: ExistingOutbox) -> set[str]:
+    objects = existing.run("--json", "plan", exits=None).document()["objects"]
+    return {one["kind"] for one in objects if one["state"] != "present"}
+
+
 @pytest.mark.slow
 def test_looking_needs_only_name_and_address(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
@@ -111,7 +116,7 @@ def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutb
     with existing.writing():
         recovered = existing.run(*shlex.split(step, comments=True)[1:], exits=ExitCode.WARNING)
     assert "outboxctl write-off" in recovered.err  # the slot was gone before the table had its trigger
-    existing.run("plan")
+    assert read_differing_kinds(existing) == {"checkpoint", "index"}  # delivery does not wait for these
     existing.assert_consumers_saw_no_difference()
 
 
@@ -218,7 +223,9 @@ def test_an_operator_keeps_its_connector(
     assert "outboxctl render --format kafkaconnector" in applied.out
     file.write_text(existing.run("render", "--format", "kafkaconnector").out, "utf-8")
     existing.client.put_config(*connector_files.read_file(file, None))  # as the operator would
-    until(lambda: existing.run("plan", exits=None).code == 0, "an empty plan", pause_seconds=1)
+    until(lambda: read_differing_kinds(existing) == {"checkpoint", "gap"}, "the update", pause_seconds=1)
+    existing.run("apply", "--no-wait")
+    existing.run("plan")
     assert (
         "a Kubernetes operator manages" in existing.run("switch", "--to", "relay", exits=ExitCode.REFUSED).err
     )

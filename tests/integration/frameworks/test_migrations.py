@@ -29,10 +29,9 @@ from outbox_consumers.webhooks import webhook_tables
 from outbox_pipeline import provision
 from outbox_pipeline.frameworks import alembic, ddl
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.provision.pipeline import upgrade_steps
 from outbox_pipeline.servers.plan import State
-from support.table_structure import structure
+from support.table_structure import create_gap_table, structure
 
 SHAPES: dict[str, dict[str, Any]] = {
     "default": {},
@@ -51,7 +50,7 @@ def written(site: Site, folder: Path) -> Path:
 def set_up_by_commands(site: Site) -> None:
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
-        auxiliary.add_gaps(Pipeline(conn, site.definition))
+        create_gap_table(conn, site.definition)
         schema.apply(conn, [*schema.steps(), *job_tables.steps(), *webhook_tables.steps()])
 
 
@@ -97,7 +96,7 @@ def test_apply_adds_no_table_to_those_of_the_application(
             assert f"migrations run as {site.writer}, set outbox.owner to that role" in table.remedy
             site = Site(site.database, {**site.document, "outbox": {"owner": site.writer}})
         done = provision.apply_postgres(Pipeline(conn, site.definition))
-        auxiliary.add_gaps(Pipeline(conn, site.definition))
+        create_gap_table(conn, site.definition)
     created = {one.kind for one in done.objects if one.state is State.MISSING}
     assert created <= {"role", "grants", "publication", "slot"}
     assert [one.state for one in done.objects if one.kind == "table"] == [State.PRESENT]

@@ -32,7 +32,7 @@ def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
     before = pipeline.run("plan")
     assert before.code == 3
     applied = pipeline.run("apply")
-    assert (applied.code, applied.err.count("created")) == (0, 14)
+    assert (applied.code, applied.err.count("created")) == (0, 15)
     assert re.search(r"proved: the task is running \(watched for \d+\.\d s\)", applied.out)
     assert "canary went from PostgreSQL to Kafka in" in applied.out
     assert pipeline.run("plan").code == 0
@@ -162,7 +162,9 @@ def test_a_connector_that_drifted_is_shown_field_by_field_and_set_right(pipeline
         assert config is not None
         plain = pipeline.site.database.server.environ["OUTBOX_CDC_PASSWORD"]
         client.put_config(name, {**config, "poll.interval.ms": "500", "database.password": plain})
-    found = pipeline.run("--json", "plan").document()["objects"][-1]
+    (found,) = (
+        one for one in pipeline.run("--json", "plan").document()["objects"] if one["kind"] == "connector"
+    )
     assert found["state"] == "different"
     assert found["changes"] == [
         {"field": "database.password", "have": "***", "want": "${env:OUTBOX_CDC_PASSWORD}"},
@@ -374,7 +376,9 @@ def test_the_plan_as_json_has_its_agreed_fields(untouched: Pipeline) -> None:
     assert document["differences"] == len(document["objects"]) - 1
     for one in document["objects"]:
         assert {"kind", "name", "state", "changes", "statement"} <= one.keys()
-    connector = json.loads(document["objects"][-1]["statement"])
+    connector = json.loads(
+        next(one["statement"] for one in document["objects"] if one["kind"] == "connector")
+    )
     assert connector["database.password"] == "${env:OUTBOX_CDC_PASSWORD}"
     assert untouched.run("apply", "--dry-run", "--json").document() == document
 

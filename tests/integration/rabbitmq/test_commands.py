@@ -20,11 +20,11 @@ from fixtures.rabbitmq import EXCHANGE, QUEUE, ToRabbitMQ, processes_of
 from fixtures.stack import Stack
 from outbox_connectors.definition_file import loading
 from outbox_connectors.errors import ExitCode
-from outbox_pipeline import handle, outbox
-from outbox_pipeline.provision import auxiliary
+from outbox_pipeline import outbox
 from outbox_pipeline.relay.worker_session import RelaySession
 from outbox_pipeline.servers.state import publisher
 from support import pages
+from support.table_structure import create_gap_table
 from support.waiting import PATIENCE_SECONDS, until
 
 pytestmark = pytest.mark.needs("rabbitmq")
@@ -308,7 +308,7 @@ def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
 def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> None:
     definition, relay_once = to_rabbitmq.definition, ("relay", "--until-empty")
     with to_rabbitmq.connect() as conn:
-        auxiliary.add_gaps(handle.Pipeline(conn, definition))  # as `apply` does for a connector
+        create_gap_table(conn, definition)  # as `apply` does for a connector
         assert to_rabbitmq.run("send", "order", "1", "Placed", "{}").code == ExitCode.OK
         conn.execute("DROP TABLE IF EXISTS public.outbox_publisher")
         publisher.create_table(conn, definition)

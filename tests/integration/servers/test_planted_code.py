@@ -25,12 +25,12 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import loads
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import row_format
 from outbox_pipeline.servers.state.relay_names import relay_names
 from support import sql_steps
+from support.table_structure import create_gap_table
 from support.waiting import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.postgres
@@ -78,7 +78,7 @@ def provision_template(server: Stack) -> Definition:
         conn.execute(EVE)
     with postgres.connect_as_admin(definition, "test") as conn:
         provision.apply_postgres(Pipeline(conn, definition))
-        auxiliary.add_gaps(Pipeline(conn, definition))
+        create_gap_table(conn, definition)
         names, rows = relay_names(definition), row_format.read(conn, definition)
         live, options = relay_objects.read(conn, names), relay_objects.SetUpOptions(1)
         for statement in relay_objects.plan_objects(live, None, names, rows, options).sql:

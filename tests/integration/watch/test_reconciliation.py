@@ -11,8 +11,6 @@ import pytest
 
 from fixtures.relay import Relayed
 from outbox_connectors.shared.text.masking import Secret
-from outbox_pipeline.handle import Pipeline
-from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.reconciliation import ReconciliationStatus
 from outbox_pipeline.watch.assessment import findings_of
 from outbox_pipeline.watch.estimates.facts import facts_of
@@ -70,8 +68,6 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
         facts = GapMemory(definition).record_gaps(facts_of(history_of([sample]), sample, Thresholds()))
         return {found.code: found.cause for found in findings_of(facts)}
 
-    with relayed.connect() as conn:
-        auxiliary.add_gaps(Pipeline(conn, definition))
     assert "publication_missing" in causes()
     with relayed.connect() as conn:
         conn.execute(f"CREATE PUBLICATION {definition.postgres.publication} FOR TABLE outbox".encode())
@@ -82,8 +78,6 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
 
 def test_a_gap_is_kept_on_this_machine_if_its_table_goes_after_the_sample(relayed: Relayed) -> None:
     definition = HandPublished(relayed).definition
-    with relayed.connect() as conn:
-        auxiliary.add_gaps(Pipeline(conn, definition))
     with Sampler.of(definition, only_postgres=True) as sampler:
         sample = sampler.take(silence_seconds=PATIENCE_SECONDS)
     sample = replace(sample, reconciliation=ReconciliationStatus(unavailable="the rows are not kept"))

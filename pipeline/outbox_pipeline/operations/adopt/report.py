@@ -21,7 +21,7 @@ from outbox_pipeline.operations import record_sample
 from outbox_pipeline.operations.adopt import corrections
 from outbox_pipeline.operations.adopt.description import Description
 from outbox_pipeline.operations.adopt.survey import Survey
-from outbox_pipeline.provision import auxiliary, external_connector, publications, tables
+from outbox_pipeline.provision import auxiliary, external_connector, indexes, publications, tables
 from outbox_pipeline.provision.debezium_connector import check_versions
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.plan import ObjectPlan, State
@@ -29,6 +29,7 @@ from outbox_pipeline.servers.postgres import delete_trigger, lsn, position_colum
 from outbox_pipeline.servers.postgres.outbox_shape import read_planned
 
 FOREIGN_CODE = "foreign_code"
+_REQUESTED = "requested by an option passed to adopt"
 _HARMFUL = (FindingKind.LOSES_EVENTS, FindingKind.STOPS, FindingKind.EXPOSES)
 
 
@@ -68,7 +69,7 @@ def build(
 ) -> AdoptionReport:
     """Build the adoption report by comparing the generated definition with the live servers.
 
-    The report lists the same changes as `outboxctl plan`.
+    The report lists the same changes as `outboxctl plan`, apart from the optional tables.
     """
     definition, connector = description.definition, survey.connector
     pipeline, has_api = Pipeline(conn, definition, get_client=lambda: client), definition.connect.has_api
@@ -83,6 +84,8 @@ def build(
         lossy += [one for one in offsets.verdicts(positions) if one.severity is Severity.CRITICAL]
     changes: dict[str, list[str]] = {}
     for planned in provision.compare(pipeline).objects:
+        if planned.optional:
+            continue
         if planned.kind == external_connector.KIND and not has_api:
             lossy += _left_to_service(planned, description)
         elif planned.state is State.BLOCKED:
@@ -151,15 +154,11 @@ def _changes(planned: ObjectPlan, description: Description) -> Iterator[tuple[st
         heartbeat_causes = (
             one.cause for one in description.corrections if one.code in ("no_heartbeat", "no_canary")
         )
-        usual = "an object does not exist"
+        usual = _REQUESTED if planned.kind == indexes.KIND else "an object does not exist"
         for_heartbeats = planned.kind in (event_topics.KIND, auxiliary.HEARTBEAT)
         yield next(heartbeat_causes, usual) if for_heartbeats else usual, f"{title}: create"
         return
-    usual = (
-        "requested by an option passed to adopt"
-        if planned.kind == tables.KIND
-        else f"{title} differs from the file"
-    )
+    usual = _REQUESTED if planned.kind == tables.KIND else f"{title} differs from the file"
     if planned.kind == tables.KIND and planned.warnings:  # they estimate how long writers are blocked
         causes["column position"] = "; ".join((usual, *planned.warnings))
     for change in planned.changes:

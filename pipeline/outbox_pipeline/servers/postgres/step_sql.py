@@ -18,6 +18,7 @@ from typing import Final, LiteralString
 from psycopg import sql
 
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers.plan import dollar_quote
 
 SEARCH_PATH: Final = "search_path = pg_catalog"  # other schemas may have functions that shadow built-in ones
 
@@ -97,7 +98,5 @@ def _fail_on(query: str) -> str:
 
 
 def _do(block: str) -> str:
-    quote = "$$"
-    while quote in block:  # a quoted name can contain any text
-        quote = f"{quote[:-1]}x$"
+    quote = dollar_quote(block)
     return f"DO {quote}{block}{quote}"

@@ -22,7 +22,8 @@ from psycopg import sql
 from outbox_connectors.definition import Definition
 from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline import sql as statements
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_pipeline.servers import Connection
+from outbox_pipeline.servers.plan import dollar_quote
 from outbox_pipeline.servers.postgres import auxiliary_tables
 
 _COMMENT: Final = re.compile(r"outboxctl: set up on database ([0-9]{1,10}) of server (-?[0-9]{1,20})")
@@ -72,6 +73,12 @@ def read(conn: Connection, definition: Definition) -> Origin:
     return parse(document)
 
 
+def record_statement(definition: Definition) -> sql.Composed:
+    """Return the statement that records the identity of whichever database it runs in."""
+    name = _table(definition).as_string(None)
+    return statements.compose("identity_record", name=name, quote=sql.SQL(dollar_quote(name)))
+
+
 def record(conn: Connection, definition: Definition) -> None:
     """Record this database as the pipeline's database, replacing any previously recorded one.
 
@@ -80,33 +87,22 @@ def record(conn: Connection, definition: Definition) -> None:
     """
     origin = read(conn, definition)
     if origin.recorded != origin.current:
-        _write(conn, definition, f"outboxctl: set up on {origin.current}")
-
-
-def record_if_missing(conn: Connection, definition: Definition, on_progress: OnProgress) -> None:
-    """Record this database's identity unless one is already recorded. Warns if the role lacks permission."""
-    if read(conn, definition).recorded is not None:
-        return
-    try:
-        record(conn, definition)
-    except psycopg.errors.InsufficientPrivilege:
-        table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
-        on_progress(
-            "warning: copies of this database cannot be detected, because its identity could not be "
-            f"recorded; run this command again as the owner of {table}"
-        )
+        _write(conn, definition, record_statement(definition))
 
 
 def forget(conn: Connection, definition: Definition) -> None:
     """Remove the recorded identity, if there is one and the current role has permission."""
     if read(conn, definition).recorded is not None:
         with suppress(psycopg.errors.InsufficientPrivilege):
-            _write(conn, definition, None)
+            _write(conn, definition, statements.compose("identity_forget", table=_table(definition)))
 
 
-def _write(conn: Connection, definition: Definition, comment: str | None) -> None:
-    """Set the checkpoint table's comment, if the table exists. A comment of None removes it."""
-    table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
-    statement = statements.compose("identity_write", table=table, comment=comment)
+def _write(conn: Connection, definition: Definition, statement: sql.Composed) -> None:
+    """Change the checkpoint table's comment, if the table exists."""
     with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName):
-        table_locks.run(conn, [sql.Identifier(table.schema, table.name)], lambda: conn.execute(statement))
+        table_locks.run(conn, [_table(definition)], lambda: conn.execute(statement))
+
+
+def _table(definition: Definition) -> sql.Identifier:
+    table = auxiliary_tables.name(definition.outbox.table, "checkpoint")
+    return sql.Identifier(table.schema, table.name)
