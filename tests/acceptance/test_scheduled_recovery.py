@@ -96,7 +96,7 @@ def ledger(
 
 
 def test_the_guide_shows_the_script_of_the_manifest() -> None:
-    assert f"```python\n{COMMAND[-1]}```" in (ROOT / "docs/how-to/recover.md").read_text("utf-8")
+    assert f"```python\n{COMMAND[-1]}```" in (ROOT / "docs/reference/recovery.md").read_text("utf-8")
 
 
 def test_the_job_fails_if_status_fails(file: Path) -> None:

@@ -1,5 +1,5 @@
 # Optional: runs `outboxctl recover` when the replication slot is lost. Read "Recover automatically" in
-# docs/how-to/recover.md first, because the job publishes all missing events without asking.
+# docs/reference/recovery.md first, because the job publishes all missing events without asking.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
