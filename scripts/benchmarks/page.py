@@ -139,11 +139,11 @@ def _origin(run: Run) -> str:
 
 def _for_readme(runs: Sequence[Run], figures: Figures) -> str:
     link = f"[Performance]({PAGE.relative_to(ROOT)})"
-    main = summary.main_table(figures)
+    main = summary.readme_table(figures)
     if not main:
         return f"{link} says how `make bench` measures latency and throughput, beside the peers."
     machine = f"All on one machine with {runs[0].cores} cores"
-    return f"{main}\n\n{machine}; {link} has the method, the peers and the limits."
+    return f"{main}\n\n{machine}; {link} has the method, the limits and all other figures."
 
 
 def _charts(figures: Figures) -> dict[str, tuple[str, str]]:

@@ -114,6 +114,21 @@ MAIN_HANDLERS = (
     (EACH_EVENT, "a hand-written loop with an inbox"),
     (BATCHES, "a hand-written loop over batches, with an inbox"),
 )
+# The README has a single figure in each cell.
+README_ROWS = (
+    (
+        replace(CONNECTOR, references=(connector.TUNED,)),
+        "time from commit to Kafka, 99th percentile",
+        "{} for Debezium tuned by hand",
+    ),
+    (BACKLOG, "publishing a backlog to Kafka", "{} for Debezium tuned by hand"),
+    (
+        EACH_EVENT,
+        "handling events one at a time, with a local database",
+        "{} for a hand-written loop that deduplicates",
+    ),
+)
+MAIN_HEADER = ("what is measured", "outbox-pipeline", "compared with")
 
 
 def full_table(figures: Figures) -> str:
@@ -133,14 +148,9 @@ def full_table(figures: Figures) -> str:
 
 def main_table(figures: Figures) -> str:
     """Render the main figures, or nothing unless all of them are measured."""
-    cells = []
-    for row, label, compared_with in MAIN_ROWS:
-        if not _is_measured(row, figures):
-            return ""
-
-        by_variant = figures[row.work]
-        references = [_median(by_variant[name]) for name in row.references]
-        cells.append((label, f"**{_median(by_variant[row.variant])}**", compared_with.format(*references)))
+    cells = _compared(MAIN_ROWS, figures)
+    if not cells:
+        return ""
 
     for row, instead in MAIN_HANDLERS:
         both = _distant(row), row
@@ -153,7 +163,13 @@ def main_table(figures: Figures) -> str:
         )
         label = f"a backlog with {row.label}, the database 1 ms away and on loopback"
         cells.append((label, f"**{ours}**", f"{theirs} for {instead}"))
-    return table(("what is measured", "outbox-pipeline", "compared with"), cells)
+    return table(MAIN_HEADER, cells)
+
+
+def readme_table(figures: Figures) -> str:
+    """Render the figures of the README, or nothing unless all of them are measured."""
+    cells = _compared(README_ROWS, figures)
+    return table(MAIN_HEADER, cells) if cells else ""
 
 
 def growth_table(figures: Figures) -> str:
@@ -179,6 +195,19 @@ def growth_table(figures: Figures) -> str:
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Render a table in Markdown."""
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
+
+
+def _compared(rows: Sequence[tuple[SummaryRow, str, str]], figures: Figures) -> list[tuple[str, str, str]]:
+    """Return the cells of the rows, or none unless all rows are measured."""
+    cells = []
+    for row, label, compared_with in rows:
+        if not _is_measured(row, figures):
+            return []
+
+        by_variant = figures[row.work]
+        references = [_median(by_variant[name]) for name in row.references]
+        cells.append((label, f"**{_median(by_variant[row.variant])}**", compared_with.format(*references)))
+    return cells
 
 
 def _is_measured(row: SummaryRow, figures: Figures) -> bool:

@@ -70,8 +70,14 @@ def test_the_default_parts_and_growth_fill_the_page_without_naming_a_commit() ->
     assert [path for path, content in texts.items() if REVISION in content or "abcdef01" in content] == []
 
 
-def test_the_readme_has_handlers_at_both_distances_beside_loops_that_deduplicate() -> None:
-    rows = [line for line in page.generated(stored(DEFAULT))[page.README].split("\n") if "1 ms away" in line]
+def test_the_readme_has_three_rows_with_one_figure_and_one_baseline_each() -> None:
+    readme = page.generated(stored(DEFAULT))[page.README]
+    rows = [line.split(" | ") for line in readme.split("\n") if "| **30 " in line]
+    assert [re.findall(r"\d+", ours + baseline) for _, ours, baseline in rows] == [["30", "20"]] * 3
+
+
+def test_the_main_table_compares_handlers_with_a_local_and_a_distant_database() -> None:
+    rows = [line for line in page.generated(stored(DEFAULT))[page.PAGE].split("\n") if "away and on" in line]
     assert len(rows) == 2
     assert all("| **30 and 30 events/s** | 20 and 20 events/s" in row for row in rows)
     assert all(row.endswith("with an inbox |") for row in rows)
