@@ -155,8 +155,9 @@ MAX_EVENT_VERSION: Final = 2**31 - 1
 class OutboxEvent:
     """An event that an application writes to the outbox.
 
-    `payload` is a JSON value, a JsonText, or an instance of a dataclass, pydantic model or msgspec struct.
-    None produces a tombstone. A bytes payload requires an outbox with a bytea column.
+    :param id: The event's id, which `outbox.add` calls `event_id`.
+
+    See `outbox.add` for the other parameters.
     """
 
     id: UUID

@@ -107,60 +107,49 @@ class Consumer:
     Until then its partition is blocked, while other partitions continue. A handler raises `Reject` to make
     the event a dead letter at once, and `Skip` to finish it without an error.
 
-    Events are deduplicated by `name`: an event that was handled once is a duplicate for every consumer with
-    that name, even in another consumer group. Run at most one process per partition.
+    Run at most one process per partition. Several consumers may handle the same events. Import all of them in
+    each process, because a consumer does not start with a new handler that could have been moved from
+    another.
 
-    The name therefore identifies the consumer. Run `outboxctl inbox rename` if you rename, split or merge
-    consumers, or move a handler. Several consumers may handle the same events. Import all of them in each
-    process, because a consumer does not start with a new handler that could have been moved from another.
-
-    Connections:
-
-    - `kafka` takes librdkafka properties. Values that would lose events are rejected.
-    - `topics` lists names, or regular expressions that begin with `^`, such as `^outbox[.]event[.]`. New
-      topics that match are found within seconds.
-    - `start` sets where a new consumer group starts reading. It applies only to the first start. Partitions
-      and topics that are added or recreated later are read from the beginning.
-    - `dsn` is a libpq connection string. If it is empty, the PG* environment variables apply. For
-      passwords that rotate, pass a function that returns the string. It is called for each new connection,
-      from several threads. If it raises an exception, the database is treated as unreachable.
-    - `sessions` runs handlers in your ORM's transaction. Pass `sessionmaker(engine)`,
-      `async_sessionmaker(engine)`, a scoped session such as Flask-SQLAlchemy's `db.session`, or
-      `django.db.connection`. A handler then receives a new session or Django's connection, and `dsn` can be
-      left out. The consumer opens one psycopg connection in addition to the ORM's connections.
-    - Set `pooler` if `dsn` points to a transaction pooler, such as PgBouncer with pool_mode=transaction. The
-      consumer then keeps no state in the session. As a result, it cannot identify an event that crashes its
-      process, because that needs a session-level lock.
-
-    Handlers that wait, for example for HTTP:
-
-    - `concurrency` is the number of handlers that run at once. Asynchronous handlers share one event loop,
-      and synchronous handlers run on threads. Events with the same key still run one at a time and in order.
-      A failing event holds up only its key.
-    - `pool_size` limits the connections that these handlers share (10 by default), including the connections
-      of a SQLAlchemy engine. A handler holds a connection from its first statement until its commit. Django
-      uses one connection per thread, so with Django `pool_size` must not be less than `concurrency`.
-
-    Events that cannot be handled normally:
-
-    - `policies` controls how the consumer treats unknown or missing event types, events that are too old, and
-      expired records. See `Policies`. Use `ignore` for types that are meant for other consumers.
-    - `dead_letter` is a topic that receives a copy of each dead letter. The dead letter itself is stored in a
-      table next to the inbox.
-
-    A running consumer removes an id from the inbox once Kafka can no longer deliver the event. To keep ids
-    longer, set `id_retention` to a timedelta or to "forever".
-
-    Records of a third-party outbox:
-
-    - `record` describes their format. It is a RecordLayout or the name of a predefined one ("debezium",
-      "cloudevents-binary", "cloudevents-structured").
-    - `id_scope` sets the scope within which a non-UUID id, such as 42, is unique. By default each topic is
-      its own scope. "shop" puts all topics in one scope, and `{"orders": "shop", "payments": "shop"}` puts
-      only those two topics in one scope.
-
-    `timeouts` sets the time limits for handlers, lock waits, idle transactions and offset commits. See
-    `Timeouts`.
+    :param name: Identifies the consumer, and is the default `group.id`. An event that was handled once is a
+        duplicate for every consumer with that name, even in another consumer group. Run
+        `outboxctl inbox rename` if you rename, split or merge consumers, or move a handler.
+    :param kafka: librdkafka properties. Values that would lose events are rejected.
+    :param topics: Names, or regular expressions that begin with `^`, such as `^outbox[.]event[.]`. New topics
+        that match are found within seconds.
+    :param dsn: A libpq connection string. If it is empty, the PG* environment variables apply. For passwords
+        that rotate, pass a function that returns the string. It is called for each new connection, from
+        several threads. If it raises an exception, the database is treated as unreachable.
+    :param sessions: Runs handlers in your ORM's transaction. Pass `sessionmaker(engine)`,
+        `async_sessionmaker(engine)`, a scoped session such as Flask-SQLAlchemy's `db.session`, or
+        `django.db.connection`. A handler then receives a new session or Django's connection, and `dsn` can be
+        left out. The consumer opens one psycopg connection in addition to the ORM's.
+    :param retry: The delays and attempts for a failed event.
+    :param batch_size: The maximum number of records per fetch.
+    :param concurrency: The number of handlers that run at once. Useful if they wait, as for HTTP.
+        Asynchronous handlers share one event loop, and synchronous handlers run on threads. Events with the
+        same key still run one at a time and in order. A failing event holds up only its key.
+    :param pool_size: Limits the connections that these handlers share (10 by default), including those of a
+        SQLAlchemy engine. A handler holds a connection from its first statement until its commit. Django uses
+        one connection per thread, so with Django this must be at least `concurrency`.
+    :param table: The inbox table, as `table` or `schema.table`.
+    :param id_retention: A timedelta or "forever", to keep ids longer. By default, a running consumer removes
+        an id from the inbox once Kafka can no longer deliver the event.
+    :param start: Where a new consumer group starts reading, "earliest" or "latest". It applies only to the
+        first start. Partitions and topics that are added or recreated later are read from the beginning.
+    :param record: The format of a third-party outbox's records: a RecordLayout or the name of a predefined
+        one ("debezium", "cloudevents-binary", "cloudevents-structured").
+    :param id_scope: The scope within which a non-UUID id, such as 42, is unique. By default each topic is its
+        own scope. "shop" puts all topics in one scope, and `{"orders": "shop", "payments": "shop"}` only
+        those two.
+    :param dead_letter: A topic that receives a copy of each dead letter. The dead letter itself is stored in
+        a table next to the inbox.
+    :param policies: How to treat unknown or missing event types, events that are too old, and expired
+        records. Use `ignore` for types that are meant for other consumers.
+    :param timeouts: The time limits for handlers, lock waits, idle transactions and offset commits.
+    :param pooler: Set this if `dsn` points to a transaction pooler, such as PgBouncer with
+        pool_mode=transaction. The consumer then keeps no state in the session. As a result, it cannot
+        identify an event that crashes its process, because that needs a session-level lock.
     """
 
     def __init__(
@@ -247,32 +236,30 @@ class Consumer:
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type.
 
-        `event_type` is a name, or a dataclass, pydantic model or msgspec struct with that name. If a class is
-        given here or in an annotation such as `Event[OrderPlaced]`, `event.data` is an instance of that
-        class. If the payload does not match the class, the handler is not called. The event becomes a dead
-        letter, and its error identifies the invalid field.
-
         Each event is handled in a separate transaction, which starts with the handler's first statement and
         also records the event in the inbox. The handler runs in a fresh copy of the `contextvars` context in
         which the consumer was started. An asynchronous handler runs as a task, and its `conn` is an
         AsyncConnection. Tasks that it leaves unfinished cannot use `conn`.
 
-        `on_failure` decides what happens to an event whose handler raises an exception:
+        :param event_type: A name, or a dataclass, pydantic model or msgspec struct with that name. If a class
+            is given here or in an annotation such as `Event[OrderPlaced]`, `event.data` is an instance of
+            that class. If the payload does not match the class, the handler is not called. The event becomes
+            a dead letter, and its error identifies the invalid field.
+        :param on_failure: What happens to an event whose handler raises an exception:
 
-        - "block": the event is retried forever, and its partition waits.
-        - "park": the event is moved to a table and retried from there. Only later events with its key wait.
-          It becomes a dead letter after the RetryStrategy's `max_attempts`, if that is set.
-        - "dead_letter": the event is retried while its partition waits. It becomes a dead letter after the
-          RetryStrategy's `max_attempts` (5 if not set).
-        - "stop": like "dead_letter", but the consumer stops after the last attempt.
+            - "block": the event is retried forever, and its partition waits.
+            - "park": the event is moved to a table and retried from there. Only later events with its key
+              wait. It becomes a dead letter after the RetryStrategy's `max_attempts`, if that is set.
+            - "dead_letter": the event is retried while its partition waits. It becomes a dead letter after
+              the RetryStrategy's `max_attempts` (5 if not set).
+            - "stop": like "dead_letter", but the consumer stops after the last attempt.
 
-        `version` is the version of `event.data` that the handler expects. Older payloads are converted by
-        the functions registered with `upcast`. A payload that cannot be converted is rejected. Without
-        `version`, all registered conversions are applied.
-
-        `distinct_from` lists other consumers of this inbox that have handled the same events with a different
-        effect. It is needed for those that are retired or belong to another program. Do not use it for a
-        handler that was moved, which would then apply old events again.
+        :param version: The version of `event.data` that the handler expects. Older payloads are converted by
+            the functions registered with `upcast`. A payload that cannot be converted is rejected. By
+            default, all registered conversions are applied.
+        :param distinct_from: Other consumers of this inbox that have handled the same events with a different
+            effect. It is needed for those that are retired or belong to another program. Do not use it for a
+            handler that was moved, which would then apply old events again.
         """
         name = type_name(event_type)
 
@@ -293,12 +280,15 @@ class Consumer:
         version: int | None = None,
         distinct_from: Collection[str] = (),
     ) -> Callable[[B], B]:
-        """Register a function `(conn, events)` that gets up to `max_size` events of a type in one call.
+        """Register a function `(conn, events)` that gets several events of a type in one call.
 
         The events share one transaction and its locks. Batching is many times faster if the function writes
         all events with one statement. If the function raises any exception, including `Skip`, its writes are
-        rolled back and the events are retried one at a time. The other arguments have the same meaning as in
-        `handler`.
+        rolled back and the events are retried one at a time.
+
+        :param max_size: The maximum number of events.
+
+        See `handler` for other parameters.
         """
         name = type_name(event_type)
 
@@ -352,10 +342,11 @@ class Consumer:
         On shutdown, the consumer finishes its current transaction and leaves the group. If that has not
         happened 45 seconds after a signal, the process exits with code 70.
 
-        If `workers` is more than 1, each worker is a forked process that is restarted if it exits. Workers
-        beyond the number of partitions stay idle. A group.instance.id gets the suffix ".1", ".2" and so on.
-        With `listen` (host and port), the first worker serves health and metrics on that port, and the other
-        workers use the following ports. On macOS, where forking is not safe, there is only one worker.
+        :param workers: If more than 1, each worker is a forked process that is restarted if it exits. Workers
+            beyond the number of partitions stay idle. A group.instance.id gets the suffix ".1", ".2" and so
+            on. On macOS, where forking is not safe, there is only one worker.
+        :param listen: The host and port on which the first worker serves health and metrics. The other
+            workers use the following ports.
 
         Raises Unreachable, InboxUnusable, ReadOnlyDatabase, RenamedConsumer or Failed if the consumer cannot
         start, and FencedConsumer if Kafka removes it from the group permanently. If the database becomes
@@ -525,9 +516,12 @@ class Consumer:
     def test(self, events: Iterable[Event | OutboxEvent], conn: ConnectionOrSession | None = None) -> Result:
         """Run events through the handlers in a test's transaction, without Kafka, commits or retries.
 
-        `conn` is a psycopg connection or, with `sessions`, the test's SQLAlchemy session; omit it with
-        Django. A transaction must be open, and the inbox table must exist. Each event gets one attempt, in a
-        savepoint. The test can then query the handlers' writes and roll them back.
+        A transaction must be open, and the inbox table must exist. Afterwards, the test can query the
+        handlers' writes and roll them back.
+
+        :param events: Each gets one attempt, in a savepoint.
+        :param conn: A psycopg connection or, with `sessions`, the test's SQLAlchemy session. Omit with
+            Django.
         """
         return Trial(self._routes, self.name, self.table, self._orm).run(conn, events)
 

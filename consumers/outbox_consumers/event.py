@@ -120,9 +120,10 @@ class Event(Generic[Data]):
         partition: int = 0,
         offset: int | None = None,
     ) -> None:
-        """Build an event for a unit test. `aggregate_id` is an alias of `key`, as in the writer's API.
+        """Build an event for a unit test. Parameters set the properties of the same name.
 
-        Without `id` and `offset`, the event gets a new id, so it is not a duplicate of another event.
+        :param id: Without `id` and `offset`, each event gets a new id.
+        :param topic, partition, offset: The event's `position`.
         """
         type, data = type_and_data(type, data)
         if id is None and offset is None:

@@ -84,7 +84,9 @@ def connection(dsn: Dsn = "") -> Iterator[psycopg.Connection[Any]]:
 class Crash:
     """The result of one attempt by `crash_matrix` to kill the application under test.
 
-    The process was to be killed the `nth` time it reached `step`. `killed` is false if it never got that far.
+    :param step: Where it was to be killed.
+    :param nth: Which occurrence of that step.
+    :param killed: False if it never got that far.
     """
 
     step: str
@@ -103,18 +105,18 @@ def crash_matrix(
     patience: float = 30.0,
     before_each: Callable[[str], None] = lambda step: None,
 ) -> list[Crash]:
-    """Test crash recovery by killing an application with SIGKILL at each of the given `steps`.
+    """Test crash recovery by killing a new process of an application with SIGKILL at each step.
 
-    `reference` names a Consumer or DurableInbox as MODULE:APP. Use names from STEPS for a process that reads
-    from Kafka, and from JOB_STEPS for a worker of a DurableInbox.
-
-    For each step, a new process is started and killed when it reaches that step. With `nths=(1, 3)`, each
-    step is tested twice: the first time and the third time that it is reached. A process that does not get
-    there within `patience` seconds is stopped, and its result has `killed=False`. `before_each` is called
-    before each of these processes starts, so that you can send more events.
-
-    Finally, one more process runs until `done()` returns true. Raises TimeoutError if that takes longer than
-    `patience` seconds.
+    :param reference: A Consumer or DurableInbox, as MODULE:APP.
+    :param done: One last process runs until this returns true.
+    :param steps: Names from STEPS for a process that reads from Kafka, or from JOB_STEPS for a worker.
+    :param nths: With `(1, 3)`, each step is tested the first and the third time it is reached.
+    :param environ: Additional environment variables.
+    :param folder: The working directory.
+    :param patience: A process that does not reach its step within this many seconds is stopped, with
+        `killed=False`.
+    :param before_each: Called with the step before its process starts, so that you can send more events.
+    :raises TimeoutError: If the last process takes longer than `patience`.
     """
     require_posix("crash_matrix")
 

@@ -213,44 +213,43 @@ def add(
 ) -> UUID | None:
     """Write one event in the caller's transaction and return the event's id. Never commits.
 
-    `aggregate_type` selects the topic. `aggregate_id`, a str, int or UUID, becomes the key of the Kafka
-    record. The events of one aggregate are delivered in commit order. With the relay, this holds only if one
+    The events of one aggregate are delivered in commit order. With the relay, this holds only if one
     transaction at a time writes the aggregate, so lock the aggregate's row first.
 
-    `traceparent` defaults to OpenTelemetry's current span. Inside an event handler, `causation_id` defaults
-    to the id of the event being handled. `correlation_id` defaults to that event's correlation id, falling
-    back to its id. These two defaults do not apply in a batch handler. Pass "" to leave a field unset.
-
-    `header_columns` provides values for the columns listed in `outbox.header_columns` in the definition. Each
-    value is a str, int or UUID of at most 255 bytes, and becomes a separate Kafka header. By contrast,
-    `headers` is sent as a single JSON document.
-
-    `payload` is a JSON value, or an instance of a dataclass, pydantic model or msgspec struct. For an
-    instance, `event_type` defaults to the class name. Decimal, UUID and datetime become strings. Wrap JSON
-    that is already encoded in JsonText. Pass bytes if the payload column has type bytea, or None for a
-    tombstone.
-
-    `dedup_key` keeps a retried request from writing its event twice. If an event with the same key,
-    aggregate type and event type was written before, nothing is written and the result is None. The
-    transaction remains usable: roll it back to undo the rest of the request. A key is remembered for
-    `outbox.retention` (7 days by default) or longer. If another open transaction has used the same key, the
-    call waits for that transaction to finish.
-
-    `event_id` defaults to a new UUIDv7, and `occurred_at` to the current time on this machine. Passing your
-    own id does not make a retry safe, because the table may accept a duplicate id.
-
-    With `keep=False`, the row is inserted and then deleted in the same transaction. Debezium still
-    reads the event from the WAL. This needs `outbox.rows: deleted` in the definition; otherwise PostgreSQL
-    rejects the DELETE. The option is ignored if the outbox is set up for the relay, which reads the table.
-
-    `table` is the name of the outbox table. If the table has custom columns, pass an OutboxTable. If
-    the table generates its own ids, the returned id is not the id of the row.
-
-    Raises EventError for an invalid event, before any SQL is sent. Raises UsageError if `conn` is closed,
-    not on PostgreSQL or outside a transaction. Also raises UsageError if the payload's type does not match
-    its column, or if a header column or the table of dedup keys is missing; the transaction is then aborted.
-    An `aggregate_type` with a dot must be listed in `kafka.aggregates`. Otherwise a check constraint rejects
-    the row, and the driver raises its own error.
+    :param conn: A psycopg 3, psycopg2 or Django connection, or a SQLAlchemy Session or Connection.
+    :param payload: A JSON value, or an instance of a dataclass, pydantic model or msgspec struct. Decimal,
+        UUID and datetime become strings. Wrap encoded JSON in JsonText. Pass bytes for a bytea column, or
+        None for a tombstone.
+    :param aggregate_type: Selects the topic. A type with a dot must be listed in `kafka.aggregates`, or a
+        check constraint rejects the row with the driver's error.
+    :param aggregate_id: The key of the Kafka record.
+    :param event_type: Defaults to the class name if `payload` is such an instance.
+    :param event_version: The payload's version.
+    :param headers: Sent as a single JSON document.
+    :param header_columns: Values for the definition's `outbox.header_columns`. Each is a str, int or UUID of
+        at most 255 bytes, and becomes a separate Kafka header.
+    :param correlation_id: In a handler, defaults to the handled event's correlation id, or else its id.
+    :param causation_id: In a handler, defaults to the handled event's id. Neither default applies in a batch
+        handler.
+    :param traceparent: Defaults to OpenTelemetry's current span. Pass "" to leave any of these three unset.
+    :param dedup_key: Keeps a retried request from writing its event twice. If an event with the same key,
+        aggregate type and event type was written before, nothing is written and the result is None. The
+        transaction remains usable: roll it back to undo the rest of the request. A key is remembered for
+        `outbox.retention` (7 days by default) or longer. The call waits for any open transaction that has
+        used the same key.
+    :param event_id: Defaults to a new UUIDv7. Your own id does not make a retry safe, because the table may
+        accept a duplicate id.
+    :param occurred_at: Defaults to the current time on this machine.
+    :param keep: If False, the row is inserted and then deleted in the same transaction. Debezium still reads
+        it from the WAL. PostgreSQL rejects the DELETE unless the definition has `outbox.rows: deleted`.
+        Ignored if the outbox is set up for the relay, which reads the table.
+    :param table: The table's name, or an OutboxTable if it has custom columns. If the table generates its own
+        ids, the returned id is not the row's.
+    :param allow_autocommit: Accept an autocommit connection without a transaction.
+    :raises EventError: For an invalid event, before any SQL is sent.
+    :raises UsageError: If `conn` is closed, not on PostgreSQL or outside a transaction. Also if the payload's
+        type does not match its column, or if a header column or the table of dedup keys is missing; the
+        transaction is then aborted.
     """
     new_event = event(payload, event_id=event_id, occurred_at=occurred_at, **fields)
     steps = _steps_for_one(conn, new_event, dedup_key, keep, table)
@@ -317,11 +316,13 @@ def add_many(
 ) -> list[UUID]:
     """Write events to the outbox in the given order, and return their ids. Never commits.
 
-    All events are loaded into memory and validated before any is sent, so pass no more than a few tens
-    of thousands per call. They are then sent to PostgreSQL in chunks of up to 1,000, or one by one if `table`
-    is an OutboxTable.
+    Events are sent in chunks of up to 1,000, or one by one if `table` is an OutboxTable.
 
-    Raises EventError for the first invalid event. Raises UsageError in the same cases as `add`.
+    :param events: All are loaded into memory and validated before any is sent, so pass no more than a few
+        tens of thousands per call.
+    :raises EventError: For the first invalid event.
+
+    See `add` for the other parameters and for UsageError.
     """
     steps = _steps_for_many(conn, events, keep, table)
     transaction = join_transaction(conn, "outbox.add_many()", **_transaction_rules(allow_autocommit))
@@ -367,15 +368,16 @@ def statement(
 ) -> tuple[str, dict[str, Any] | tuple[Any, ...]]:
     """Return an event's INSERT statement and parameters, for drivers that `add` does not support.
 
-    `paramstyle` is the driver's placeholder style, as named in PEP 249. For `pyformat` and `named`, the
-    parameters are a dict. For `format`, `qmark` and `numeric`, they are a tuple. The additional style
-    `numeric_dollar` gives `$1` placeholders and a tuple, for asyncpg.
+        cursor.execute(*outbox.statement(event, "format"))      # pg8000
 
     The values are str, int, bytes, None or an aware datetime, which every driver can send. Execute the
-    statement in the transaction that changes the application's data. Raises EventError if the event is
-    invalid.
+    statement in the transaction that changes the application's data.
 
-        cursor.execute(*outbox.statement(event, "format"))      # pg8000
+    :param event: An event created with `event()`.
+    :param paramstyle: The driver's placeholder style, as named in PEP 249, or `numeric_dollar` for asyncpg's
+        `$1`. The parameters are a dict for `pyformat` and `named`, and otherwise a tuple.
+    :param table: As for `add`.
+    :raises EventError: If the event is invalid.
     """
     text, values = _build_insert(_in_context(event, table), _with_known_schema(table))
     text = " ".join(_COMMENT.sub("", text).split())

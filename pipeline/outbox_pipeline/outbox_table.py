@@ -26,15 +26,17 @@ _USUAL: Final[Mapping[str, object]] = {"event_version": 1}  # the default values
 class OutboxTable:
     """A description of an outbox table that has custom columns. Pass it as `table` to `outbox.add`.
 
-    `columns` maps the field names of `outbox.add` to unquoted column names. Use the key `id` for the event
-    id. Only the mapped fields are written. `constants` maps additional columns to fixed values. Columns with
-    varying values are filled from the `header_columns` of each event.
-
-    PostgreSQL converts each value to its column's type. Times are written in UTC. Raises UsageError for an
-    unknown field name.
-
         TABLE = OutboxTable("app.Outbox", {"id": "Id", "aggregate_type": "Kind", "aggregate_id": "Key",
                                            "event_type": "Type", "payload": "Body"})
+
+    PostgreSQL converts each value to its column's type. Times are written in UTC.
+
+    :param name: `table` or `schema.table`, unquoted.
+    :param columns: Maps the field names of `outbox.add` to unquoted column names. Use `id` for the event id.
+        Only mapped fields are written.
+    :param constants: Maps additional columns to fixed values. Varying values come from each event's
+        `header_columns`.
+    :raises UsageError: For an unknown field name.
     """
 
     name: str | TableName

@@ -79,20 +79,23 @@ class DurableInbox(JobApplication):
     marks the job as done, and only if the worker still holds the job. External effects (HTTP, mail) may be
     repeated after a crash. Include `event.id` in them so that the recipient can detect duplicates.
 
-    Jobs with the same key are handled one at a time and in order; a failed job delays only its own key. A
-    worker that has not renewed its lease for `lease` seconds is considered dead: its session is terminated
-    and its jobs become available to other workers. Finished jobs stay in the table for `retention`.
+    Jobs with the same key are handled one at a time and in order; a failed job delays only its own key.
 
-    `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain a NOTIFY, so on a busy
-    database `notify=False` may be better. A job then waits up to a second before a worker finds it.
+    :param kafka, topics: Without them, jobs come only from `put`.
+    :param id_retention: Without Kafka, how long the ids given to `put` are kept, by default forever.
+    :param concurrency: How many handlers each worker runs at once.
+    :param lease: A worker that has not renewed its lease for this many seconds is considered dead: its
+        session is terminated and its jobs become available to other workers.
+    :param retention: How long finished jobs stay in the table.
+    :param notify: Whether `put` notifies the workers with NOTIFY. PostgreSQL serializes commits that contain
+        a NOTIFY, so on a busy database False may be better. A job then waits up to a second before a worker
+        finds it.
+    :param grace: Seconds for running jobs to finish on shutdown.
+    :param timeouts: `Timeouts.idle` does not limit a job's transaction, because the lease already protects
+        against a frozen worker.
 
-    `concurrency` is the number of handlers that each worker runs at once. `concurrency`, `dsn`, `pool_size`,
-    `sessions` and `timeouts` work as they do for `Consumer`. However, `Timeouts.idle` does not limit a job's
-    transaction, because the lease already protects against a frozen worker.
-
-    `start`, `policies`, `record`, `id_scope` and `id_retention` apply to events from Kafka, as for
-    `Consumer`. Without `kafka` and `topics` the inbox is a job queue: see `put`. The ids given to `put` are
-    then kept for `id_retention`, by default forever.
+    See `Consumer` for the other parameters. `start`, `policies`, `record` and `id_scope` apply to events from
+    Kafka.
     """
 
     def __init__(
@@ -176,16 +179,12 @@ class DurableInbox(JobApplication):
         - It raises `Reject`: the job is marked as dead, which means that it is kept but not retried.
         - It raises another exception: the job is retried after the delay of the RetryStrategy.
 
-        After `max_attempts` failures, the job is marked as dead and the next job with its key can run. The
-        default is the RetryStrategy's limit, or 10 if it has none.
+        :param max_attempts: After this many failures, the job is marked as dead and the next job with its key
+            can run. The default is the RetryStrategy's limit, or 10 if it has none.
+        :param timeout: A call that takes more seconds than this is treated as a failure. Its task or running
+            statement is cancelled, and its writes are never committed. The default is `Timeouts.handler`.
 
-        A call that takes longer than `timeout` seconds is treated as a failure. Its task or running statement
-        is cancelled, and its writes are never committed. The default is `Timeouts.handler`.
-
-        `version` is the version of `event.data` that the handler expects. Older payloads are converted to it
-        (see `upcast`), and newer ones are rejected. Without `version`, all upcasts are applied.
-
-        `distinct_from` has the same meaning as in `Consumer.handler`.
+        See `Consumer.handler` for the other parameters.
         """
         name = type_name(event_type)
 
@@ -251,14 +250,17 @@ class DurableInbox(JobApplication):
     ) -> bool:
         """Add a job to the queue in the caller's transaction.
 
-        Returns True if the job was added, or False if a job with this `id` was added before. Workers see the
-        job once the caller commits. See `Job` for the arguments. `put(conn, SendMail(...))` passes an
-        instance of a dataclass, pydantic model or msgspec struct, which supplies both `type` and `data`.
+        This method never commits that transaction. Workers see the job once the caller commits. If the call
+        raises an exception, the `id` remains unused.
 
-        `conn` is a connection or session on the inbox's database, as for `claim`. This method never commits
-        the caller's transaction, and raises UsageError if no transaction is open. With `allow_autocommit`, it
-        opens a separate transaction instead of raising the error. If the call raises an exception, the `id`
-        remains unused. A stale `id` raises Stopped unless the policy `stale` is "process" or "skip".
+        :param conn: A connection or session on the inbox's database, as for `claim`.
+        :param type: A name, or an instance of a dataclass, pydantic model or msgspec struct, which also
+            supplies `data`: `put(conn, SendMail(...))`.
+        :param allow_autocommit: If no transaction is open, use a separate one instead of raising UsageError.
+        :return: True, or False if a job with this `id` was added before.
+        :raises Stopped: For a stale `id`, unless the policy `stale` is "process" or "skip".
+
+        See `Job` for the other parameters.
         """
         jobs = [Job(*type_and_data(type, data), _key_text(key), id, priority, run_at, headers)]
         transaction = join_transaction(conn, "put()", allow_autocommit=allow_autocommit, expect_commit=True)
@@ -288,7 +290,12 @@ class DurableInbox(JobApplication):
     def put_many(
         self, conn: ConnectionOrSession, jobs: Sequence[Job], *, allow_autocommit: bool = False
     ) -> int:
-        """Add jobs to the queue in order, with one statement; return how many were new. See `put`."""
+        """Add jobs to the queue with one statement, and return how many were new.
+
+        :param jobs: Added in order.
+
+        See `put` for the other parameters.
+        """
         transaction = join_transaction(
             conn, "put_many()", allow_autocommit=allow_autocommit, expect_commit=True
         )
@@ -392,7 +399,12 @@ class DurableInbox(JobApplication):
     def dead(
         self, conn: psycopg.Connection[Any], *, event_type: str | None = None, limit: int | None = None
     ) -> list[DeadJob]:
-        """List dead jobs in the order in which they died."""
+        """List dead jobs in the order in which they died.
+
+        :param conn: A psycopg connection.
+        :param event_type: Selects one type.
+        :param limit: The most jobs to return.
+        """
         wanted = DeadLetterFilter(consumer=self.name, event_type=event_type, limit=limit)
         return [dead_job(row, self._layout) for row in find(conn, wanted, self.table, JOB)]
 

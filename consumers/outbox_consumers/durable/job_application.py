@@ -143,7 +143,7 @@ class JobApplication(ABC):
         self._maintenance_without_topics = InboxMaintenance(name, {}, (), id_retention)
 
     def run(self, workers: int = 4, listen: Address | None = None) -> None:
-        """Run `workers` worker processes until SIGTERM, SIGINT or `stop`.
+        """Run worker processes until SIGTERM, SIGINT or `stop`.
 
         If the application has topics, one more process runs: the receiver, which stores Kafka events as jobs.
         A process that dies is restarted, and its jobs become available to other workers immediately.
@@ -151,10 +151,10 @@ class JobApplication(ABC):
         On shutdown, each worker has the application's `grace` seconds to finish its running jobs. It returns
         its other jobs to the queue.
 
-        With `listen` (host and port), each process serves its health and metrics. The first worker uses that
-        port, the other workers the following ports, and the receiver the last one.
-
-        On macOS, where forking is not safe, one worker and the receiver run on threads, as in `run_async`.
+        :param workers: The number of workers. On macOS, where forking is not safe, one worker and the
+            receiver run on threads, as in `run_async`.
+        :param listen: The host and port for the first worker's health and metrics. Other workers use the
+            following ports, and the receiver the last one.
 
         Raises Unreachable, ReadOnlyDatabase, InboxUnusable or Failed if startup fails.
         """

@@ -42,11 +42,14 @@ PRIORITIES: Final = range(-32768, 32768)  # smallint
 class Job:
     """A job to add to a queue, for example `Job("SendInvoice", {"order": 42}, key="42")`.
 
-    - `key`: jobs with the same key run one at a time, in the order in which they were added. A job
-      with an empty key does not wait for other jobs.
-    - `priority`: jobs with a higher priority run first. At equal priority, older jobs run first.
-    - `run_at`: the earliest time at which the job may run. It must have a time zone.
-    - `id`: a second job with the same id is ignored. Jobs without an id are never deduplicated.
+    :param type: Selects the handler.
+    :param data: The payload.
+    :param key: Jobs with the same non-empty key run one at a time, in the order in which they were added.
+    :param id: A second job with the same id is ignored. None disables deduplication.
+    :param priority: Higher priorities run first. At equal priority, older jobs run first.
+    :param run_at: The earliest time to run the job, with a time zone.
+    :param headers: The handler's `event.headers`.
+    :param version: The payload's version.
     """
 
     type: str

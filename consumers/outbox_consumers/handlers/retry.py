@@ -39,14 +39,17 @@ _WRAPPING_MODULES = ("django.db.utils", "sqlalchemy.dialects.postgresql.asyncpg"
 class RetryStrategy:
     """The retry delays, in seconds, and the maximum number of attempts for a failed event.
 
-    After its n-th failure, an event waits `wait + linear_wait * n + exponential_wait ** n` seconds, but at
-    most `max_wait`. The defaults give 2, 4, 8, ... up to 60 seconds. Set `exponential_wait` to 0 to drop the
-    last term. `jitter` randomises the delay: 0.25 means between 75 % and 125 % of it, so the delay can exceed
-    `max_wait` by that much.
+    After its n-th failure, an event waits `wait + linear_wait * n + exponential_wait ** n` seconds: by
+    default 2, 4, 8, ... up to 60. A transient database error does not count as an attempt, and is retried on
+    a separate schedule.
 
-    If `max_attempts` is None, the strategy sets no limit, but a handler with on_failure="dead_letter" or
-    "stop" gets 5 attempts, and a job gets 10 attempts. With on_failure="block", `max_attempts` is ignored. A
-    transient database error does not count as an attempt, and is retried on a separate schedule.
+    :param max_attempts: None means no limit, except 5 attempts with on_failure="dead_letter" or "stop", and
+        10 for a job. Ignored with on_failure="block".
+    :param wait: The constant delay.
+    :param linear_wait: Added for each failure.
+    :param exponential_wait: The base of the last term; 0 drops that term.
+    :param max_wait: The longest delay, before jitter.
+    :param jitter: Randomises the delay: 0.25 means between 75 % and 125 % of it.
     """
 
     max_attempts: int | None = None

@@ -17,8 +17,9 @@ Expired: TypeAlias = Literal["stop", "continue"]
 class DeadLetterLimit:
     """Dead letter thresholds at which the consumer assumes a systemic failure and stops.
 
-    `in_a_row` is the maximum number of consecutive dead letters. `ratio` is the maximum fraction of dead
-    letters among the last thousand events, so with 0.5 the consumer stops after 501, also just after a start.
+    :param in_a_row: The maximum number of consecutive dead letters.
+    :param ratio: The maximum fraction of dead letters among the last thousand events, so with 0.5 the
+        consumer stops after 501, also just after a start.
     """
 
     in_a_row: int = 100
@@ -31,17 +32,16 @@ class Policies:
 
         Consumer(..., policies=Policies(unknown="dead_letter"))
 
-    - `unknown` applies to a type that has no handler and is not ignored: "skip" (with one warning for each
-      type), "dead_letter" or "fail", which stops a consumer at that event.
-    - `untyped` applies to a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
-      stops if no record so far has had a type, because the name of the type header is probably wrong. The
-      `unknown` policy applies instead if it is not "skip", or once a record with a type has been read.
-    - `stale` applies to an event so old that the inbox no longer remembers its id: "dead_letter", "process"
-      or "skip".
-    - `expired` applies when Kafka has deleted records that the group has not read: "stop" or "continue".
-    - `dead_letter_limit` sets the number of dead letters at which the consumer stops.
-
-    Raises UsageError for any other value.
+    :param unknown: For a type that has no handler and is not ignored: "skip" (with one warning for each
+        type), "dead_letter" or "fail", which stops a consumer at that event.
+    :param untyped: For a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
+        stops if no record so far has had a type, because the name of the type header is probably wrong. The
+        `unknown` policy applies instead if it is not "skip", or once a record with a type has been read.
+    :param stale: For an event so old that the inbox no longer remembers its id: "dead_letter", "process" or
+        "skip".
+    :param expired: For records that Kafka has deleted before the group read them: "stop" or "continue".
+    :param dead_letter_limit: The number of dead letters at which the consumer stops.
+    :raises UsageError: For any other value.
     """
 
     unknown: Unknown = "skip"
@@ -63,16 +63,16 @@ class Timeouts:
 
         Consumer(..., timeouts=Timeouts(idle=300))
 
-    - `handler` limits how long a handler and its middleware may run in one attempt. The wait for a connection
-      and the commit are not counted. An attempt that takes longer fails, and its writes are rolled back. An
-      asynchronous handler is cancelled. A thread cannot be cancelled, so the process is reported as not alive
-      until the handler returns. None disables the limit.
-    - `lock` limits the wait for another transaction's claim or row. The wait does not count as a failed
-      attempt, even if the `handler` timeout expires first.
-    - `idle` limits how long a transaction may stay open without a statement, as in a frozen process. It does
-      not apply to job handlers.
-    - `commit` applies only with group.protocol=consumer. If Kafka accepts no offset commit for that long, the
-      consumer pauses fetching. Set it to the group's session timeout on the broker (45 by default).
+    :param handler: How long a handler and its middleware may run in one attempt. The wait for a connection
+        and the commit are not counted. An attempt that takes longer fails, and its writes are rolled back. An
+        asynchronous handler is cancelled. A thread cannot be cancelled, so the process is reported as not
+        alive until the handler returns. None disables the limit.
+    :param lock: Limits the wait for another transaction's claim or row. The wait does not count as a failed
+        attempt, even if the `handler` timeout expires first.
+    :param idle: How long a transaction may stay open without a statement, as in a frozen process. It does not
+        apply to job handlers.
+    :param commit: Applies only with group.protocol=consumer. If Kafka accepts no offset commit for that long,
+        the consumer pauses fetching. Set it to the group's session timeout on the broker (45 by default).
     """
 
     handler: float | None = 600.0

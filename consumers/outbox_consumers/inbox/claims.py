@@ -95,38 +95,35 @@ def claim(
     After a rollback, the ids can be claimed again. If another transaction has claimed one of the ids, the
     call waits for it, up to the session's `lock_timeout`.
 
-    Keep the `consumer` name stable. Under a different name, every id is treated as new, and `claim` cannot
-    detect the change. Do not derive the name from something that may be renamed, such as a module or a host.
+    If a `Consumer` passes the events to your code, use a different name for `consumer`, because that consumer
+    has already claimed their ids. Each process logs one warning if it skips an id under the name of a
+    `Consumer` with handlers.
 
-    If a `Consumer` passes the events to your code, use a different name, because that consumer has already
-    claimed their ids. Each process logs one warning if it skips an id under the name of a `Consumer` with
-    handlers.
-
-    `conn` is a psycopg 3, psycopg2 or Django connection, or a SQLAlchemy Session or Connection. A Session is
-    flushed first.
-
-    `ids` is one id or an iterable of ids. An id is a UUID, a str, or the bytes of that str, as in a Kafka
-    header; all three mean the same event. Each new id is returned once, in the form in which it first
-    appeared in `ids`.
-
-    An id that is not a UUID, such as "42", may occur in several sources. Pass a name for the source as
-    `scope` to keep them apart. `Consumer` uses the topic name. Without a scope, the id is stored as a UUIDv5
-    of its text alone.
-
-    A UUIDv7 is stale if it is older than the ids that the inbox still keeps, so the event may already have
-    been handled. `stale` controls what happens to such an id: "stop" raises Stopped and claims nothing,
-    "process" treats the id as new, and "skip" treats it as a duplicate.
-
-    To claim Kafka records instead of ids, pass them as `ids` and give their format as `record` (a
-    RecordLayout or its name). Records of confluent-kafka and aiokafka are accepted. The result is then a list
-    of the new events, in order, with the ids that `Consumer` would give them. The exception is a record
-    without an id. It gets a different derived id, because `claim` does not know the id of the Kafka topic. A
-    malformed record is returned as an event whose `data` raises Reject. If decoding fails for another reason,
-    such as an unreachable schema registry, the error is raised and nothing is claimed.
-
-    Raises UsageError if `conn` is closed, not on PostgreSQL or outside a transaction, or if an id is a
-    placeholder (empty, blank, `null`, the nil UUID). Raises TypeError for an id of another type, and
-    InboxUnusable if the inbox table is missing.
+    :param conn: A psycopg 3, psycopg2 or Django connection, or a SQLAlchemy Session or Connection. A Session
+        is flushed first.
+    :param consumer: Keep this name stable. Under a different name, every id is treated as new, and `claim`
+        cannot detect the change. Do not derive it from something that may be renamed, such as a module or a
+        host.
+    :param ids: One id or an iterable of ids. An id is a UUID, a str, or the bytes of that str, as in a Kafka
+        header; all three mean the same event. Each new id is returned once, in the form in which it first
+        appeared.
+    :param record: A RecordLayout or its name, if `ids` holds Kafka records of confluent-kafka or aiokafka.
+        The result is then a list of the new events, in order, with the ids that `Consumer` would give them.
+        The exception is a record without an id. It gets a different derived id, because `claim` does not know
+        the id of the Kafka topic. A malformed record is returned as an event whose `data` raises Reject. If
+        decoding fails for another reason, such as an unreachable schema registry, the error is raised and
+        nothing is claimed.
+    :param scope: A name for the source of the ids, because an id that is not a UUID, such as "42", may occur
+        in several sources. `Consumer` uses the topic name. Without a scope, the id is stored as a UUIDv5 of
+        its text alone.
+    :param stale: What happens to a UUIDv7 that is older than the ids that the inbox still keeps, and so may
+        already have been handled: "stop" raises Stopped and claims nothing, "process" treats the id as new,
+        and "skip" treats it as a duplicate.
+    :param table: The inbox table, as `table` or `schema.table`.
+    :raises UsageError: If `conn` is closed, not on PostgreSQL or outside a transaction, or if an id is a
+        placeholder (empty, blank, `null`, the nil UUID).
+    :raises TypeError: For an id of another type.
+    :raises InboxUnusable: If the inbox table is missing.
     """
     transaction = join_transaction(conn, "claim()")
     return run(transaction, claim_steps(consumer, ids, table, stale, record, scope, check_name=True))

@@ -39,16 +39,15 @@ _DO_NOTHING = Route("", lambda conn, event: None)
 
 @dataclass(slots=True)
 class Result:
-    """The outcome counts returned by `Consumer.test`. Each event is counted once:
+    """The outcome counts returned by `Consumer.test`. Each event is counted once.
 
-    - `processed`: its handler returned or raised `Skip`.
-    - `duplicates`: its id was in the inbox already, so no handler was called.
-    - `parked`: its handler failed with `on_failure="park"`, or an earlier event with its key is parked.
-    - `dead`: its handler raised `Reject`.
-    - `failed`: its handler raised another exception. It is not retried.
-    - `skipped`: no handler is registered for its type.
-
-    `errors` holds the exceptions of the handlers, in order, except `Skip`.
+    :param processed: Its handler returned or raised `Skip`.
+    :param duplicates: Its id was in the inbox already, so no handler was called.
+    :param parked: Its handler failed with `on_failure="park"`, or an earlier event with its key is parked.
+    :param dead: Its handler raised `Reject`.
+    :param failed: Its handler raised another exception. It is not retried.
+    :param skipped: No handler is registered for its type.
+    :param errors: The exceptions of the handlers, in order, except `Skip`.
     """
 
     processed: int = 0

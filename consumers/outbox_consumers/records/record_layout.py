@@ -55,31 +55,28 @@ class RecordLayout:
 
         RecordLayout(id="value:meta.id", type="header:eventType", data="value:payload")
 
-    Each field takes a location, which is one of:
+    :param id, source, type, version, key, occurred_at, data: Each takes a location:
 
-    - `header:NAME`: a record header.
-    - `value` or `key`: the whole value or key of the record.
-    - `value:MEMBER` or `key:MEMBER`: a member of it. Use `a.b` for nested members, or `/a/b` if a name
-      contains a dot.
-    - `topic`: the topic name. `topic:PREFIX*SUFFIX` gives only the part that `*` matches.
-    - `constant:TEXT`: a fixed text.
-    - `base64:MEMBER`, for `data` only: a member of the value that holds Base64-encoded bytes.
-    - `change`, for `id`, `type` and `key`: derived from a Debezium change event.
+        - `header:NAME`: a record header.
+        - `value` or `key`: the whole value or key of the record.
+        - `value:MEMBER` or `key:MEMBER`: a member of it. Use `a.b` for nested members, or `/a/b` if a name
+          contains a dot.
+        - `topic`: the topic name. `topic:PREFIX*SUFFIX` gives only the part that `*` matches.
+        - `constant:TEXT`: a fixed text.
+        - `base64:MEMBER`, for `data` only: a member of the value that holds Base64-encoded bytes.
+        - `change`, for `id`, `type` and `key`: derived from a Debezium change event.
 
-    Given a list of locations, the first one present in the record is used. None means that the records do not
-    have the field. `source` identifies the producer: ids that are not UUIDs need to be unique only per
-    source.
-
-    The encoding "connect_json" reads the output of Kafka Connect's StringConverter and JsonConverter. It
-    removes the quotes and the `schema` envelope that JsonConverter may add, and parses a payload that arrives
-    as a JSON string. A `data` member in a `schema` envelope is always read that way.
-
-    `decode` and `decode_key` override the value and key encodings. Each is a function that takes bytes, or a
-    confluent-kafka deserializer. If it raises Reject or an error that indicates malformed input (such as
-    ValueError, EOFError, SerializationError), the record becomes a dead letter. After any other error, such
-    as an unreachable registry, the record is retried.
-
-    Raises UsageError for an unknown location or encoding.
+        Given a list of locations, the first one present in the record is used. None means that the records
+        lack the field. `source` identifies the producer: non-UUID ids need to be unique only per source.
+    :param header_encoding, key_encoding, value_encoding: "connect_json" reads the output of Kafka Connect's
+        StringConverter and JsonConverter. It removes the quotes and the `schema` envelope that JsonConverter
+        may add, and parses a payload that arrives as a JSON string. A `data` member in a `schema` envelope is
+        always read that way.
+    :param decode, decode_key: Override the value and key encodings. Each is a function that takes bytes, or a
+        confluent-kafka deserializer. If it raises Reject or an error for malformed input (such as ValueError,
+        EOFError, SerializationError), the record becomes a dead letter. After any other error, such as an
+        unreachable registry, the record is retried.
+    :raises UsageError: For an unknown location or encoding.
     """
 
     id: Locations = "header:id"

@@ -35,13 +35,15 @@ _LIMITS: Final = (
 class DeliveryPolicy:
     """Timeouts, retries and other limits for webhook deliveries. All times are in seconds.
 
-    `timeout` covers the whole request. `connect_timeout` covers name resolution, connecting and the TLS
-    handshake. `Retry-After` is honoured up to `max_retry_after`. An endpoint is suspended after failing
-    continuously for `suspend_after`. A body larger than `max_bytes` becomes a dead letter without being sent.
-    Each worker sends at most `max_requests` concurrent requests to an endpoint.
-
-    Requests go only to public addresses and to the networks in `allow_networks`, such as `["10.1.0.0/16"]`.
-    `ca_file` is a PEM file of certificate authorities to trust in addition to the system's.
+    :param timeout: For the whole request.
+    :param connect_timeout: For name resolution, connecting and the TLS handshake.
+    :param retry: By default, about a day.
+    :param max_retry_after: The longest `Retry-After` honoured.
+    :param suspend_after: How long an endpoint may fail continuously before suspension.
+    :param max_bytes: A larger body becomes a dead letter without being sent.
+    :param max_requests: Concurrent requests per worker and endpoint.
+    :param allow_networks: Networks allowed besides public addresses, such as `["10.1.0.0/16"]`.
+    :param ca_file: A PEM file of additional certificate authorities to trust.
     """
 
     timeout: float = 15.0

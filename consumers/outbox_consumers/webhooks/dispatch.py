@@ -60,10 +60,14 @@ class Webhooks(JobApplication):
     with the event's id in the header `webhook-id`. Events with the same key reach an endpoint in order.
     A slow or failing endpoint does not delay the others.
 
-    Delivered jobs and the delivery log are kept for `retention`. During that time,
-    `Endpoints.retry` can send an event again. `resolve` returns the IP addresses of a host name,
-    and `clock` returns the time in epoch seconds. `expired` has the same meaning as in `Policies`, and the
-    other arguments are the same as for `DurableInbox`.
+    :param policy: Limits for deliveries.
+    :param expired: As in `Policies`.
+    :param retention: How long delivered jobs and the delivery log are kept, so that `Endpoints.retry` can
+        resend an event.
+    :param resolve: Returns a host's IP addresses.
+    :param clock: Returns epoch seconds.
+
+    See `DurableInbox` for the other parameters.
     """
 
     def __init__(
@@ -136,9 +140,12 @@ class Webhooks(JobApplication):
     ) -> int:
         """Queue an event for all subscribed endpoints and return the number of deliveries queued.
 
-        This runs in the caller's transaction and never commits it. On an autocommit connection with no open
-        transaction, it uses a separate transaction. An event whose `id` was already published or received is
-        ignored. Raises UsageError if `data` cannot be serialized as JSON.
+        :param conn: The call joins its transaction and never commits it. In autocommit mode without an open
+            transaction, it uses a separate one.
+        :param id: An id already published or received is ignored.
+        :raises UsageError: If `data` cannot be serialized as JSON.
+
+        See `Job` for the other parameters.
         """
         event = Job(type, data, key, id).event()
         alone = conn.autocommit and conn.info.transaction_status == Status.IDLE

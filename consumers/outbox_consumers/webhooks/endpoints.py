@@ -71,12 +71,15 @@ class Endpoints:
         allow_http: bool = False,
         replace: bool = False,
     ) -> None:
-        """Add an endpoint that receives future events of the given types, or of all types with `["*"]`.
+        """Add an endpoint that receives future events. Idempotent.
 
-        `secret` is a reference, `${env:NAME}` or `${file:/path}`, which the workers resolve. The call is
-        idempotent. If `replace` is set, an existing endpoint's URL and event types are updated, and its
-        pending deliveries are kept. An endpoint in the `gone` state is reactivated. A suspended endpoint is
-        reactivated if its URL changes.
+        :param name: Identifies the endpoint.
+        :param url: Must contain no credentials.
+        :param events: Event types, or `["*"]` for all.
+        :param secret: A reference, `${env:NAME}` or `${file:/path}`, which the workers resolve.
+        :param allow_http: Accept an unencrypted URL.
+        :param replace: Update an existing endpoint's URL and event types, keeping its pending deliveries.
+            This reactivates a `gone` endpoint, and a suspended one if its URL changes.
         """
         if not _NAME.fullmatch(name):
             raise UsageError(
@@ -139,8 +142,9 @@ class Endpoints:
     def rotate(self, name: str, secret: str, overlap: timedelta = timedelta(days=1)) -> None:
         """Switch an endpoint to a new signing secret.
 
-        Requests are also signed with the replaced secret until `overlap` has passed. Any older secret is no
-        longer used.
+        :param overlap: How long the replaced secret also signs requests. Any older secret is dropped.
+
+        See `add` for `name` and `secret`.
         """
         check_reference(secret)
         if overlap > LONGEST_OVERLAP:
@@ -178,10 +182,13 @@ class Endpoints:
         before: int | None = None,
         limit: int = 100,
     ) -> list[dict[str, Any]]:
-        """Return an endpoint's logged delivery attempts, newest first.
+        """Return logged delivery attempts, newest first.
 
-        `event_id` selects the attempts of one event. `failed=True` leaves out successful attempts. To fetch
-        the next page, pass the `position` of the last returned row as `before`.
+        :param name: The endpoint.
+        :param event_id: Selects one event.
+        :param failed: Leaves out successful attempts.
+        :param before: The last `position` of the previous page.
+        :param limit: The page size.
         """
         wanted = {"event_id": event_id, "failed": failed, "before": before, "limit": limit}
         rows = self._execute("webhook_read_attempts", name=name, **wanted).fetchall()
@@ -192,9 +199,10 @@ class Endpoints:
     def retry(self, name: str, ids: Sequence[UUID] = ()) -> int:
         """Retry events for an endpoint and return how many were retried.
 
-        `ids` can include both dead letters and delivered events. By default, all dead letters are retried.
-        The events keep their ids. They may arrive out of order, because newer events with the same key may
-        already have been delivered.
+        The events keep their ids. They may arrive out of order, after newer events with the same key.
+
+        :param name: The endpoint.
+        :param ids: Dead letters or delivered events. By default, all dead letters.
         """
         self.get(name)
         rows = self._execute("webhook_find_ended", name=name, ids=list(ids)).fetchall()

@@ -41,11 +41,15 @@ def verify(
 ) -> str:
     """Verify a webhook's signature and return its event id.
 
-    `body` must be the raw, unparsed request body. The signature has to match at least one of `secrets`. The
-    id stays the same across retries, so you can pass it to `claim` to process each event only once.
+    Retries keep the id, so pass it to `claim` to process each event once.
 
-    Raises InvalidSignature if no signature matches or the timestamp is more than `tolerance` seconds from the
-    current time. Raises UsageError if a secret is malformed.
+    :param headers: The request's headers.
+    :param body: The raw, unparsed body.
+    :param secrets: At least one must match.
+    :param tolerance: The timestamp's maximum deviation, in seconds.
+    :param clock: Returns epoch seconds.
+    :raises InvalidSignature: If no signature matches or the timestamp exceeds `tolerance`.
+    :raises UsageError: If a secret is malformed.
     """
     keys = [signing_key(secret) for secret in ([secrets] if isinstance(secrets, str) else secrets)]
     given = {name.lower(): value for name, value in headers.items()}
