@@ -55,7 +55,8 @@ class RecordLayout:
 
         RecordLayout(id="value:meta.id", type="header:eventType", data="value:payload")
 
-    :param id, source, type, version, key, occurred_at, data: Each takes a location:
+    :param id, source, type, version, key, occurred_at, data: Each takes a location, or a list from which the
+        first one present in the record is used:
 
         - `header:NAME`: a record header.
         - `value` or `key`: the whole value or key of the record.
@@ -66,8 +67,8 @@ class RecordLayout:
         - `base64:MEMBER`, for `data` only: a member of the value that holds Base64-encoded bytes.
         - `change`, for `id`, `type` and `key`: derived from a Debezium change event.
 
-        Given a list of locations, the first one present in the record is used. None means that the records
-        lack the field. `source` identifies the producer: non-UUID ids need to be unique only per source.
+        None means that the records lack the field. `source` identifies the producer: non-UUID ids need to be
+        unique only per source.
     :param header_encoding, key_encoding, value_encoding: "connect_json" reads the output of Kafka Connect's
         StringConverter and JsonConverter. It removes the quotes and the `schema` envelope that JsonConverter
         may add, and parses a payload that arrives as a JSON string. A `data` member in a `schema` envelope is
