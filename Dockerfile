@@ -9,6 +9,7 @@ RUN python scripts/supply_chain/dependencies.py rabbitmq webhooks > requirements
     && scripts/install-pinned /tools --group build \
     && PIP_PYTHON=/opt/outbox/bin/python scripts/install-pinned /tools --requirement requirements.txt
 COPY README.md LICENSE ./
+COPY docs docs
 COPY connectors/outbox_connectors connectors/outbox_connectors
 COPY pipeline/outbox_pipeline pipeline/outbox_pipeline
 COPY consumers/outbox_consumers consumers/outbox_consumers

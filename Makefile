@@ -2,7 +2,7 @@
 .DEFAULT_GOAL := help
 STACK ?= local
 
-.PHONY: help install demo docs check test test-slow test-matrix test-upstream lint bench compose-test soak alerts lock pin-images dist image sbom clean
+.PHONY: help install demo docs reference check test test-slow test-matrix test-upstream lint bench compose-test soak alerts lock pin-images dist image sbom clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -17,6 +17,9 @@ demo: install ## 10,000 orders through the whole pipeline, processes killed mean
 
 docs: install ## build the documentation site into build/docs; warnings and broken links are errors
 	@scripts/docs
+
+reference: install ## rewrite the generated parts of the pages in docs/, such as the Python API
+	@PYTHONPATH=scripts:tests .venv/bin/python -m docs_site.reference
 
 check: install ## lint, unit and architecture tests: no server, under a minute
 	@scripts/check

@@ -41,28 +41,29 @@ def write(folder: Path) -> None:
 
 def verdict_table() -> str:
     """Return a table of all verdicts."""
-    rows = [f"| {_link(key)} | {runbook.summary(key)} |" for key in declared()]
+    rows = [f"| `{key}` | {runbook.summary(key)} |" for key in declared()]
     return "\n".join(["| verdict | meaning |", "|---|---|", *rows])
 
 
 def alert_table() -> str:
     """Return a table of all alerts."""
     rows = [
-        f"| {_link(name)} | {rule['labels']['severity']} | {rule.get('for', '0m')} "
-        f"| {runbook.summary(name)} |"
+        f"| `{name}` | {rule['labels']['severity']} | {rule.get('for', '0m')} | {runbook.summary(name)} |"
         for name, rule in alert_rules().items()
     ]
     return "\n".join(["| alert | severity | after | meaning |", "|---|---|---|---|", *rows])
 
 
+def with_links(text: str, *, except_to: str = "") -> str:
+    """Link the names of runbooks that are in backticks."""
+    names = "|".join(name for name in runbook.names() if name != except_to)
+    pattern = rf"`(?:outboxctl runbook )?({names})`"
+    return re.sub(pattern, lambda found: f"[{found[0]}](/runbooks/{_path(found[1])})", text)
+
+
 def _page(name: str) -> str:
     """Link the runbooks and pages that a runbook names, and add the rule of an alert."""
-    others = "|".join(other for other in runbook.names() if other != name)
-    text = re.sub(
-        rf"`(?:outboxctl runbook )?({others})`",
-        lambda found: f"[{found[0]}](../{_path(found[1])})",
-        runbook.read(name),
-    )
+    text = with_links(runbook.read(name), except_to=name)
     text = re.sub(r"`docs/(\S+\.md)`", r"[](/\1)", text)
     if rule := alert_rules().get(name):
         # Pygments rejects the colons in the name of a recording rule.
@@ -73,7 +74,3 @@ def _page(name: str) -> str:
 
 def _path(name: str) -> str:
     return f"{'alerts' if name in alert_rules() else 'verdicts'}/{name}.md"
-
-
-def _link(name: str) -> str:
-    return f"[`{name}`](/runbooks/{_path(name)})"

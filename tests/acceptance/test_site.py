@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.pages import ROOT
+from support.pages import ROOT, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -31,9 +31,10 @@ def test_nothing_is_loaded_from_another_host(built_site: Path) -> None:
     ("page", "content"),
     [
         ("reference/command-line", "Usage: outboxctl connectors offsets set"),
-        ("reference/api", 'id="outbox_consumers.Consumer.handler"'),
+        ("reference/api", 'id="consumer-handler"'),
         ("reference/definition", "postgres.connector.sslmode"),
         ("reference/verdicts", "PostgreSQL has invalidated the slot."),
+        ("reference/verdicts", 'href="../runbooks/verdicts/slot_lost.html"'),
         ("reference/alerts", "The watch or the relay reports a critical finding."),
         ("how-to/relay", '<span class="caption-text">When something is wrong'),
     ],
@@ -44,19 +45,18 @@ def test_generated_content(built_site: Path, page: str, content: str) -> None:
 
 def signature_of(built_site: Path, name: str) -> str:
     page = (built_site / "reference/api.html").read_text("utf-8")
-    markup = page.split(f'id="{name}">')[1].split("</dt>")[0]
-    return " ".join(re.sub(r"<[^>]*>", "", markup).split())
+    markup = page.split(f'<span class="pre">{name}</span></code><a class="headerlink"')[1]
+    return " ".join(re.sub(r"<[^>]*>", "", markup.split("<pre>")[1].split("</pre>")[0]).split())
 
 
 @pytest.mark.parametrize("name", ["add", "add_async", "event"])
 def test_the_reference_shows_the_required_fields_of_an_event(built_site: Path, name: str) -> None:
-    signature = signature_of(built_site, f"outbox_pipeline.outbox.{name}")
+    signature = signature_of(built_site, name)
     assert re.search(r"aggregate_type: str, aggregate_id: str \| int \| UUID,", signature), signature
 
 
 def test_the_reference_shows_coroutines_as_async(built_site: Path) -> None:
-    page = (built_site / "reference/api.html").read_text("utf-8")
-    names = re.findall(r'id="(outbox_[\w.]+_async)"', page)
-    assert {"outbox_consumers.claim_async", "outbox_consumers.DurableInbox.put_async"} <= set(names)
+    names = re.findall(r"^#+ `([\w.]+_async)`", read("reference/api"), re.M)
+    assert {"claim_async", "DurableInbox.put_async"} <= set(names)
     assert [name for name in names if not re.match("async (?!async)", signature_of(built_site, name))] == []
-    assert not signature_of(built_site, "outbox_pipeline.outbox.add").startswith("async")
+    assert not signature_of(built_site, "add").startswith("async")

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import tomllib
 from email import message_from_bytes
@@ -16,7 +17,7 @@ import pytest
 
 from outbox_consumers.handlers.versions import SUPPORTED
 from supply_chain.package_links import description
-from support.pages import ROOT
+from support.pages import ROOT, SITE, references_in
 
 REPOSITORY = "https://example.org/owner/name"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
@@ -61,7 +62,29 @@ def test_the_wheel_has_every_file_of_the_three_packages(wheel: Path) -> None:
     with ZipFile(wheel) as archive:
         packed = {name for name in archive.namelist() if ".dist-info/" not in name}
     sources = (re.fullmatch(r"(\w+)/(outbox_\1/.+)", name) for name in files_of_git())
-    assert packed == {source[2] for source in sources if source}
+    documentation = {f"outbox_pipeline/{page.relative_to(ROOT)}" for page in SITE}
+    assert packed == {source[2] for source in sources if source} | documentation
+
+
+@pytest.mark.slow
+def test_an_installed_wheel_prints_every_page_that_it_refers_to(wheel: Path, tmp_path: Path) -> None:
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index", "--no-compile"]
+    subprocess.run([*pip, f"--target={tmp_path}", wheel], check=True, capture_output=True)
+    references = references_in(
+        *(tmp_path / f"outbox_{name}" for name in ("connectors", "consumers", "pipeline"))
+    )
+    assert len(references) > 20
+
+    # Python does not read .pth files in PYTHONPATH, so with -S it finds the dependencies but not the clone.
+    environ = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), sysconfig.get_path("purelib")])}
+    program = (
+        "import sys; from outbox_pipeline import cli; "
+        "sys.exit(max(cli.run(['runbook', page], cli.Interruption()) for page in sys.argv[1:]))"
+    )
+    command = [sys.executable, "-S", "-c", program, *references]
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "\n## A row that stops the connector\n" in done.stdout
 
 
 @pytest.mark.slow

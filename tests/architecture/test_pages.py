@@ -9,12 +9,14 @@ import click
 import pytest
 
 from docs_site import command_help, guide_groups, metric_tables, runbook_pages
+from outbox_pipeline.cli import documentation
 from outbox_pipeline.watch.output import runbook
 from outbox_pipeline.watch.rules import declared
 from support import pages
 from support.pages import ROOT
 
 COMMANDS = {context.command_path: context for context in command_help.contexts()}
+PRINTABLE = {*runbook.names(), *documentation.paths()}
 RUNBOOK_HEADINGS = [
     "What you see",
     "What it means",
@@ -54,7 +56,7 @@ def unknown_word(arguments: str) -> str | None:
             if f"{context.command_path} {word}" not in COMMANDS:
                 return word
             context = COMMANDS[f"{context.command_path} {word}"]
-        elif context.info_name == "runbook" and not word.isupper() and word not in runbook.names():
+        elif context.info_name == "runbook" and not word.isupper() and word not in PRINTABLE:
             return word
     return None
 

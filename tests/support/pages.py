@@ -15,6 +15,7 @@ SITE = sorted([*DOCS.glob("*.md"), *DOCS.glob("*/*.md")])
 RUNBOOKS = sorted((ROOT / "pipeline/outbox_pipeline/watch/output/runbooks").glob("*.md"))
 ALL = [*READMES, *SITE, *RUNBOOKS]
 
+_REFERENCE = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 _BLOCK = re.compile(
     r"(?:<!-- ((?:tested by|not executed:) [^\n]+) -->\n+)?^ *```(\S*)[^\n]*\n(.*?)^ *```$", re.M | re.S
 )
@@ -37,6 +38,13 @@ class CodeBlock:
 def read(page: str) -> str:
     """Return the text of a page such as "how-to/consume"."""
     return (DOCS / f"{page}.md").read_text("utf-8")
+
+
+def references_in(*folders: Path) -> set[str]:
+    """Return the pages, with their anchors, that the files in the folders refer to."""
+    files = [path for folder in folders for path in folder.rglob("*.*") if path.suffix != ".pyc"]
+    found = {reference for path in files for reference in _REFERENCE.findall(path.read_text("utf-8"))}
+    return found - {"docs/PAGE.md"}  # the placeholder in --help
 
 
 def blocks(text: str) -> list[CodeBlock]:

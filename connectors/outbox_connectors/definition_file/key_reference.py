@@ -1,4 +1,4 @@
-"""Generate `outbox.schema.json` and the documentation site's table of definition file keys."""
+"""Generate `outbox.schema.json` and the documentation's table of definition file keys."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _described(key: Key) -> dict[str, Any]:
 
 
 def markdown_table() -> str:
-    """Build the Markdown table of keys for the documentation site, marking required keys with an asterisk."""
+    """Build the Markdown table of keys for the documentation, marking required keys with an asterisk."""
     rows = [
         f"| `{path}`{'' if key.default is not None else ' *'} |{_shown(key)}| {key.meaning} |\n"
         for path, key in all_keys()

@@ -56,7 +56,7 @@ _GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "doctor": ("checks:doctor", "Check server, privileges, connector and versions for known problems."),
     },
     "When something is wrong": {
-        "runbook": ("alerts:runbook_", "Print what to do about a verdict or an alert."),
+        "runbook": ("alerts:runbook_", "Print what to do about a verdict or an alert, or a guide."),
         "trace": ("trace:trace_", "Trace an event from the outbox through Kafka to its consumers."),
         "audit": ("audit:audit_", "Compare the event ids in the outbox, the topics and an inbox."),
         "recover": (
@@ -378,7 +378,8 @@ class LazyGroup(click.Group):
     invoke_without_command=True,
     no_args_is_help=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Exit: 0 ok, 1 failed, 2 usage, 3 different, 4 warning, 5 critical, 6 unreachable, 7 refused.",
+    epilog="\b\nTo read a page that a message refers to: outboxctl runbook docs/PAGE.md\n\n"
+    "Exit: 0 ok, 1 failed, 2 usage, 3 different, 4 warning, 5 critical, 6 unreachable, 7 refused.",
 )
 @click.option(
     "-f",

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 
 import click
 
-from outbox_pipeline.cli import Invocation, pass_invocation
+from outbox_pipeline.cli import Invocation, documentation, pass_invocation
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.watch.output import alerting, runbook
 
@@ -42,14 +43,23 @@ def dashboard() -> CommandResult:
     return CommandResult(json.loads(alerting.dashboard()))
 
 
+def _complete_name(_context: click.Context, _parameter: click.Parameter, start: str) -> list[str]:
+    return [name for name in (*runbook.names(), *documentation.paths()) if name.startswith(start)]
+
+
 @click.command("runbook")
-@click.argument("name", required=False)
+@click.argument("name", required=False, shell_complete=_complete_name)
 def runbook_(name: str | None) -> CommandResult:
-    """Print what to do about a verdict or an alert.
+    """Print what to do about a verdict or an alert, or a page of the documentation.
 
-    Without NAME, list the runbooks. This command does not need a definition file or a server.
+    NAME is a verdict, an alert, or the path of a page as a message shows it. If the path ends with an anchor,
+    only that section is printed. Without NAME, list the runbooks. This command does not need a definition
+    file or a server.
 
-    Example: outboxctl runbook slot_lost
+    \b
+    Examples:
+      outboxctl runbook slot_lost
+      outboxctl runbook docs/index.md
     """
     if name is None:
         entries = [{"name": one, "summary": runbook.summary(one)} for one in runbook.names()]
@@ -57,8 +67,14 @@ def runbook_(name: str | None) -> CommandResult:
         return CommandResult(
             {"runbooks": entries}, [f"{one['name']:{width}}  {one['summary']}" for one in entries]
         )
+
+    if name.startswith("docs") or ".md" in name:
+        encoding = sys.stdout.encoding or "utf-8"  # the locale may lack characters such as arrows
+        text = documentation.read(name).encode(encoding, "replace").decode(encoding)
+        return CommandResult({"name": name, "markdown": text}, text.splitlines(), verbatim=True)
+
     text = runbook.read(name)
-    plain = re.sub(r"^(```|<!--).*\n", "", text, flags=re.M).rstrip()
-    return CommandResult(
-        {"name": name, "summary": runbook.summary(name), "markdown": text}, plain.split("\n")
-    )
+    lines = re.sub(r"^(```|<!--).*\n", "", text, flags=re.M).rstrip().split("\n")
+    if pages := dict.fromkeys(re.findall(r"`(docs/\S+)`", text)):
+        lines += ["", "## Read more", "", *map(runbook.command, pages)]
+    return CommandResult({"name": name, "summary": runbook.summary(name), "markdown": text}, lines)

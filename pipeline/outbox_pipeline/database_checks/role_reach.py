@@ -18,7 +18,7 @@ from outbox_connectors.shared.text.quantities import some_of
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import read_rows
 
-SOURCE = "docs/how-to/secure.md, The connector's role"
+SOURCE = "docs/how-to/secure.md#the-connectors-role"
 
 
 @dataclass(frozen=True, slots=True)

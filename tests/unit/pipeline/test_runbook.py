@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
+import re
+import subprocess
+import sys
 
 import pytest
 
 from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.service.signals import Interruption
 from outbox_pipeline import cli
+from outbox_pipeline.cli import documentation
 from outbox_pipeline.watch.rules import declared
+from support import pages
 
 
 def runbook(*arguments: str) -> int:
@@ -48,9 +54,70 @@ def test_both_lists_have_every_verdict(capsys: pytest.CaptureFixture[str]) -> No
         ("slot-lost", "did you mean slot_lost?"),
         ("../../../../README", "to list the names"),
         ("", "to list the names"),
+        ("docs/how-to/recover.md.", "did you mean docs/how-to/recover.md?"),
+        ("how-to/recover.md", "did you mean docs/how-to/recover.md?"),
+        ("docs/how-to/recover.md#nowhere", "omit the anchor"),
+        ("docs", "start with outboxctl runbook docs/index.md"),
+        ("docs/../README.md", "there is no page"),
+        ("docs/conf.py", "there is no page"),
+        (str(pages.ROOT / "README.md"), "there is no page"),
     ],
 )
 def test_an_unknown_name(name: str, remedy: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert runbook(name) == ExitCode.USAGE
     (line,) = capsys.readouterr().err.splitlines()
     assert remedy in line
+
+
+def test_every_page_and_anchor_that_the_product_refers_to_is_printed() -> None:
+    packages = [pages.ROOT / name / f"outbox_{name}" for name in ("connectors", "consumers", "pipeline")]
+    references = pages.references_in(*packages, pages.ROOT / "examples" / "kubernetes")
+    assert len(references) > 20
+    assert [reference for reference in references if runbook(reference) != ExitCode.OK] == []
+
+
+def test_every_link_from_a_printed_page_to_another_can_be_followed() -> None:
+    text = "".join(map(documentation.read, documentation.paths()))
+    links = set(re.findall(r"\]\((?!https?:)([^)\s]*(?:\.md|#)[^)\s]*)\)", text))
+    assert len(links) > 100
+    assert [link for link in links if runbook(link) != ExitCode.OK] == []
+
+
+def test_a_runbook_ends_with_the_commands_that_print_its_pages(capsys: pytest.CaptureFixture[str]) -> None:
+    runbook("slot_lost")
+    assert capsys.readouterr().out.endswith("\noutboxctl runbook docs/how-to/recover.md\n")
+
+
+def test_a_page_keeps_its_code_and_loses_the_marks_for_tests_and_the_site(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    for page in pages.SITE:
+        assert runbook(page.relative_to(pages.ROOT).as_posix()) == ExitCode.OK
+        printed = capsys.readouterr().out
+        code = [block.text for block in pages.blocks(page.read_text("utf-8")) if block.language[:1] != "{"]
+        assert [block.text for block in pages.blocks(printed)] == code, page
+        assert printed.startswith("# "), page
+        assert not re.search(r"^ *<!--", printed, re.M), page
+
+
+def test_an_anchor_selects_a_section_with_its_subsections(capsys: pytest.CaptureFixture[str]) -> None:
+    assert runbook("docs/reference/api.md#consumer", "--json") == ExitCode.OK
+    headings = re.findall(r"^#+ .+", json.loads(capsys.readouterr().out)["markdown"], re.M)
+    assert headings[:2] == ["### `Consumer`", "#### `Consumer.handler`"]
+    assert all(heading.startswith("#### `Consumer.") for heading in headings[1:])
+
+
+@pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
+def test_a_page_is_printed_in_a_locale_that_lacks_some_of_its_characters(encoding: str) -> None:
+    assert "…" in pages.read("reference/definition")
+    command = [sys.executable, "-m", "outbox_pipeline", "runbook", "docs/reference/definition.md"]
+    assert b"${provider:?}" in subprocess.check_output(
+        command, env=os.environ | {"PYTHONIOENCODING": encoding}
+    )
+
+
+def test_the_shell_completes_the_path_of_a_page() -> None:
+    request = {"COMP_WORDS": "outboxctl runbook docs/how-to/recov", "COMP_CWORD": "2"}
+    environ = os.environ | request | {"_OUTBOXCTL_COMPLETE": "bash_complete"}
+    offered = subprocess.check_output([sys.executable, "-m", "outbox_pipeline"], env=environ, text=True)
+    assert offered.split() == ["plain,docs/how-to/recover.md"]

@@ -1,0 +1,66 @@
+"""Read the pages under `docs/`, which messages refer to and `outboxctl runbook` prints."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Final
+
+from outbox_connectors.errors import UsageError
+
+INDEX: Final = "docs/index.md"
+
+_PACKAGE: Final = Path(__file__).parents[1]
+# The wheel has the pages in the package (see pyproject.toml). An editable install reads those of the clone.
+_ROOT: Final = _PACKAGE if (_PACKAGE / INDEX).exists() else _PACKAGE.parents[1]
+
+# The other patterns match code blocks first, because a line of code can look like a heading or a link.
+_CODE: Final = r"^ *```(?s:.*?)^ *```$"
+_HEADING: Final = re.compile(rf"{_CODE}|^(?P<level>#+) (?P<title>.+)", re.M)
+_LINK: Final = re.compile(rf"{_CODE}|`[^`]+`|\]\((?!\w+:)(?P<path>[^)#\s]*)(?P<anchor>[^)\s]*)\)", re.M)
+_FOR_SITE_OR_TESTS: Final = re.compile(r"^(?:```\{(?s:.*?)^```| *<!--.*-->)\n+", re.M)
+
+
+def paths() -> list[str]:
+    """List the paths of all pages, such as `docs/how-to/recover.md`."""
+    files = [*_ROOT.glob("docs/*.md"), *_ROOT.glob("docs/*/*.md")]
+    return sorted(file.relative_to(_ROOT).as_posix() for file in files)
+
+
+def read(reference: str) -> str:
+    """Return the Markdown of a page, or of one section if `reference` ends with an anchor.
+
+    Each link is rewritten to a reference that this function accepts. Raises UsageError if there is no such
+    page or section.
+    """
+    path, _, anchor = reference.partition("#")
+    if path not in paths():
+        similar = get_close_matches(path, paths(), n=1)
+        remedy = f"did you mean {similar[0]}?" if similar else f"start with outboxctl runbook {INDEX}"
+        raise UsageError(f"there is no page {path!r}", remedy=remedy)
+
+    text = _FOR_SITE_OR_TESTS.sub("", (_ROOT / path).read_text("utf-8"))
+    text = _LINK.sub(lambda link: _from_root(link, path), text)
+    section = _section(text, anchor) if anchor else text
+    if section is None:
+        raise UsageError(f"{path} has no section {anchor!r}", remedy="omit the anchor to read the whole page")
+    return section.rstrip() + "\n"
+
+
+def _from_root(link: re.Match[str], page: str) -> str:
+    if link["path"] is None:
+        return link[0]
+    path = posixpath.join(posixpath.dirname(page), link["path"]) if link["path"] else page
+    return f"]({posixpath.normpath(path)}{link['anchor']})"
+
+
+def _section(text: str, anchor: str) -> str | None:
+    """Return a section with its subsections. Anchors are formed as on GitHub and on the site."""
+    headings = (found for found in _HEADING.finditer(text) if found["title"])
+    for heading in headings:
+        if re.sub(r"[^\w -]", "", heading["title"].lower()).replace(" ", "-") == anchor:
+            ends = (later.start() for later in headings if len(later["level"]) <= len(heading["level"]))
+            return text[heading.start() : next(ends, None)]
+    return None
