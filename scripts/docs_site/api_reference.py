@@ -127,7 +127,7 @@ def _link(name: str) -> str:
 def _signature(name: str, value: Callable[..., object]) -> str:
     """Format a signature. The annotations are the source's text, so every Python gives the same result."""
     signature = inspect.signature(value)
-    words = []
+    words: list[str] = []
     for parameter in signature.parameters.values():
         if parameter.kind is parameter.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
             words.append("*")

@@ -378,8 +378,8 @@ class LazyGroup(click.Group):
     invoke_without_command=True,
     no_args_is_help=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="\b\nTo read a page that a message refers to: outboxctl runbook docs/PAGE.md\n\n"
-    "Exit: 0 ok, 1 failed, 2 usage, 3 different, 4 warning, 5 critical, 6 unreachable, 7 refused.",
+    epilog="Exit: 0 ok, 1 failed, 2 usage, 3 different, 4 warning, 5 critical, 6 unreachable, 7 refused.\n\n"
+    "\b\nTo read a page that a message refers to: outboxctl runbook docs/PAGE.md",
 )
 @click.option(
     "-f",

@@ -10,11 +10,9 @@ from typing import Final
 
 from outbox_connectors.errors import UsageError
 
-INDEX: Final = "docs/index.md"
-
 _PACKAGE: Final = Path(__file__).parents[1]
 # The wheel has the pages in the package (see pyproject.toml). An editable install reads those of the clone.
-_ROOT: Final = _PACKAGE if (_PACKAGE / INDEX).exists() else _PACKAGE.parents[1]
+_ROOT: Final = _PACKAGE if (_PACKAGE / "docs").is_dir() else _PACKAGE.parents[1]
 
 # The other patterns match code blocks first, because a line of code can look like a heading or a link.
 _CODE: Final = r"^ *```(?s:.*?)^ *```$"
@@ -38,7 +36,7 @@ def read(reference: str) -> str:
     path, _, anchor = reference.partition("#")
     if path not in paths():
         similar = get_close_matches(path, paths(), n=1)
-        remedy = f"did you mean {similar[0]}?" if similar else f"start with outboxctl runbook {INDEX}"
+        remedy = f"did you mean {similar[0]}?" if similar else "start with outboxctl runbook docs/index.md"
         raise UsageError(f"there is no page {path!r}", remedy=remedy)
 
     text = _FOR_SITE_OR_TESTS.sub("", (_ROOT / path).read_text("utf-8"))
