@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -61,11 +61,14 @@ class RefusedBatch(OutboxError):
 
 
 class BrokenRows(OutboxError):
-    """A batch contains undeliverable rows. `found` lists them in order, each with its cause."""
+    """A batch contains undeliverable rows. `found` lists them in order, each with its cause.
 
-    def __init__(self, found: Sequence[tuple[Row, str]]) -> None:
+    `returned` has the ids of the rows that the broker returned because no queue takes them.
+    """
+
+    def __init__(self, found: Sequence[tuple[Row, str]], returned: Collection[str] = ()) -> None:
         super().__init__(found[0][1])
-        self.found = found
+        self.found, self.returned = found, returned
 
 
 class UnconfirmedBatch(Unreachable):

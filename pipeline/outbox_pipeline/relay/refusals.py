@@ -9,7 +9,7 @@ from typing import Final
 from outbox_connectors.errors import Failed
 from outbox_connectors.record import Row
 from outbox_connectors.shared.service import backoff
-from outbox_pipeline.destinations.protocol import UNROUTABLE, Fault
+from outbox_pipeline.destinations.protocol import BrokenRows, Fault
 from outbox_pipeline.relay.settings import OnPoison
 
 FIRST_SECONDS: Final = 0.25
@@ -45,14 +45,14 @@ class TypeRetry:
         return TypeRetry(now, Fault.ROW, suspects=self.suspects - count) if self.suspects > count else None
 
 
-def choose_dead_letters(found: Sequence[tuple[Row, str]], on_poison: OnPoison) -> list[tuple[Row, str]]:
+def choose_dead_letters(broken: BrokenRows, on_poison: OnPoison) -> list[tuple[Row, str]]:
     """Return the undeliverable rows that should become dead letters now, each with its cause.
 
     Raises Failed if `on_poison` is STOP.
     """
     if on_poison is OnPoison.STOP:
-        row, cause = found[0]
-        returned = cause.startswith(UNROUTABLE)
+        row, cause = broken.found[0]
+        returned = row.id in broken.returned
         repair = "bind a queue" if returned else "correct or delete the row"
         raise Failed(
             cause if returned else f"can never be published: {cause}",
@@ -60,10 +60,10 @@ def choose_dead_letters(found: Sequence[tuple[Row, str]], on_poison: OnPoison) -
             remedy=f"{repair}, or run with --on-poison block_aggregate",
         )
     if on_poison is OnPoison.SKIP:
-        return list(found)
+        return list(broken.found)
 
     # The later rows of an aggregate stay in the outbox until its dead letter is retried or discarded.
     first: dict[tuple[str, str], tuple[Row, str]] = {}
-    for row, cause in found:
+    for row, cause in broken.found:
         first.setdefault((row.aggregate_type, row.aggregate_id), (row, cause))
     return list(first.values())

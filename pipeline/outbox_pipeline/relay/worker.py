@@ -326,9 +326,9 @@ class RelayWorker:
 
         match error:
             case BrokenRows():
-                self._add_dead_letters(session, owned, error.found)
+                self._add_dead_letters(session, owned, error)
             case RefusedBatch(fault=Fault.ROW, rows=[row]):
-                self._add_dead_letters(session, owned, [(row, error.problem)])
+                self._add_dead_letters(session, owned, BrokenRows([(row, error.problem)]))
             case RefusedBatch():
                 self._plan_retries(owned, error)
             case UnconfirmedBatch():
@@ -341,12 +341,10 @@ class RelayWorker:
             case _:
                 raise error
 
-    def _add_dead_letters(
-        self, session: RelaySession, owned: OwnedStripe, found: Sequence[tuple[Row, str]]
-    ) -> None:
+    def _add_dead_letters(self, session: RelaySession, owned: OwnedStripe, broken: BrokenRows) -> None:
         blocks = self._settings.on_poison is OnPoison.BLOCK_AGGREGATE
         with session.conn.transaction():
-            for row, cause in refusals.choose_dead_letters(found, self._settings.on_poison):
+            for row, cause in refusals.choose_dead_letters(broken, self._settings.on_poison):
                 self.counters.dead_letters += 1
                 self._warn(f"dead letter {row.id}: {cause}")
                 session.add_dead_letter(row, cause, attempts=owned.attempts + 1, blocks=blocks)

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -63,6 +63,7 @@ class Confirms:
     sent: set[str] = field(default_factory=set)  # written to the channel
     delivered: set[str] = field(default_factory=set)  # confirmed and not returned
     undeliverable: dict[str, str] = field(default_factory=dict)  # returned or too large, with the cause
+    returned: set[str] = field(default_factory=set)  # because no queue takes them
     error: Unreachable | None = None  # the other messages may or may not be in a queue
     complete: Event = field(default_factory=Event)
 
@@ -131,6 +132,7 @@ class _ConfirmChannel:
         self, _: Channel, method: spec.Basic.Return, sent: spec.BasicProperties, __: bytes
     ) -> None:
         if self._confirms is not None:
+            self._confirms.returned.add(str(sent.message_id))
             self._confirms.undeliverable[str(sent.message_id)] = (
                 f"{UNROUTABLE}: exchange {self._broker.exchange} has no queue "
                 f"for routing key {method.routing_key!r}"
@@ -374,7 +376,7 @@ class ExchangeProducer(Producer):
                     self._window = 1
                 elif len(some) == self._window:
                     self._window = min(MAX_WINDOW, self._window + max(1, self._window // 4))
-                _refuse(rows, confirms.undeliverable)
+                _refuse(rows, confirms.undeliverable, confirms.returned)
                 if confirms.error is not None:
                     rejected = len(confirms.sent - confirms.delivered)
                     raise self._unconfirmed(confirms.error, len(self.confirmed), rejected)
@@ -387,6 +389,6 @@ class ExchangeProducer(Producer):
         return UnconfirmedBatch(error.problem, delivered=delivered, rejected=rejected)
 
 
-def _refuse(rows: Sequence[Row], causes: Mapping[str, str]) -> None:
+def _refuse(rows: Sequence[Row], causes: Mapping[str, str], returned: Collection[str] = ()) -> None:
     if causes:
-        raise BrokenRows([(row, causes[row.id]) for row in rows if row.id in causes])
+        raise BrokenRows([(row, causes[row.id]) for row in rows if row.id in causes], returned)
