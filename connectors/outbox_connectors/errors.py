@@ -39,18 +39,20 @@ class OutboxError(Exception):
     """The base class of all errors that this project raises deliberately.
 
     If the right remedy depends on what the user intends, `choices` lists the remedies, one for each line.
+    `code` distinguishes problems of the same class, where a caller needs that. It is never shown.
     """
 
     exit_code: ClassVar[ExitCode] = ExitCode.FAILED
 
     def __init__(
-        self, problem: str, *, remedy: str = "", where: str = "", choices: Sequence[str] = ()
+        self, problem: str, *, remedy: str = "", where: str = "", choices: Sequence[str] = (), code: str = ""
     ) -> None:
         super().__init__(problem)
         self.problem = problem
         self.remedy = remedy
         self.where = where
         self.choices = tuple(choices)
+        self.code = code
 
     def __str__(self) -> str:
         return "\n".join(self.lines)

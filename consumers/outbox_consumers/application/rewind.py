@@ -83,7 +83,7 @@ def plan_rewind(
     decoder fails.
     """
     if not topics.offsets:
-        raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=topics.listing.where)
+        raise MissingTopic(f"no topic matches {', '.join(consumer.topics)}", where=str(topics.listing.where))
     topics.refuse_members(topics.group)
     current = _read_current_offsets(consumer, topics, conn)
     later = topics.read_offsets_from(moment)

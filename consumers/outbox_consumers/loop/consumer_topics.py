@@ -170,7 +170,7 @@ def open_consumer_topics(settings: Mapping[str, Any], wanted: Sequence[str]) -> 
     missing = [name for name in wanted if not name.startswith("^") and name not in existing]
     if missing:
         remedy = "create it (outboxctl apply), or correct topics=[...]"
-        raise MissingTopic(f"no such topic: {', '.join(missing)}", where=listing.where, remedy=remedy)
+        raise MissingTopic(f"no such topic: {', '.join(missing)}", where=str(listing.where), remedy=remedy)
     names = [name for name in existing if includes_topic(wanted, name)]
 
     group = str(settings["group.id"])

@@ -27,7 +27,7 @@ import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.errors import OutboxError
-from outbox_connectors.shared.clients.kafka_refusals import missing_acl
+from outbox_connectors.shared.clients.kafka_refusals import Bootstrap, missing_acl
 from outbox_consumers.errors import Failed, FencedConsumer, MissingTopic, ReadOnlyDatabase, Unreachable
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.loop.kafka_log import KafkaLog
@@ -135,7 +135,7 @@ class GroupMember:
         self._paused_by_stall = False
         self._next_commit_request = 0.0
         self._topics = list(topics)
-        self._where = f"Kafka at {settings.get('bootstrap.servers')}"
+        self._where = Bootstrap(str(settings.get("bootstrap.servers")))
         self._counters = counters
         self._user_on_commit: Callable[..., None] | None = settings.get("on_commit")
         self._kafka_log = KafkaLog(self._where, time.monotonic)
@@ -190,7 +190,7 @@ class GroupMember:
         if missing := [t for t in self._topics if not t.startswith("^") and t not in known]:
             raise MissingTopic(
                 f"no such topic: {', '.join(missing)}",
-                where=self._where,
+                where=str(self._where),
                 remedy="create it (outboxctl apply), or correct topics=[...]",
             )
 
@@ -562,7 +562,7 @@ class GroupMember:
             return missing_acl("READ", f"topic {topic or ', '.join(self._topics)}", self._where)
         return Unreachable(
             f"Kafka denies access: {error.str()}",
-            where=self._where,
+            where=str(self._where),
             remedy="check the credentials in kafka={...}",
         )
 
@@ -596,7 +596,7 @@ class GroupMember:
             self._rejoin_for(names, RETRY_SECONDS)
             if not isinstance(error, KafkaException | psycopg.OperationalError | ReadOnlyDatabase):
                 self._fatal = Failed(
-                    f"cannot determine the start offsets: {describe(error)}", where=self._where
+                    f"cannot determine the start offsets: {describe(error)}", where=str(self._where)
                 )
         log.info("assigned %s", names)
 

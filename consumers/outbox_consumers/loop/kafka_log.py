@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from outbox_connectors.shared.clients.kafka_refusals import failed_advertised_address
+from outbox_connectors.shared.clients.kafka_refusals import Bootstrap, failed_advertised_address
 from outbox_connectors.shared.text.formatting import duration
 
 log = logging.getLogger("outbox_consumers")
@@ -26,7 +26,7 @@ class KafkaLog:
     at most once a minute. Repetitions are logged at DEBUG level.
     """
 
-    def __init__(self, where: str, clock: Callable[[], float]) -> None:
+    def __init__(self, where: Bootstrap, clock: Callable[[], float]) -> None:
         self._where = where
         self._clock = clock
         self._logged_at: dict[tuple[int, str], float] = {}  # by level and kind of message

@@ -14,6 +14,7 @@ from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.clients.group_descriptions import describing_groups
 from outbox_connectors.shared.clients.kafka_refusals import (
     CONNECTION_TIME_LIMIT,
+    Bootstrap,
     check_advertised_addresses,
     failed_connection,
     missing_acl,
@@ -42,7 +43,7 @@ class TopicListing:
 
         Raises Failed or LoginFailed if the client cannot be created.
         """
-        self.where = f"Kafka at {kafka.get('bootstrap.servers')}"
+        self.where = Bootstrap(str(kafka.get("bootstrap.servers")))
         self.cluster_id = ""  # known after `read_names`
         self._seconds = seconds
         self.reasons: list[KafkaError] = []  # the errors of failed connections
@@ -66,7 +67,7 @@ class TopicListing:
         told = False
         while not wait([answer], _LOOK_SECONDS).done:
             if stopping():
-                raise Unreachable("stopped while waiting for a broker", where=self.where)
+                raise Unreachable("stopped while waiting for a broker", where=str(self.where))
             self.admin.poll(0)
             if self.reasons and not told and not any(reason.code() in _REJECTED for reason in self.reasons):
                 on_delay(failed_connection(self.reasons, self.where, setting=_SETTING))
@@ -142,7 +143,7 @@ class TopicListing:
         """
         if name not in self._list_topics() and not self._is_forbidden(name):
             remedy = 'create it, or correct dead_letter="..."'
-            raise MissingTopic(f"no such dead letter topic: {name}", where=self.where, remedy=remedy)
+            raise MissingTopic(f"no such dead letter topic: {name}", where=str(self.where), remedy=remedy)
 
     def unreachable(self, reason: KafkaError) -> Unreachable:
         """Build the error for a failed request. If there was no response, include the connection errors."""
@@ -176,7 +177,7 @@ class TopicListing:
         return error is not None and error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
 
-def refused_client(error: Exception, where: str) -> OutboxError:
+def refused_client(error: Exception, where: Bootstrap) -> OutboxError:
     """Build the error for a Kafka client that could not be created."""
     while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
         error = error.__cause__  # a callback ran while the client was raising it

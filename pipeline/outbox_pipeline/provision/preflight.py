@@ -171,7 +171,7 @@ def check_event_topics(
     elif missing and not (brokers_may_create_topics(admin) and _may_create(definition.kafka, missing)):
         raise Refused(
             f"topic {missing[0]} does not exist, and the broker does not create it for this user",
-            where=admin.servers,
+            where=str(admin.servers),
             remedy="make sure that kafka.aggregates lists its aggregate type, and run outboxctl apply "
             "(for a relay, outboxctl relay --init)",
         )
@@ -182,7 +182,7 @@ def check_event_topics(
         if lacking:
             raise AccessDenied(
                 f"Kafka denies {' and '.join(lacking)} on topic {name}",
-                where=admin.servers,
+                where=str(admin.servers),
                 remedy="grant the operation to the user of kafka.client",
             )
 

@@ -132,7 +132,7 @@ def _borrow_clients(pool: ClientPool[KafkaClients], settings: Kafka) -> Iterator
         try:
             yield kafka
         except KafkaException as error:
-            raise Unreachable(error.args[0].str(), where=kafka.servers, remedy="run it again") from error
+            raise Unreachable(error.args[0].str(), where=str(kafka.servers), remedy="run it again") from error
 
 
 def poll_until(

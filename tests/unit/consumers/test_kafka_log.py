@@ -6,6 +6,7 @@ import logging
 
 import pytest
 
+from outbox_connectors.shared.clients.kafka_refusals import Bootstrap
 from outbox_consumers.loop.kafka_log import KafkaLog
 
 TEMPLATE = "%s [%s] %s"
@@ -14,7 +15,7 @@ TEMPLATE = "%s [%s] %s"
 def test_each_outage_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     now = 0.0
-    kafka_log = KafkaLog("Kafka at k:9092", lambda: now)
+    kafka_log = KafkaLog(Bootstrap("k:9092"), lambda: now)
     for _ in range(2):
         caplog.clear()
         for second in range(150):
@@ -35,7 +36,7 @@ def test_each_outage_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -
 def test_one_failing_broker_is_logged_and_hides_no_other_problem(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     now = 0.0
-    kafka_log = KafkaLog("Kafka", lambda: now)
+    kafka_log = KafkaLog(Bootstrap("k:9092"), lambda: now)
     kafka_log.log(logging.INFO, TEMPLATE, "FAIL", "c", "closed")
     for _ in range(90):
         now += 1

@@ -11,6 +11,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_connectors.errors import AccessDenied, DefinitionError, ExitCode, LoginFailed, Unreachable
+from outbox_connectors.shared.clients.kafka_refusals import Bootstrap
 from outbox_pipeline.servers import kafka
 
 
@@ -51,7 +52,7 @@ def test_the_definition_has_the_last_word(options: list[dict[str, Any]]) -> None
 def test_a_rejected_login_is_told_from_a_broker_that_does_not_answer(
     code: int, kind: type[Unreachable]
 ) -> None:
-    error = kafka.unreachable("kafka:9092", [KafkaError(code)])
+    error = kafka.unreachable(Bootstrap("kafka:9092"), [KafkaError(code)])
     assert type(error) is kind
     assert error.exit_code is ExitCode.UNREACHABLE
 
@@ -85,10 +86,28 @@ def test_an_advertised_address_is_told_from_a_bootstrap_address(
     messages: list[str], advertised: str | None
 ) -> None:
     reasons = [KafkaError(KafkaError._TRANSPORT, message) for message in messages]
-    error = kafka.unreachable("Kafka at other:90,localhost:90", reasons)
+    error = kafka.unreachable(Bootstrap("other:90,localhost:90"), reasons)
     assert ("advertis" in str(error)) == (advertised is not None)
     assert ("bootstrap.servers" in error.remedy) == (advertised is None)
     assert advertised is None or f"at {advertised}, " in error.problem
+
+
+def test_connection_errors_have_the_same_code_only_if_they_have_the_same_remedy() -> None:
+    reasons = (
+        KafkaError(KafkaError._TRANSPORT, f"kafka:9092/bootstrap: {REFUSED}"),
+        KafkaError(KafkaError._RESOLVE, f"kafka:9092/bootstrap: {UNRESOLVED}"),
+        KafkaError(KafkaError._TRANSPORT, f"first:9092/1: {REFUSED}"),
+        KafkaError(KafkaError._TRANSPORT, f"second:9092/2: {REFUSED}"),
+        KafkaError(KafkaError._TIMED_OUT),
+        KafkaError(KafkaError._AUTHENTICATION),
+        KafkaError(KafkaError._SSL),
+        KafkaError(KafkaError._SSL, "certificate verify failed"),
+    )
+    servers = Bootstrap("kafka:9092")
+    errors = [kafka.unreachable(servers, []), *(kafka.unreachable(servers, [one]) for one in reasons)]
+
+    pairs = {(error.code, error.remedy) for error in errors}
+    assert len(pairs) == len({error.code for error in errors}) == len({error.remedy for error in errors}) == 6
 
 
 @pytest.mark.parametrize("code", sorted(kafka.AUTHORIZATION_ERRORS))

@@ -31,14 +31,27 @@ _CONNECTION: Final = re.compile(
 )
 
 
-def failed_connection(reasons: Sequence[KafkaError], where: str, *, setting: str) -> Unreachable:
+@dataclass(frozen=True, slots=True)
+class Bootstrap:
+    """A client's bootstrap.servers. Its text identifies the cluster in messages."""
+
+    addresses: str
+
+    def __str__(self) -> str:
+        return f"Kafka at {self.addresses}" if self.addresses else "Kafka"
+
+    def includes(self, address: str) -> bool:
+        return address in re.split(r"[\s,/]", self.addresses)
+
+
+def failed_connection(reasons: Sequence[KafkaError], servers: Bootstrap, *, setting: str) -> Unreachable:
     """Build an Unreachable or LoginFailed error from the errors that a client has reported, oldest first.
 
-    `where` ends with the client's bootstrap.servers. `setting` is where the user configured the client's
-    properties, and is used in the remedy.
+    `setting` is where the user configured the client's properties, and is used in the remedy.
     """
+    where, silence = str(servers), _SILENCE.format(setting)
     if not reasons:
-        return Unreachable("Kafka does not answer", where=where, remedy=_SILENCE.format(setting))
+        return Unreachable("Kafka does not answer", where=where, remedy=silence, code="silence")
 
     reason = max(reversed(reasons), key=_relevance)
     code, cause = reason.name(), _without_counters(reason.str())
@@ -49,7 +62,8 @@ def failed_connection(reasons: Sequence[KafkaError], where: str, *, setting: str
             if by_token
             else "sasl.username, sasl.password and sasl.mechanism"
         )
-        return LoginFailed(f"the login failed: {cause}", where=where, remedy=f"check {names} in {setting}")
+        remedy = f"check {names} in {setting}"
+        return LoginFailed(f"the login failed: {cause}", where=where, remedy=remedy, code="login")
 
     if "certificate verify failed" in cause:  # librdkafka does not say which of the checks failed
         return Unreachable(
@@ -57,25 +71,26 @@ def failed_connection(reasons: Sequence[KafkaError], where: str, *, setting: str
             where=where,
             remedy=f"check ssl.ca.location in {setting}, and make sure that no certificate has expired. The "
             "broker's certificate must cover both this host name and the broker's advertised host name",
+            code="certificate",
         )
 
-    if code != "_SSL" and (error := failed_advertised_address(reason.str(), where)):
+    if code != "_SSL" and (error := failed_advertised_address(reason.str(), servers)):
         return error
 
     if code == "_SSL" or "SSL" in cause:
-        remedy = f"check security.protocol and ssl.ca.location in {setting}"
+        kind, remedy = "tls", f"check security.protocol and ssl.ca.location in {setting}"
     elif "TIMED_OUT" in code or cause.startswith("Failed to get metadata"):
-        remedy = _SILENCE.format(setting)
+        kind, remedy = "silence", silence
     else:
-        remedy = f"check bootstrap.servers in {setting} and that the broker is running"
+        kind, remedy = "bootstrap", f"check bootstrap.servers in {setting} and that the broker is running"
 
     address, _, rest = cause.partition("/bootstrap: ")
-    if rest and where.endswith(f" {address}"):  # the address would be printed twice
+    if rest and address == servers.addresses:  # the address would be printed twice
         cause = rest
-    return Unreachable(f"Kafka does not answer: {cause}", where=where, remedy=remedy)
+    return Unreachable(f"Kafka does not answer: {cause}", where=where, remedy=remedy, code=kind)
 
 
-def failed_advertised_address(message: str, where: str) -> Unreachable | None:
+def failed_advertised_address(message: str, servers: Bootstrap) -> Unreachable | None:
     """Build an error if librdkafka's message is about a failure to connect to an advertised address.
 
     Returns None if the address is also a bootstrap address, or if the connection was working. When the whole
@@ -84,12 +99,12 @@ def failed_advertised_address(message: str, where: str) -> Unreachable | None:
     match = _CONNECTION.fullmatch(_without_counters(message))
     if match is None or match["node"] == "bootstrap" or "in state UP" in message:
         return None
-    if _is_bootstrap_address(match["address"], where):
+    if servers.includes(match["address"]):
         return None
-    return _unreachable_broker(match["address"], match["cause"], where)
+    return _unreachable_broker(match["address"], match["cause"], servers)
 
 
-def check_advertised_addresses(brokers: Iterable[BrokerMetadata], where: str) -> None:
+def check_advertised_addresses(brokers: Iterable[BrokerMetadata], servers: Bootstrap) -> None:
     """Raise Unreachable unless a broker accepts a connection at the address that it advertises.
 
     A request for metadata does not prove that, because it can be served through the bootstrap address.
@@ -99,10 +114,10 @@ def check_advertised_addresses(brokers: Iterable[BrokerMetadata], where: str) ->
         host = str(broker.host)
         address = f"[{host}]:{broker.port}" if ":" in host else f"{host}:{broker.port}"
         try:
-            if not _is_bootstrap_address(address, where):
+            if not servers.includes(address):
                 socket.create_connection((host, broker.port), _PROBE_SECONDS).close()
         except (OSError, UnicodeError) as error:
-            failure = _unreachable_broker(address, getattr(error, "strerror", None) or str(error), where)
+            failure = _unreachable_broker(address, getattr(error, "strerror", None) or str(error), servers)
         else:
             return
 
@@ -110,25 +125,22 @@ def check_advertised_addresses(brokers: Iterable[BrokerMetadata], where: str) ->
         raise failure
 
 
-def missing_acl(operation: str, resource: str, where: str = "") -> AccessDenied:
+def missing_acl(operation: str, resource: str, where: Bootstrap | str = "") -> AccessDenied:
     """Build the error for an operation that Kafka denies on a resource, such as READ on `topic orders`."""
     return AccessDenied(
-        f"Kafka denies access to {resource}", where=where, remedy=f"grant this user {operation} on it"
+        f"Kafka denies access to {resource}", where=str(where), remedy=f"grant this user {operation} on it"
     )
 
 
-def _unreachable_broker(address: str, cause: str, where: str) -> Unreachable:
+def _unreachable_broker(address: str, cause: str, servers: Bootstrap) -> Unreachable:
     # A broker that has just stopped looks the same, until the other brokers no longer list it.
     return Unreachable(
         f"Kafka does not answer at {address}, the address that a broker advertises: {cause}",
-        where=where,
+        where=str(servers),
         remedy="if that broker is down, start it. Otherwise set its advertised.listeners to an address that "
         "this client can reach, or connect to the port of a listener that has such an address",
+        code="advertised_address",
     )
-
-
-def _is_bootstrap_address(address: str, where: str) -> bool:
-    return address in re.split(r"[\s,/]", where)
 
 
 def _relevance(reason: KafkaError) -> tuple[bool, ...]:

@@ -74,7 +74,7 @@ class OutageMonitor:
         self.time_limit = TimeLimit()
         self.topics: Mapping[str, TopicMetadata] = {}  # as of the last successful check
         self._kafka, self._on_progress = kafka, on_progress
-        self._outage: str | None = None  # its remedy, because the text of an error varies between attempts
+        self._outage: str | None = None  # the code of its error
         self._confirmed_at = -inf
         self._lock = Lock()
         self._check_wanted, self._stopped = Event(), Event()
@@ -120,8 +120,8 @@ class OutageMonitor:
 
     def _set_outage(self, error: OutboxError | None) -> None:
         with self._lock:
-            if error is not None and error.remedy != self._outage:
+            if error is not None and error.code != self._outage:
                 self._on_progress(f"warning: {error}; the rows wait in the outbox")
             elif error is None and self.is_cut_off():
                 self._on_progress(f"{place(self._kafka)}: is reachable again")
-            self._outage = error.remedy if error else None
+            self._outage = error.code if error else None

@@ -28,6 +28,7 @@ from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import DefinitionError, Unreachable
 from outbox_connectors.shared.clients.kafka_refusals import (
     CONNECTION_TIME_LIMIT,
+    Bootstrap,
     check_advertised_addresses,
     failed_connection,
     missing_acl,
@@ -97,7 +98,7 @@ Shared = TypeVar("Shared")
 class Administrator:
     """A Kafka AdminClient and the connection errors that it has reported. Create one per operation."""
 
-    servers: str
+    servers: Bootstrap
     client: AdminClient
     clock: Callable[[], float]
     reasons: list[KafkaError] = field(default_factory=list)
@@ -177,7 +178,7 @@ class Administrator:
         raise KafkaException(*error.args)
 
 
-def unreachable(servers: str, reasons: list[KafkaError]) -> Unreachable:
+def unreachable(servers: Bootstrap, reasons: list[KafkaError]) -> Unreachable:
     """Build an Unreachable error from the most informative connection error that librdkafka reported."""
     return failed_connection(reasons, servers, setting="kafka.client")
 
@@ -191,7 +192,7 @@ def refused_settings(error: Exception) -> DefinitionError | Unreachable:
     while isinstance(error, SystemError) and isinstance(error.__cause__, Exception):
         error = error.__cause__
     if isinstance(error, KafkaException) and error.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:
-        return unreachable("Kafka", [error.args[0]])  # oauth_cb gave no token
+        return unreachable(Bootstrap(""), [error.args[0]])  # oauth_cb gave no token
     cause = error.args[0].str() if isinstance(error, KafkaException) else str(error)
     remedy = "correct the setting in kafka.client, or in the file given by $OUTBOX_KAFKA_CONFIG"
     return DefinitionError(f"librdkafka rejects kafka.client: {cause}", remedy=remedy)
@@ -231,9 +232,9 @@ def open_groupless_consumer(
     return new_client(partial(Consumer, logger=log), options)
 
 
-def place(kafka: Kafka) -> str:
+def place(kafka: Kafka) -> Bootstrap:
     """Return the cluster's description for use in error messages."""
-    return f"Kafka at {kafka.client.get('bootstrap.servers', '')}"
+    return Bootstrap(kafka.client.get("bootstrap.servers", ""))
 
 
 def client_settings(kafka: Kafka) -> dict[str, Any]:
@@ -264,7 +265,7 @@ def _import_token_function(module: str) -> object:
         raise DefinitionError(cause, where=where, remedy=remedy) from error
 
 
-def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> None:
+def await_login(consumer: Consumer, reasons: list[KafkaError], servers: Bootstrap) -> None:
     """Raise Unreachable early if the brokers reject a new consumer's login or TLS connection.
 
     Without this check, the consumer's first request would fail only after a long time-out. Call this function
@@ -282,7 +283,7 @@ def await_login(consumer: Consumer, reasons: list[KafkaError], servers: str) -> 
 
 
 def list_readable_topics(
-    consumer: Consumer, expected: Iterable[str], servers: str, timeout_seconds: float
+    consumer: Consumer, expected: Iterable[str], servers: Bootstrap, timeout_seconds: float
 ) -> dict[str, list[int]]:
     """List the topics that this Kafka user can see, each with its partition numbers.
 

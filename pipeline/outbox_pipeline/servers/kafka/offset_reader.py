@@ -171,7 +171,7 @@ class OffsetReader:
             if reason.code() in AUTHORIZATION_ERRORS:
                 raise AccessDenied(
                     f"Kafka denies access: {reason.str()}",
-                    where=self._servers,
+                    where=str(self._servers),
                     remedy="grant this user DESCRIBE on the topics and the groups",
                 ) from error
             if reason.code() in UNREACHABLE_ERRORS:

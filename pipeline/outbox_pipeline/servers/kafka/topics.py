@@ -172,7 +172,9 @@ def alter_config(kafka: Kafka, changes: Mapping[str, Mapping[str, str]]) -> None
     for _ in backoff.pace_attempts(SECONDS, POLL_SECONDS):
         if _has_changes(read_configs(admin, list(changes), SECONDS), changes):
             return
-    raise Failed("the broker accepted the new topic properties but does not report them", where=admin.servers)
+    raise Failed(
+        "the broker accepted the new topic properties but does not report them", where=str(admin.servers)
+    )
 
 
 def validate_changes(
@@ -274,7 +276,7 @@ def _await_ready(
             return
     raise Failed(
         f"topic {pending[0]} was accepted by the controller but is not ready after {limit:.0f} s",
-        where=admin.servers,
+        where=str(admin.servers),
         remedy="check that every broker is running",
     )
 
@@ -302,7 +304,9 @@ def _await_results(
             reason = error.args[0]
             if reason.code() != ignored:
                 problem = f"topic {name} cannot be {done}: {reason.str().rstrip('.')}"
-                raise Failed(problem, where=admin.servers, remedy=_REMEDIES.get(reason.code(), "")) from error
+                raise Failed(
+                    problem, where=str(admin.servers), remedy=_REMEDIES.get(reason.code(), "")
+                ) from error
     return results
 
 
