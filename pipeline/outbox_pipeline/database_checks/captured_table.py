@@ -717,10 +717,10 @@ def _checked_command(
     changes = [f"ALTER TABLE {table.quoted} REPLICA IDENTITY {identity}" for table, identity in identities]
     check = step_sql.write_check(table.quoted for table in tables)
     if len(changes) == 1:
-        return psql(step_sql.with_one_lock(*changes, *statements, check))
+        return psql(step_sql.with_one_lock(*changes, *statements, check), writes=True)
     if changes:
-        return psql(step_sql.with_several_locks(changes, *statements, check))
-    return psql(step_sql.without_waiting(*statements, check))
+        return psql(step_sql.with_several_locks(changes, *statements, check), writes=True)
+    return psql(step_sql.without_waiting(*statements, check), writes=True)
 
 
 def _coverage(tables: Sized) -> str:

@@ -48,7 +48,8 @@ def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: 
             f"the role to read changes to every table. {consent}. On Amazon RDS, grant rds_replication "
             "instead"
         )
-        step = NextStep(advice, (psql(replace(_ROLE, prefix="ALTER ROLE ", suffix=" REPLICATION")),))
+        statement = replace(_ROLE, prefix="ALTER ROLE ", suffix=" REPLICATION")
+        step = NextStep(advice, (psql(statement, writes=True),))
         cause = f"role {role} lacks the REPLICATION attribute"
         yield Finding("no_replication", Severity.CRITICAL, cause, step, kind=FindingKind.STOPS)
 
@@ -56,7 +57,7 @@ def findings(privileges: ConnectorPrivileges, *, streams: bool, takes_snapshot: 
     if takes_snapshot and tables:
         grants = [f"GRANT USAGE ON SCHEMA {schema} TO " for schema in privileges.unusable_schemas]
         grants.append(f"GRANT SELECT ON {', '.join(tables[:_MOST_TABLES])} TO ")
-        command = psql(*(replace(_ROLE, prefix=grant) for grant in grants), stop_on_error=True)
+        command = psql(*(replace(_ROLE, prefix=grant) for grant in grants), writes=True, stop_on_error=True)
 
         advice = (
             "the role and table names come from the connector's configuration, so review them first. "
@@ -112,7 +113,7 @@ def hidden_rows(privileges: ConnectorPrivileges, live: CapturedTables) -> Iterat
         "row_security",
         Severity.CRITICAL if hidden else Severity.WARNING,
         cause,
-        NextStep(advice, (psql(replace(_ROLE, prefix="ALTER ROLE ", suffix=" BYPASSRLS")),)),
+        NextStep(advice, (psql(replace(_ROLE, prefix="ALTER ROLE ", suffix=" BYPASSRLS"), writes=True),)),
         evidence={"tables": tables},
         kind=FindingKind.LOSES_EVENTS,
     )
@@ -150,7 +151,7 @@ def snapshot_timeouts(privileges: ConnectorPrivileges, below_seconds: float) -> 
         Severity.WARNING,
         f"role {role} has {values}. If a time-out interrupts the snapshot, the snapshot starts again from "
         "the first row and may never finish",
-        NextStep(advice, (psql(*changes, stop_on_error=True),)),
+        NextStep(advice, (psql(*changes, writes=True, stop_on_error=True),)),
         evidence={"timeouts": short},
         kind=FindingKind.STOPS,
         is_precaution=True,
@@ -190,7 +191,7 @@ def unusable_features(privileges: ConnectorPrivileges, view: View) -> Iterator[F
                 Severity.WARNING,
                 f"role {privileges.role} lacks {some_of(lacking)}, which {feature} needs. As a result, "
                 f"{effect}",
-                NextStep(advice, (psql(*grants, stop_on_error=True),)),
+                NextStep(advice, (psql(*grants, writes=True, stop_on_error=True),)),
                 evidence={"property": feature},
                 kind=FindingKind.STOPS,
             )

@@ -349,7 +349,7 @@ def _publication_case(database: SourceDatabase, _: ConnectorState) -> Iterator[F
     step = NextStep(
         "if no other subscriber uses the publication, connect as its owner and rename it. Then set "
         f'publication.name="{folded}"',
-        (psql(f"ALTER PUBLICATION {quoted(name)} RENAME TO {quoted(folded)}"),),
+        (psql(f"ALTER PUBLICATION {quoted(name)} RENAME TO {quoted(folded)}", writes=True),),
     )
     yield Finding("publication_case", Severity.CRITICAL, cause, step, kind=FindingKind.LOSES_EVENTS)
 

@@ -47,7 +47,7 @@ def check(conn: Connection, table: TableName) -> Iterator[Finding]:
             Severity.WARNING,
             f"outbox.allow_delete is always on for {scope}, so the trigger on {table} does not prevent a "
             "DELETE. If an undelivered event is deleted, the loss cannot be detected or repaired",
-            NextStep(advice, (psql(*statements),)),
+            NextStep(advice, (psql(*statements, writes=not exemption.of_server),)),
             "PostgreSQL docs, ALTER ROLE",
             kind=FindingKind.LOSES_EVENTS,
         )

@@ -109,7 +109,7 @@ def _add_heartbeat(live: CapturedTables, view: View) -> NextStep:
     if existing:  # a table that the step creates has a key
         statements.append(write_check([name]))
 
-    return NextStep(_advice(live, name, query, bypass), (psql(with_one_lock(*statements)),))
+    return NextStep(_advice(live, name, query, bypass), (psql(with_one_lock(*statements), writes=True),))
 
 
 def _advice(live: CapturedTables, table: str, query: str, bypass: Mapping[str, str]) -> str:

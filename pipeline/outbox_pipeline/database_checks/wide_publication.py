@@ -121,4 +121,4 @@ def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[st
         "running, and will not miss any changes. If the command times out on a lock, run it again. In the "
         "future, add each new table to the publication before you capture it"
     )
-    return NextStep(advice, (psql(transaction),))
+    return NextStep(advice, (psql(transaction, writes=True),))

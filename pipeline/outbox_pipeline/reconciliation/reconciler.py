@@ -118,7 +118,7 @@ def blocker_of(
             f"sequence {state.cached_sequence} has a CACHE above 1, so positions may not follow the "
             "insertion order"
         )
-        repair = psql(with_one_lock(f"ALTER SEQUENCE {state.cached_sequence} CACHE 1"))
+        repair = psql(with_one_lock(f"ALTER SEQUENCE {state.cached_sequence} CACHE 1"), writes=True)
         return Blocker(why, "set the sequence's CACHE to 1", (repair,))
     if state.sequence is None:
         why = f"table {table} has no sequence-generated column that records the insertion order"
@@ -445,7 +445,7 @@ class Reconciler:
         setval = sql.SQL("SELECT setval({0}, greatest(nextval({0}), {1}))")
         statement = setval.format(rows.state.sequence, rows.read_last_number()).as_string(None)
         remedy = "move the sequence past these rows. If a topic is compacted, recover missing events first"
-        return Blocker(why, remedy, (psql(statement),))
+        return Blocker(why, remedy, (psql(statement, writes=True),))
 
     def _connect(self) -> Rows:
         """Read the server's state, opening a new session if necessary.

@@ -23,12 +23,14 @@ from fixtures.tiers import on_each
 from local_stack.programs import MAJORS
 from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file.loading import loads
+from outbox_connectors.findings import NextStep
 from outbox_pipeline import provision
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.provision import auxiliary
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import row_format
+from outbox_pipeline.servers.postgres.shell_commands import for_standby
 from outbox_pipeline.servers.state.relay_names import relay_names
 from support import sql_steps
 from support.waiting import PATIENCE_SECONDS
@@ -87,16 +89,32 @@ def provision_template(server: Stack) -> Definition:
     return definition
 
 
-def calls_of_planted_code(server: Stack, step: str) -> int:
-    """Paste a step into a copy of the database `planted`, and count the calls of the planted function."""
-    database = copy_database(server, "planted", "pasted")
-    with database.connect() as conn:  # one step checks that the connector's slot is the only one
-        conn.execute("SELECT pg_create_logical_replication_slot('pasted', 'pgoutput')")
+def print_steps(server: Stack) -> Iterator[list[str]]:
+    """Create each situation in the database `printed`, and yield the SQL steps that are printed for it."""
+    definition = provision_template(server)
+    callers: set[str] = set()
+    with psycopg.connect(server.conninfo()) as conn:
+        major = conn.info.server_version // 10_000
 
+    for situation in (situation for situation in sql_steps.SITUATIONS if situation.lowest_major <= major):
+        with copy_database(server, "provisioned", "printed").connect() as conn:
+            conn.execute(situation.damage.encode())
+        with postgres.connect_as_admin(definition, "test") as conn, sql_steps.recording_callers(callers):
+            printed = dict.fromkeys(situation.print_steps(conn, definition))
+
+        steps = [step for step in printed if not step.startswith(("outboxctl", "kafka-"))]
+        assert steps, situation.damage
+        yield steps
+
+    if major == max(MAJORS):
+        assert sql_steps.functions_that_print_sql() <= callers, "add a situation in which the step is printed"
+
+
+def paste(step: str, conninfo: str, environ: dict[str, str]) -> subprocess.CompletedProcess[str]:
     command = step if step.startswith("psql") else f"psql -c {shlex.quote(step)}"
-    pasted = subprocess.run(
-        ["bash", "-c", f"{command} -d {shlex.quote(database.conninfo)}"],
-        env=os.environ | ENVIRON,
+    return subprocess.run(
+        ["bash", "-c", f"{command} -d {shlex.quote(conninfo)}"],
+        env=os.environ | environ,
         input="secret\nsecret\n",
         capture_output=True,
         text=True,
@@ -104,6 +122,15 @@ def calls_of_planted_code(server: Stack, step: str) -> int:
         start_new_session=True,  # \\password would otherwise read from the terminal
         timeout=PATIENCE_SECONDS,
     )
+
+
+def calls_of_planted_code(server: Stack, step: str) -> int:
+    """Paste a step into a copy of the database `planted`, and count the calls of the planted function."""
+    database = copy_database(server, "planted", "pasted")
+    with database.connect() as conn:  # one step checks that the connector's slot is the only one
+        conn.execute("SELECT pg_create_logical_replication_slot('pasted', 'pgoutput')")
+
+    pasted = paste(step, database.conninfo, ENVIRON)
     with database.connect() as conn:
         [(calls,)] = conn.execute("SELECT CASE WHEN is_called THEN last_value ELSE 0 END FROM eve.calls")
     is_expected = EXPECTED_ERROR.search(pasted.stderr)
@@ -119,27 +146,26 @@ def plant(server: Stack, steps: list[str]) -> None:
 
 @pytest.mark.timeout(600)
 def test_no_printed_step_runs_planted_code(private_server: Stack) -> None:
-    definition = provision_template(private_server)
-    callers: set[str] = set()
     harmful: list[str] = []
-    with psycopg.connect(private_server.conninfo()) as conn:
-        major = conn.info.server_version // 10_000
-
-    for situation in (situation for situation in sql_steps.SITUATIONS if situation.lowest_major <= major):
-        with copy_database(private_server, "provisioned", "printed").connect() as conn:
-            conn.execute(situation.damage.encode())
-        with postgres.connect_as_admin(definition, "test") as conn, sql_steps.recording_callers(callers):
-            printed = dict.fromkeys(situation.print_steps(conn, definition))
-
-        steps = [step for step in printed if not step.startswith(("outboxctl", "kafka-"))]
-        assert steps, situation.damage
+    for steps in print_steps(private_server):
         plant(private_server, steps)
         harmful += [step for step in steps if calls_of_planted_code(private_server, step)]
 
     assert not harmful
-    if major == max(MAJORS):
-        assert sql_steps.functions_that_print_sql() <= callers, "add a situation in which the step is printed"
 
     careless = ["SELECT pg_reload_conf()", "SET search_path = pg_catalog; EXPLAIN DELETE FROM public.outbox"]
     plant(private_server, careless)
     assert all(calls_of_planted_code(private_server, step) for step in careless), "the test would notice"
+
+
+def test_only_commands_that_a_read_only_server_rejects_go_to_the_primary(private_server: Stack) -> None:
+    read_only = ENVIRON | {"PGOPTIONS": "-c default_transaction_read_only=on"}
+    for steps in print_steps(private_server):
+        with psycopg.connect(private_server.conninfo("printed")) as conn:  # a step checks the readers
+            conn.execute("SELECT pg_create_logical_replication_slot('pasted', 'pgoutput', temporary => true)")
+            conn.commit()
+
+            for command in (step for step in steps if step.startswith("psql")):
+                errors = paste(command, private_server.conninfo("printed"), read_only).stderr
+                goes_to_primary = for_standby(NextStep(commands=(command,))).commands != (command,)
+                assert goes_to_primary == ("in a read-only transaction" in errors), f"{errors}\n{command}"

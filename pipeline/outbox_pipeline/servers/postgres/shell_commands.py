@@ -61,26 +61,34 @@ _SERVER: Final = shell.ShellVariable(
 )
 _PRIMARY: Final = shell.ShellVariable("PG_PRIMARY", "set it to host=HOST port=PORT of the primary")
 _PSQL_ON_PRIMARY: Final = shell.command("psql -d {}", _PRIMARY)
-# A command of `psql` that a standby rejects. ALTER SYSTEM works there, and is meant for that server.
-_WRITES: Final = re.compile(r"psql(?= -[cv] .*\b(?:CREATE |GRANT |ALTER (?!SYSTEM)|password ))")
 
 
-def psql(*statements: str | shell.ShellVariable, stop_on_error: bool = False) -> str:
+class _WritingCommand(str):
+    """A psql command that a standby rejects."""
+
+    __slots__ = ()
+
+
+def psql(*statements: str | shell.ShellVariable, writes: bool = False, stop_on_error: bool = False) -> str:
     """Return a shell-quoted psql command that runs each statement in a separate transaction.
 
     The command sets `search_path` with a statement, because a pooler may reject or ignore a connection
     option. `CommandTarget.address` adds the server and the database.
+
+    Set `writes` if a standby would reject a statement. ALTER SYSTEM works there, and is meant for that
+    server.
     """
     options: list[object] = ["-v", "ON_ERROR_STOP=1"] if stop_on_error else []
     for statement in (f"SET {step_sql.SEARCH_PATH}", *statements):
         options += ["-c", statement]
-    return shell.command("psql {}", options)
+    command = shell.command("psql {}", options)
+    return _WritingCommand(command) if writes else command
 
 
 def for_standby(step: NextStep) -> NextStep:
     """Adapt a step for a standby server, by directing the psql commands that write to the primary."""
     commands = tuple(
-        _PSQL_ON_PRIMARY + command.removeprefix("psql") if _WRITES.match(command) else command
+        _PSQL_ON_PRIMARY + command.removeprefix("psql") if isinstance(command, _WritingCommand) else command
         for command in step.commands
     )
     if commands == step.commands:

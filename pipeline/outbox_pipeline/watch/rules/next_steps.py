@@ -135,11 +135,11 @@ def change_publication(names: WatchedNames, *statements: str) -> str:
     """Return the command that runs `statements`, and rolls them back if writes to the outbox would fail."""
     check = step_sql.write_check([table(names.table)])
     # The lock of ALTER PUBLICATION blocks no writer, and only a longer wait cancels an autovacuum.
-    return psql(step_sql.with_one_lock(*statements, check, wait_seconds=10))
+    return psql(step_sql.with_one_lock(*statements, check, wait_seconds=10), writes=True)
 
 
 def set_logged(names: WatchedNames, *statements: str) -> str:
     """Return the command that makes the outbox a logged table, and then runs `statements`."""
     name = table(names.table)
     change = f"ALTER TABLE {name} SET LOGGED"  # rebuilds the indexes, and so evaluates their expressions
-    return psql(step_sql.altering(name, change, *statements, step_sql.write_check([name])))
+    return psql(step_sql.altering(name, change, *statements, step_sql.write_check([name])), writes=True)

@@ -591,7 +591,7 @@ def _column_list(names: WatchedNames) -> tuple[str, NextStep]:
 
 def _password_step(context: FailureContext) -> NextStep:
     """Return a step that prompts for the role's password, because the definition does not contain it."""
-    ask = psql(rf"\password {identifier(context.names.connector_user)}")
+    ask = psql(rf"\password {identifier(context.names.connector_user)}", writes=True)
     return NextStep(
         "at the prompt, enter the password that the worker uses for database.password", (ask, APPLY)
     )
