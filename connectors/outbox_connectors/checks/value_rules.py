@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from outbox_connectors.checks import renamed_rules
 from outbox_connectors.checks.finding_kinds import MEASURED, C, W, mistake
 from outbox_connectors.connector import profile
-from outbox_connectors.connector.config_view import View, is_plain_name
+from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT, View, is_plain_name
 from outbox_connectors.connector.record_format import DEBEZIUM_POSTGRES, STRING_CONVERTER
 from outbox_connectors.connector.versions import (
     MODES_WITHOUT_SNAPSHOT,
@@ -254,7 +254,7 @@ def _snapshot(view: View) -> Iterator[Finding]:
 def _offset_strategy(view: View) -> Iterator[Finding]:
     key = "offset.mismatch.strategy"
     strategy = view.get(key) or "no_validation"
-    known = ("no_validation", "trust_offset", "trust_slot", "trust_greater_lsn")
+    known = ("no_validation", "trust_offset", *FOLLOW_THE_SLOT)
     remedy = "set offset.mismatch.strategy=no_validation"
 
     if strategy.lower() not in known:
@@ -276,11 +276,7 @@ def _flush_by_driver(view: View) -> Iterator[Finding]:
     """Warn if the driver may move the slot past the stored offset, and a restart would then fail."""
     keys = ("lsn.flush.mode", "offset.mismatch.strategy")
     mode, strategy = (view.get(key).lower() for key in keys)
-    if (
-        view.streams
-        and mode == "connector_and_driver"
-        and strategy not in ("trust_slot", "trust_greater_lsn")
-    ):
+    if view.streams and mode == "connector_and_driver" and strategy not in FOLLOW_THE_SLOT:
         cause = (
             "lsn.flush.mode=connector_and_driver lets the slot get ahead of the stored offset while the "
             "captured tables are idle. If that happens, the next restart fails"

@@ -22,6 +22,8 @@ from outbox_connectors.shared.text.masking import holds_reference, is_secret
 DEBEZIUM_HEARTBEAT: Final = "public.debezium_heartbeat"
 _LONGEST_NAME: Final = 63  # PostgreSQL truncates a longer identifier
 _HEARTBEAT_IN_PATTERN: Final = re.compile(rf"\w+\.\w+{HEARTBEAT_SUFFIX}\b")
+# The values of offset.mismatch.strategy with which a connector starts from a slot that is past its offset.
+FOLLOW_THE_SLOT: Final = ("trust_slot", "trust_greater_lsn")
 FILTER_LISTS: Final = (
     "schema.include.list",
     "schema.exclude.list",
@@ -201,6 +203,14 @@ class View:
     def is_heartbeat_target(self, table: str) -> bool:
         """Return whether the heartbeat query is known to write to `schema.table`."""
         return any(write.is_to(table) for write in _writes(self.get("heartbeat.action.query")))
+
+    def may_be_heartbeat_target(self, table: str) -> bool:
+        """Like `is_heartbeat_target`, but also true if a query without a known write mentions the name.
+
+        Such a query may call a function that writes to the table.
+        """
+        query = self.config.get("heartbeat.action.query", "")
+        return self.is_heartbeat_target(table) or (not _writes(query) and table.partition(".")[2] in query)
 
     def is_outbox_heartbeat(self, table: str) -> bool:
         """Return whether `schema.table` is the heartbeat table that `apply` adds to a captured outbox."""

@@ -93,7 +93,7 @@ def heartbeat_topics(definition: Definition) -> list[str]:
     """List the topics that `apply` creates for the heartbeat table and for Debezium's own heartbeats.
 
     An adopted connector keeps its own settings, so the list is empty if that connector might ignore the rows
-    of the heartbeat table or fail on them. It is also empty if the heartbeat query refers to that table.
+    of the heartbeat table or fail on them. It is also empty if the heartbeat query may write to that table.
     """
     topics = []
     if definition.ownership.our_connector:
@@ -104,7 +104,7 @@ def heartbeat_topics(definition: Definition) -> list[str]:
         return topics
 
     config = render_for_oldest(definition)
-    query_writes_table = definition.heartbeat_table.name in config.get("heartbeat.action.query", "")
+    query_writes_table = View(config).may_be_heartbeat_target(str(definition.heartbeat_table))
     if query_writes_table or why_no_heartbeat(definition, config, topic_exists=True):
         return []
     return [definition.heartbeat_topic]

@@ -18,7 +18,6 @@ from uuid import UUID
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from outbox_connectors.errors import ExitCode
 from outbox_connectors.shared.clients.drivers import PackedIds
 from outbox_consumers import sql
 from outbox_consumers.inbox import retention
@@ -50,10 +49,8 @@ class EventState(StrEnum):
         return self.replace("_", " ")
 
     @property
-    def exit_code(self) -> ExitCode:
-        if self in (EventState.APPLIED, EventState.PASSED_OVER, EventState.DISCARDED):
-            return ExitCode.OK
-        return ExitCode.CRITICAL if self is EventState.MISSING else ExitCode.WARNING
+    def is_settled(self) -> bool:
+        return self in (EventState.APPLIED, EventState.PASSED_OVER, EventState.DISCARDED)
 
 
 class StateReason(StrEnum):
@@ -251,7 +248,11 @@ def decide_for_unclaimed(
 
 def most_serious(reasons: Iterable[StateReason]) -> StateReason:
     """Return the most serious of the reasons that several consumers have for an event's state."""
-    return min(reasons, key=lambda reason: (-reason.state.exit_code, _PRECEDENCE[reason]))
+
+    def rank(reason: StateReason) -> tuple[bool, bool, int]:
+        return reason.state is not EventState.MISSING, reason.state.is_settled, _PRECEDENCE[reason]
+
+    return min(reasons, key=rank)
 
 
 def _decide_unclaimed(delivery: Delivery, progress: ConsumerProgress, *, id_reused: bool) -> StateReason:
@@ -319,7 +320,7 @@ class Account:
         self.counts[reason] += 1
         if entries:
             self.claimed_topics.add(deliveries[0].topic)
-        if reason.state.exit_code is ExitCode.OK:
+        if reason.state.is_settled:
             return
 
         listed = self.listed.setdefault(reason.state, [])

@@ -62,7 +62,7 @@ class Repairs:
         yield from self._halted(lambda _: self.reference)
         is_shared = len({group.consumer for group in self.groups}) > 1
         for reason in StateReason:
-            if account.counts[reason] and reason.state.exit_code:
+            if account.counts[reason] and not reason.state.is_settled:
                 cause = count(account.counts[reason], "event")
                 if reason is StateReason.UNKNOWN_TYPE:
                     cause += f" ({_type_counts(account.unknown_types)})"

@@ -179,7 +179,7 @@ def _read_listed_ids(pipeline: Pipeline, account: Account) -> dict[EventState, l
     return {
         state: audit.read_id_texts(pipeline.conn, shape, account.listed.get(state, ()))
         for state in EventState
-        if state.exit_code
+        if not state.is_settled
     }
 
 

@@ -41,7 +41,7 @@ from outbox_pipeline.servers.postgres.captured_tables import (
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import PLUGIN, PositionCode, SlotAndOffset
 from outbox_pipeline.servers.postgres.shell_commands import NEW_SNAPSHOT, psql
-from outbox_pipeline.servers.postgres.step_sql import fail_if
+from outbox_pipeline.servers.postgres.step_sql import VIA_ROOT, create_publication, fail_if
 
 LATE_PUBLICATION: Final = "publication_late"
 _HAS_MOVED: Final = (
@@ -517,14 +517,11 @@ def _create_publication(database: SourceDatabase) -> NextStep:
         return NextStep("first create the connector's tables, or correct its include and exclude lists")
 
     listed += [table for table in live.heartbeat_tables if table not in listed]
-    create = f"CREATE PUBLICATION {quoted(live.publication or '')}"
-    if listed:
-        create += f" FOR TABLE {', '.join(table.quoted for table in listed)}"
-
     members = autocreate.with_descendants(live, listed)
     partitions = [table for table in members if table.root != table.name]
-    if autocreate.asks_for_root(view) or not all(map(live.is_wanted, partitions)):
-        create += " WITH (publish_via_partition_root = true)"
+    via_root = autocreate.asks_for_root(view) or not all(map(live.is_wanted, partitions))
+    options = [VIA_ROOT] if via_root else []
+    create = create_publication(live.publication or "", (table.quoted for table in listed), options)
 
     advice = (
         f"as the table owner, create a publication that contains only the connector's tables{then}. New "

@@ -21,7 +21,12 @@ from outbox_pipeline.database_checks import autocreate, captured_table
 from outbox_pipeline.servers.plan import quoted
 from outbox_pipeline.servers.postgres.captured_tables import HEARTBEAT_QUERY, CapturedTables
 from outbox_pipeline.servers.postgres.shell_commands import psql
-from outbox_pipeline.servers.postgres.step_sql import fail_if, with_several_locks
+from outbox_pipeline.servers.postgres.step_sql import (
+    VIA_ROOT,
+    create_publication,
+    fail_if,
+    with_several_locks,
+)
 
 CODE: Final = "wide_publication"
 _GUIDE: Final = "docs/how-to/watch-debezium.md (Publish only the captured tables)"
@@ -93,15 +98,15 @@ def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[st
         )
 
     tables += live.heartbeat_tables
-    names = ", ".join(dict.fromkeys(table.quoted for table in tables))
+    names = dict.fromkeys(table.quoted for table in tables)
 
-    options = f"publish = {sql.quote(', '.join(live.operations))}"
+    options = [f"publish = {sql.quote(', '.join(live.operations))}"]
     if live.via_root:
-        options += ", publish_via_partition_root = true"
+        options.append(VIA_ROOT)
     if any(rules.publishes_stored for rules in live.rules if rules.name == live.publication):
-        options += ", publish_generated_columns = stored"
+        options.append("publish_generated_columns = stored")
 
-    publication = quoted(live.publication or "")
+    publication = live.publication or ""
     checks = [
         fail_if(_READERS_DIFFER.format(pid or 0), "a reader has restarted or is new: run doctor again"),
         fail_if(_IS_REPLACED.format(sql.quote(live.publication)), "the publication has been replaced"),
@@ -110,10 +115,10 @@ def _replacement(live: CapturedTables, pid: int | None, other_slots: Sequence[st
         exists = f"to_regclass({sql.quote(view.advised_heartbeat_table)}) IS NOT NULL"
         checks.append(fail_if(exists, "there is a new heartbeat table: run doctor again"))
     transaction = with_several_locks(
-        [f"LOCK TABLE {names} IN SHARE MODE"],
+        [f"LOCK TABLE {', '.join(names)} IN SHARE MODE"],
         *checks,
-        f"DROP PUBLICATION {publication}",
-        f"CREATE PUBLICATION {publication} FOR TABLE {names} WITH ({options})",
+        f"DROP PUBLICATION {quoted(publication)}",
+        create_publication(publication, names, options),
     )
     advice = (
         "if no other reader uses the publication, here or on a standby, run this command as its owner. The "

@@ -196,7 +196,7 @@ def text_of(statements: Sequence[sql.Composed]) -> str:
     return "\n".join(f"{statement.as_string(None).strip()};" for statement in statements)
 
 
-def on_one_line(statements: Iterable[sql.Composed]) -> str:
+def on_one_line(statements: Iterable[sql.Composable]) -> str:
     """Join SQL statements with semicolons into one line, dropping comments. Quoted text is unchanged."""
     texts = (statement.as_string(None) for statement in statements)
     return "; ".join(_QUOTED_OR_SPACE.sub(lambda found: found[1] or " ", text).strip() for text in texts)

@@ -151,8 +151,7 @@ def verdict_of(facts: Facts) -> Verdict:
         findings.append(_in_order(facts))
 
     present_state = None
-    # With `database_problem`, writes to a table may already be failing, so no "ok" state is shown first.
-    if findings[0].is_precaution and findings[0].code != "database_problem":
+    if findings[0].is_precaution and Effect.WRITES_MAY_FAIL not in declared()[findings[0].code].effect:
         present_state = next(finding for finding in findings if not finding.is_precaution)
         details = (Detail(RIGHT_NOW, present_state.summary), *findings[0].details)
         findings[0] = replace(findings[0], details=details)

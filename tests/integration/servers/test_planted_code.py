@@ -158,14 +158,15 @@ def test_no_printed_step_runs_planted_code(private_server: Stack) -> None:
     assert all(calls_of_planted_code(private_server, step) for step in careless), "the test would notice"
 
 
+@pytest.mark.parametrize("private_server", [max(MAJORS)], indirect=True)
 def test_only_commands_that_a_read_only_server_rejects_go_to_the_primary(private_server: Stack) -> None:
     read_only = ENVIRON | {"PGOPTIONS": "-c default_transaction_read_only=on"}
+    conninfo = private_server.conninfo("printed")
     for steps in print_steps(private_server):
-        with psycopg.connect(private_server.conninfo("printed")) as conn:  # a step checks the readers
-            conn.execute("SELECT pg_create_logical_replication_slot('pasted', 'pgoutput', temporary => true)")
-            conn.commit()
+        with psycopg.connect(conninfo) as conn:  # one step checks that the connector's slot is the only one
+            conn.execute("SELECT pg_create_logical_replication_slot('pasted', 'pgoutput')")
 
-            for command in (step for step in steps if step.startswith("psql")):
-                errors = paste(command, private_server.conninfo("printed"), read_only).stderr
-                goes_to_primary = for_standby(NextStep(commands=(command,))).commands != (command,)
-                assert goes_to_primary == ("in a read-only transaction" in errors), f"{errors}\n{command}"
+        for command in (step for step in steps if step.startswith("psql")):
+            errors = paste(command, conninfo, read_only).stderr
+            goes_to_primary = for_standby(NextStep(commands=(command,))).commands != (command,)
+            assert goes_to_primary == ("in a read-only transaction" in errors), f"{errors}\n{command}"

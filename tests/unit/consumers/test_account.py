@@ -91,5 +91,5 @@ def test_an_event_is_judged_by_the_start_of_its_handler(
 
 
 def test_only_an_effect_or_a_decision_is_green() -> None:
-    green = {reason for reason in StateReason if not reason.state.exit_code}
+    green = {reason for reason in StateReason if reason.state.is_settled}
     assert green == {"applied", "discarded", "passed_over", "before_the_start"}

@@ -119,7 +119,7 @@ def why_no_heartbeat_table(survey: Survey, definition: Definition) -> str | None
     record, publication, table = definition.record, survey.publication, definition.heartbeat_table
     if survey.debezium is None or survey.debezium < PROVISIONING.debezium:
         return f"Debezium is older than {PROVISIONING.debezium.release}"
-    if table.name in survey.connector.view.get("heartbeat.action.query"):
+    if survey.connector.view.may_be_heartbeat_target(str(table)):
         return f"the connector's own heartbeat uses the name {table}"
     if Encoding.OTHER in (record.key, record.value):
         return "the connector's converter may fail on the rows of a heartbeat table"

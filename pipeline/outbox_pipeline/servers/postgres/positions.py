@@ -13,6 +13,7 @@ from ipaddress import ip_address
 
 from psycopg import sql
 
+from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT
 from outbox_connectors.findings import Finding, NextStep, Severity
 from outbox_connectors.shared.text.masking import holds_reference
 from outbox_pipeline.servers.plan import FieldChange
@@ -39,7 +40,6 @@ _END_SESSION = (
 _APPLICATION = "driver.ApplicationName"  # passed on to the JDBC driver
 _PLUGIN_OF_DEBEZIUM = "decoderbufs"  # Debezium's default for plugin.name
 _SNAPSHOTS_WITHOUT_OFFSET = frozenset({"initial", "always", "when_needed", "initial_only"})
-FOLLOW_THE_SLOT = frozenset({"trust_slot", "trust_greater_lsn"})
 
 UNFINISHED_OFFSET = 1  # marks an unfinished recovery: an LSN that no slot can start from
 

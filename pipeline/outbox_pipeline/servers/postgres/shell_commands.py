@@ -200,6 +200,8 @@ class CommandTarget:
             program = shell.command("psql -d {}", replace(_SERVER, suffix=f" {self.conninfo}"))
         elif program == "psql" and self.conninfo:
             program = shell.command("psql -d {}", self.conninfo)
+        else:
+            return command
         return f"{program} {rest}"
 
 

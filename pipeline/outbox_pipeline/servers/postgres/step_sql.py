@@ -18,8 +18,10 @@ from typing import Final, LiteralString
 from psycopg import sql
 
 from outbox_pipeline import sql as statements
+from outbox_pipeline.servers.plan import on_one_line, quoted
 
 SEARCH_PATH: Final = "search_path = pg_catalog"  # other schemas may have functions that shadow built-in ones
+VIA_ROOT: Final = "publish_via_partition_root = true"
 
 
 def without_waiting(*changes: str) -> str:
@@ -68,7 +70,16 @@ def write_check(tables: Iterable[str]) -> str:
 
 def fail_if(condition: str, message: LiteralString) -> str:
     """Return a statement that raises `message` if the SQL `condition` is true when the user runs it."""
+    # ASSERT is not used, because the setting plpgsql.check_asserts can disable it.
     return _do(f"BEGIN IF {condition} THEN RAISE '{message}'; END IF; END")
+
+
+def create_publication(name: str, tables: Iterable[str], options: Sequence[str]) -> str:
+    """Return a CREATE PUBLICATION statement. Each of the `options` has the form `name = value`."""
+    statement = f"CREATE PUBLICATION {quoted(name)}"
+    if listed := ", ".join(tables):
+        statement += f" FOR TABLE {listed}"
+    return f"{statement} WITH ({', '.join(options)})" if options else statement
 
 
 def script(transaction: str) -> str:
@@ -85,8 +96,7 @@ def _after_checks(tables: Sequence[str], queries: Sequence[str], changes: Sequen
 
 def _query(name: str, tables: Iterable[str] = ()) -> str:
     """Return a query on one line. The names are added last, because their white space must be kept."""
-    lines = [line.strip() for line in statements.get(name).splitlines() if not line.startswith("--")]
-    text = " ".join(filter(None, lines)).replace("( ", "(").replace(" )", ")")
+    text = on_one_line([sql.SQL(statements.get(name))]).replace("( ", "(").replace(" )", ")")
     return text.format(names=", ".join(sql.quote(table).strip() for table in tables))
 
 

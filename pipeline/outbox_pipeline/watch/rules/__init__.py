@@ -48,6 +48,7 @@ class Effect(Flag):
     NONE = 0
     UNVERIFIED = auto()  # events are not delivered, or not compared; drops `reconciliation_stale`
     WAL_GROWS = auto()  # drops `time_running_out`, unless that is more severe
+    WRITES_MAY_FAIL = auto()  # drops the "ok" state that is otherwise shown before a precaution
     STANDSTILL = UNVERIFIED | WAL_GROWS
 
 

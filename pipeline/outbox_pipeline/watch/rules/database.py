@@ -8,7 +8,16 @@ from outbox_pipeline.database_checks.connector_checks import ROUTER_COLUMN_CODES
 from outbox_pipeline.database_checks.database_checks import LATE_PUBLICATION
 from outbox_pipeline.database_checks.server import WRONG_SETTING
 from outbox_pipeline.watch.estimates.facts import Facts
-from outbox_pipeline.watch.rules import Diagnosis, Setup, VerdictKind, connector, declared, rule_of, tables
+from outbox_pipeline.watch.rules import (
+    Diagnosis,
+    Effect,
+    Setup,
+    VerdictKind,
+    connector,
+    declared,
+    rule_of,
+    tables,
+)
 from outbox_pipeline.watch.rules.privileges import PRIVILEGE_CODES
 from outbox_pipeline.watch.sources.sample import PostgresSample
 from outbox_pipeline.watch.verdict import rank
@@ -20,6 +29,7 @@ from outbox_pipeline.watch.verdict import rank
     "The connector's database has a problem",
     Severity.CRITICAL,
     precedence=890,  # after the verdicts about delivery, because this one can last while events flow
+    effect=Effect.WRITES_MAY_FAIL,
     setups=Setup.CONNECTOR,
 )
 def database_problem(facts: Facts) -> Diagnosis | None:

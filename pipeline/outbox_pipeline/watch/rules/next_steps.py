@@ -23,11 +23,9 @@ _DROP_ON_STANDBY: Final = (
     "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots "
     "WHERE slot_name = {} AND restart_lsn {} AND NOT active AND pg_is_in_recovery()"
 )
-# ALTER SYSTEM cannot be made conditional, so this check raises an error that stops psql first. ASSERT is not
-# used, because the setting plpgsql.check_asserts can disable it.
-_CHECK_LIMIT: Final = (
-    "DO $$BEGIN IF EXISTS (SELECT FROM pg_replication_slots WHERE wal_status IN ('reserved', 'extended') "
-    "AND {} - restart_lsn > pg_size_bytes({})) THEN RAISE 'a slot keeps more by now'; END IF; END$$"
+_EXCEEDS_LIMIT: Final = (
+    "EXISTS (SELECT FROM pg_replication_slots WHERE wal_status IN ('reserved', 'extended') "
+    "AND {} - restart_lsn > pg_size_bytes({}))"
 )
 # The categories R and T of pg_get_keywords(), which need quotes to name a schema, table or publication.
 _RESERVED_WORDS = """
@@ -95,7 +93,8 @@ def limit_wal(value: str, advice: str, *, on_standby: bool) -> NextStep:
     changes nothing.
     """
     wal_end = "pg_last_wal_replay_lsn()" if on_standby else "pg_current_wal_lsn()"
-    check = _CHECK_LIMIT.format(wal_end, quoted(value))
+    # ALTER SYSTEM cannot be made conditional, so this check raises an error that stops psql first.
+    check = step_sql.fail_if(_EXCEEDS_LIMIT.format(wal_end, quoted(value)), "a slot keeps more by now")
     change = f"ALTER SYSTEM SET max_slot_wal_keep_size = {quoted(value)}"
     return NextStep(advice, (psql(check, change, "SELECT pg_reload_conf()", stop_on_error=True),))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from outbox_connectors.connector.config_view import FOLLOW_THE_SLOT
 from outbox_connectors.definition import Capture
 from outbox_connectors.findings import Detail, Finding, NextStep, Severity
 from outbox_connectors.shared.text.formatting import duration, size
@@ -16,7 +17,6 @@ from outbox_pipeline.servers.postgres import catalog, lsn, shard_layout
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.postgres.positions import (
     APPLY,
-    FOLLOW_THE_SLOT,
     RECOVER,
     RECOVERY,
     SET_UP,
