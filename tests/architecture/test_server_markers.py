@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from fixtures.server_markers import SERVERS, marked_servers, servers_of
+from support.collected_tests import collect
 
 pytestmark = pytest.mark.slow
 
@@ -16,20 +17,7 @@ ROOT = Path(__file__).parents[2]
 WITHOUT_SERVERS = ("tests/unit/", "tests/architecture/")
 # Modules that start stacks of their own: by fixtures.stack.run, scripts/stack or scripts/demo.
 STARTS = ("import run,", ", run,", '"scripts/stack"', '"scripts/demo"', "SCRIPT,", '"compose-test"')
-
-LIST_MARKERS = """
-import pytest, sys
-
-class List:
-    def pytest_collection_finish(self, session):
-        for item in session.items:
-            markers = {mark.name for mark in item.iter_markers()}
-            markers &= {"postgres", "kafka", "connect", "rabbitmq", "stack"}
-            print("item", item.nodeid, ",".join(sorted(markers)), ",".join(item.fixturenames), sep="\\t")
-
-sys.exit(pytest.main(["--collect-only", "-qq", *sys.argv[1:]], plugins=[List()]))
-"""
-
+SERVER_MARKERS = {"postgres", "kafka", "connect", "rabbitmq", "stack"}
 
 Collected = dict[str, tuple[set[str], set[str]]]  # name of a test -> its markers, its fixtures
 
@@ -38,14 +26,8 @@ Collected = dict[str, tuple[set[str], set[str]]]  # name of a test -> its marker
 def collected() -> Collected:
     """Collect all tests that may start servers, in a process of its own."""
     folders = ("acceptance", "conformance", "integration", "scenarios")
-    command = [sys.executable, "-c", LIST_MARKERS, *(f"tests/{folder}" for folder in folders)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr
-    rows = [line.split("\t") for line in done.stdout.splitlines() if line.startswith("item\t")]
-    return {
-        name: (set(filter(None, markers.split(","))), set(fixtures.split(",")))
-        for _, name, markers, fixtures in rows
-    }
+    tests = collect(*(f"tests/{folder}" for folder in folders))
+    return {name: (test.markers & SERVER_MARKERS, test.fixtures) for name, test in tests.items()}
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from itertools import zip_longest
 from typing import Final
 
 from outbox_connectors.connector.config_view import View, is_plain_name, passes_filters
-from outbox_connectors.connector.record_format import COLUMN_OPTIONS, DEFAULT_ROUTE
+from outbox_connectors.connector.record_format import COLUMN_OPTIONS, CONVERTER_KEYS, DEFAULT_ROUTE
 from outbox_connectors.connector.table_topics import TOPIC_ROUTERS, AppliedTransform, transforms_of
 from outbox_connectors.connector.versions import topic_prefix
 from outbox_connectors.shared.text.masking import is_secret
@@ -40,7 +40,6 @@ _FORMAT_DEFAULTS: Final = {
     "unavailable.value.placeholder": "__debezium_unavailable_value",
     "value.converter.schemas.enable": "true",
 }
-_CONVERTERS: Final = ("key.converter", "value.converter", "header.converter")
 # A converter's options for reaching its schema registry, and for the heartbeats that it passes on.
 _CONVERTER_PLUMBING: Final = re.compile(r"url|auth|ssl|proxy|cache|timeout|retries|delegate")
 _TABLE_OF_ENTRY: Final = re.compile(r"(\w+\.\w+)[.:]")
@@ -127,7 +126,7 @@ def _format_properties(config: Mapping[str, str], other: Mapping[str, str]) -> d
         del properties["tombstones.on.delete"]  # the Event Router drops them
 
     for key, value in config.items():
-        if key.startswith(_CONVERTERS) and not (is_secret(key) or _CONVERTER_PLUMBING.search(key)):
+        if key.startswith(CONVERTER_KEYS) and not (is_secret(key) or _CONVERTER_PLUMBING.search(key)):
             properties.setdefault(key, value)
         elif key == "message.key.columns":
             properties[key] = _entries_in_common(value.split(";"), other)

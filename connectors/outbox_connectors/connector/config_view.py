@@ -30,6 +30,7 @@ FILTER_LISTS: Final = (
     "table.include.list",
     "table.exclude.list",
 )
+INTEGER_TYPES: Final = ("smallint", "integer", "bigint")  # from the narrowest to the widest
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,10 +208,11 @@ class View:
     def may_be_heartbeat_target(self, table: str) -> bool:
         """Like `is_heartbeat_target`, but also true if a query without a known write mentions the name.
 
-        Such a query may call a function that writes to the table.
+        Such a query may call a function that writes to the table, or contain a `${provider:...}` reference.
         """
-        query = self.config.get("heartbeat.action.query", "")
-        return self.is_heartbeat_target(table) or (not _writes(query) and table.partition(".")[2] in query)
+        if _writes(self.get("heartbeat.action.query")):
+            return self.is_heartbeat_target(table)
+        return table.partition(".")[2] in self.config.get("heartbeat.action.query", "")
 
     def is_outbox_heartbeat(self, table: str) -> bool:
         """Return whether `schema.table` is the heartbeat table that `apply` adds to a captured outbox."""

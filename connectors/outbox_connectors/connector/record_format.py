@@ -13,6 +13,7 @@ TOPIC_MATCHES: Final = "org.apache.kafka.connect.transforms.predicates.TopicName
 IS_TOMBSTONE: Final = "org.apache.kafka.connect.transforms.predicates.RecordIsTombstone"
 INSERT_HEADER: Final = "org.apache.kafka.connect.transforms.InsertHeader"
 ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
+CONVERTER_KEYS: Final = ("key.converter", "value.converter", "header.converter")
 STRING_CONVERTER: Final = "org.apache.kafka.connect.storage.StringConverter"
 JSON_CONVERTER: Final = "org.apache.kafka.connect.json.JsonConverter"
 # These write bytes unchanged, and pass any other value to a second converter, their delegate.

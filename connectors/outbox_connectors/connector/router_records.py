@@ -20,7 +20,7 @@ from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final, NoReturn
 
-from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.connector.config_view import INTEGER_TYPES, TableColumn
 from outbox_connectors.connector.record_format import headers_of
 from outbox_connectors.definition import Definition, Encoding, Payload
 from outbox_connectors.record import COLUMNS, CONTENT_TYPE_HEADER, Record, wire_time
@@ -336,7 +336,7 @@ def _converted(column: TableColumn, text: str | bytes | None) -> Any:
         return re.sub(r"\.\d+", lambda fraction: fraction[0][: digits + 1] if digits else "", wire_time(text))
     if kind == "boolean":
         return text == "true"
-    return int(text) if kind in ("smallint", "integer", "bigint") else text
+    return int(text) if kind in INTEGER_TYPES else text
 
 
 def _precision(column: TableColumn) -> int:

@@ -20,6 +20,7 @@ from outbox_connectors.connector.config_view import View, matches
 from outbox_connectors.connector.harmless_values import shown, shown_name
 from outbox_connectors.connector.record_format import (
     COLUMN_OPTIONS,
+    CONVERTER_KEYS,
     DEFAULT_ROUTE,
     STRING_CONVERTER,
     TOPIC_MATCHES,
@@ -317,11 +318,10 @@ def _unknown(view: View, _: Definition) -> _Mismatches:
             yield key, "records may go to other partitions, to another cluster or through an interceptor"
         elif key in ("converters", "post.processors"):
             yield key, "values are changed before the router sees them"
-        elif not key.startswith(_CONVERTERS):
+        elif not key.startswith(CONVERTER_KEYS):
             yield key, "the effect of this property on records is unknown"
 
 
-_CONVERTERS: Final = ("key.converter", "value.converter", "header.converter")
 _JUDGED: Final = frozenset(
     (*_VALUES, "connector.class", "extended.headers.enabled", "binary.handling.mode")  # by the rules above
 )

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from psycopg import sql
 
-from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.connector.config_view import INTEGER_TYPES, TableColumn
 from outbox_connectors.definition import Definition, TableName
 from outbox_pipeline import sql as statements
 from outbox_pipeline.servers import Connection
@@ -18,7 +18,6 @@ from outbox_pipeline.servers.postgres import outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.state.relay_names import relay_names
 
-_INTEGERS: Final = ("smallint", "integer", "bigint")
 _TEXT: Final = re.compile(r"text|character varying(?:\((\d+)\))?")
 _MODIFIER: Final = re.compile(r"\([\d,-]+\)")
 
@@ -66,8 +65,8 @@ def can_store(target: str, source: str) -> bool:
 
     A history column that is wide enough is never narrowed, because its existing values might not fit.
     """
-    if target in _INTEGERS and source in _INTEGERS:
-        return _INTEGERS.index(target) >= _INTEGERS.index(source)
+    if target in INTEGER_TYPES and source in INTEGER_TYPES:
+        return INTEGER_TYPES.index(target) >= INTEGER_TYPES.index(source)
     if (target_text := _TEXT.fullmatch(target)) and (source_text := _TEXT.fullmatch(source)):
         return float(target_text[1] or inf) >= float(source_text[1] or inf)
     return target == source

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 import shutil
 import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
@@ -13,31 +12,10 @@ import pytest
 import yaml
 
 from fixtures.tools import REQUIRED_TOOLS, TOOLS
+from support.collected_tests import collect
 from support.environment import ROOT
 
 LONGEST_TIMEOUT_SECONDS = 900
-LIST_TESTS = """
-import pytest, sys
-
-class List:
-    def pytest_collection_finish(self, session):
-        for item in session.items:
-            mark = item.get_closest_marker("timeout")
-            own = mark.args[0] if mark else None
-            print("item", item.nodeid, item.config.getini("timeout") if own is None else own, sep="\\t")
-
-sys.exit(pytest.main(["--collect-only", "-qq", *sys.argv[1:]], plugins=[List()]))
-"""
-
-
-def collect(*options: str) -> dict[str, float]:
-    """Return the tests that pytest selects with these options, each with its timeout in seconds."""
-    done = subprocess.run(
-        [sys.executable, "-c", LIST_TESTS, *options], cwd=ROOT, capture_output=True, text=True
-    )
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr
-    rows = [line.split("\t") for line in done.stdout.splitlines() if line.startswith("item\t")]
-    return {name: float(seconds) for _, name, seconds in rows}
 
 
 def pytest_options_of(*make_arguments: str) -> list[str]:
@@ -50,7 +28,8 @@ def pytest_options_of(*make_arguments: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def both_tiers() -> dict[str, float]:
-    return collect("-m", "not soak")
+    """Return each test with its timeout in seconds."""
+    return {name: test.timeout_seconds for name, test in collect("-m", "not soak").items()}
 
 
 @pytest.mark.slow

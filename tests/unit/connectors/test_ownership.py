@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from outbox_connectors.connector.config_view import View
 from outbox_connectors.connector.ownership import foreign_properties, why_foreign, why_no_heartbeat
 from outbox_connectors.connector.profile import render
 from outbox_connectors.connector.versions import Version
@@ -95,3 +96,23 @@ def test_without_an_outbox_nothing_is_ours_and_no_table_stands_in(capture: Captu
 )
 def test_only_our_own_outbox_gets_the_trigger_unasked(extra: str, rows: str) -> None:
     assert definition(f"{extra}\n").outbox.rows == rows
+
+
+@pytest.mark.parametrize(
+    ("query", "may_write"),
+    [
+        ("UPDATE outbox_heartbeat SET at = now()", True),
+        ("UPDATE PUBLIC.OUTBOX_HEARTBEAT SET at = now()", True),
+        ("SELECT touch('outbox_heartbeat')", True),
+        ("UPDATE outbox_heartbeat SET at = '${env:AT}'", True),
+        ("UPDATE debezium_outbox_heartbeat SET at = now()", False),
+        ("UPDATE other.outbox_heartbeat SET at = now()", False),
+        ("SELECT pg_logical_emit_message(false, 'heartbeat', '')", False),
+        ("", False),
+    ],
+)
+def test_the_heartbeat_table_is_left_alone_if_the_heartbeat_query_may_write_to_it(
+    query: str, may_write: bool
+) -> None:
+    view = View({"heartbeat.action.query": query})
+    assert view.may_be_heartbeat_target("public.outbox_heartbeat") is may_write

@@ -10,15 +10,16 @@ from unittest import mock
 import pytest
 from confluent_kafka import KafkaError
 
+from outbox_connectors.errors import Failed
 from outbox_connectors.record import Record, Row
 from outbox_pipeline.destinations.kafka.outages import TimeLimit
 from outbox_pipeline.destinations.kafka.producers import count_fitting, fault_of, size_of
-from outbox_pipeline.destinations.protocol import Fault, ProgressRecord
+from outbox_pipeline.destinations.protocol import BrokenRows, Fault, ProgressRecord
 from outbox_pipeline.relay.health import SILENT_SECONDS, MonitoredRelay, WorkerReport
 from outbox_pipeline.relay.history_columns import can_store
 from outbox_pipeline.relay.other_databases import find_others
-from outbox_pipeline.relay.refusals import LONGEST_SECONDS, TypeRetry
-from outbox_pipeline.relay.settings import MAX_WORKER_BYTES
+from outbox_pipeline.relay.refusals import LONGEST_SECONDS, TypeRetry, choose_dead_letters
+from outbox_pipeline.relay.settings import MAX_WORKER_BYTES, OnPoison
 from outbox_pipeline.relay.stripes import Batch, OwnedStripe, is_within_budget, moves
 from outbox_pipeline.relay.wakeup import PollingDelay
 from outbox_pipeline.servers.postgres.row_format import RowFormat
@@ -201,3 +202,9 @@ def test_only_a_worker_that_hangs_fails_liveness(
 def test_which_other_databases_are_publishing(stripes: list[str], others: str | None) -> None:
     records = [[ProgressRecord(int(one), one, at) for at, one in enumerate(ids)] for ids in stripes]
     assert find_others(1, records) == (None if others is None else {int(one): one for one in others})
+
+
+@pytest.mark.parametrize(("returned", "repair"), [(ROW.id, "bind a queue"), ("other", "correct or delete")])
+def test_a_stopping_relay_suggests_a_queue_only_for_a_returned_row(returned: str, repair: str) -> None:
+    with pytest.raises(Failed, match=repair):
+        choose_dead_letters(BrokenRows([(ROW, "a cause")], {returned}), OnPoison.STOP)

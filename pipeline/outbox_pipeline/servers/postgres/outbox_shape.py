@@ -27,7 +27,7 @@ from uuid import UUID
 from psycopg import sql
 from psycopg.rows import tuple_row
 
-from outbox_connectors.connector.config_view import TableColumn
+from outbox_connectors.connector.config_view import INTEGER_TYPES, TableColumn
 from outbox_connectors.connector.wire_form import header_names
 from outbox_connectors.definition import Outbox, OutboxColumns, TableName
 from outbox_connectors.errors import Refused, UsageError
@@ -41,7 +41,6 @@ ID_BYTES: Final = 16
 EVERY_ROW: Final[Mapping[str, str]] = {"from_row": "(0,0)", "to_row": "(4294967295,0)"}
 _TIME: Final = "timestamp with time zone"
 _LOCAL_TIME: Final = "timestamp without time zone"
-_NUMBERS: Final = ("smallint", "integer", "bigint")
 _TEXTS: Final = ("text", "character varying", "character", "numeric", "citext")
 _AS_TEXT: Final = ("id", "aggregate_type", "aggregate_id", "event_type")  # compared with text values
 _STANDARD: Final = {
@@ -102,7 +101,7 @@ class OutboxShape:
         kind = self.type_of("id")
         if kind == "uuid":
             return IdKind.UUID
-        if kind in _NUMBERS:
+        if kind in INTEGER_TYPES:
             return IdKind.NUMBER
         if kind in _TEXTS:
             return IdKind.TEXT
@@ -314,9 +313,9 @@ def adopted(table: TableName, columns: OutboxColumns, live: Mapping[str, TableCo
             actual_names[column.name] = configured or column.name
 
     # Only a number can serve as the position. A numeric id stands in for a missing one.
-    if _base_type(live, actual_names.get("position")) not in _NUMBERS:
+    if _base_type(live, actual_names.get("position")) not in INTEGER_TYPES:
         actual_names.pop("position", None)
-        if _base_type(live, actual_names.get("id")) in _NUMBERS:
+        if _base_type(live, actual_names.get("id")) in INTEGER_TYPES:
             actual_names["position"] = actual_names["id"]
 
     # A column that is merely called occurred_at counts only if it is a timestamp.
