@@ -41,7 +41,7 @@ from outbox_pipeline.operations import cutover, delivery
 from outbox_pipeline.operations.cutover import detach
 from outbox_pipeline.provision import indexes, preflight, tables
 from outbox_pipeline.provision.debezium_connector import refuse_old_versions
-from outbox_pipeline.provision.pipeline import apply_steps, table_steps
+from outbox_pipeline.provision.pipeline import apply_steps, final_steps, table_steps
 from outbox_pipeline.reconciliation import (
     Comparison,
     Outcome,
@@ -394,9 +394,8 @@ def move_to_cdc(pipeline: Pipeline) -> int:
     if slots.find_any(conn, definition) is None:
         # The relay keeps publishing during these steps.
         cutover.await_writers(pipeline, new_slot=True)
-        apply_steps(
-            pipeline, [step for step in table_steps(pipeline, pruned=True) if step.kind == indexes.KIND]
-        )
+        steps = (*table_steps(pipeline, pruned=True), *final_steps(pipeline))
+        apply_steps(pipeline, [step for step in steps if step.kind == indexes.KIND])
     with pipeline.hold_lock(), keep_workers_out(conn, relay_names(definition)):
         until = _read_cutover(pipeline)
         slot = slots.find_any(conn, definition)

@@ -55,7 +55,9 @@ from outbox_pipeline.servers.postgres.positions import never_started
 KIND = external_connector.KIND
 ABSENT = "absent"
 
-COMMIT_RESOURCE = "give the Kubernetes operator the output of outboxctl render --format kafkaconnector"
+COMMIT_RESOURCE = (
+    "give the Kubernetes operator the output of outboxctl render --format kafkaconnector, then run apply again"
+)
 
 HALTED = ("PAUSED", "STOPPED")
 
