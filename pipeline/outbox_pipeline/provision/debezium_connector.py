@@ -56,7 +56,8 @@ KIND = external_connector.KIND
 ABSENT = "absent"
 
 COMMIT_RESOURCE = (
-    "give the Kubernetes operator the output of outboxctl render --format kafkaconnector, then run apply again"
+    "give the Kubernetes operator the output of outboxctl render --format kafkaconnector, "
+    "then run outboxctl apply again"
 )
 
 HALTED = ("PAUSED", "STOPPED")
