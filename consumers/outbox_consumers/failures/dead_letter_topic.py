@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.record_headers import Headers
 from outbox_consumers.errors import NotDelivered
 from outbox_consumers.event import Event
@@ -37,6 +38,7 @@ class DeadLetterTopic:
         self._topic = topic
         self._group = group
         self._producer: Producer | None = None
+        self._connection_watch = ConnectionWatch()
 
     def send(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Send a copy of a failed event to the dead letter topic, and wait for Kafka's acknowledgement.
@@ -69,7 +71,8 @@ class DeadLetterTopic:
             results.append(problem)
 
         try:
-            if self._producer is None:  # creating it fails while oauth_cb gives no token
+            # Creating a producer fails while oauth_cb gives no token.
+            if self._producer is None or self._connection_watch.is_stuck(self._producer, self._topic):
                 guarantees = {"enable.idempotence": True, "message.timeout.ms": int(DELIVERY_SECONDS * 1000)}
                 # The client would write each failed connection attempt to stderr. NotDelivered has the error.
                 self._producer = Producer({**self._connection, **guarantees, "log_level": 0})
@@ -83,8 +86,6 @@ class DeadLetterTopic:
             raise self._not_delivered(
                 problem.args[0] if isinstance(problem, KafkaException) else problem
             ) from problem
-        if not results or results[0] is not None:
-            self._producer = None  # it may never connect again (librdkafka#5301)
         if not results:
             raise self._not_delivered("no response")
         return results[0]

@@ -8,9 +8,6 @@ raise. If a callback raised, the client would lose the records that it had alrea
 
 The start offset of a partition is chosen when the partition is assigned (see `offsets`). To change it later,
 the member leaves the group and joins it again.
-
-A broker that is shutting down can answer that the cluster has no brokers. A client can then forget all
-addresses and never connect again (librdkafka#5301), so a client that stays disconnected is replaced.
 """
 
 from __future__ import annotations
@@ -27,6 +24,7 @@ import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_consumers.errors import Failed, FencedConsumer, MissingTopic, ReadOnlyDatabase, Unreachable
 from outbox_consumers.failures.dead_letter import describe
@@ -51,9 +49,6 @@ CHECK_SECONDS: Final = 0.5
 # How long a static member waits after its first assignment before it looks for partitions without an owner.
 # In an ordinary rebalance, the second round has begun by then.
 SECOND_ROUND_SECONDS: Final = 5.0
-# A new client is tried after this many checks without a connection, RETRY_SECONDS apart. A working client
-# connects again within 10 s (reconnect.backoff.max.ms).
-RECONNECT_CHECKS: Final = 4
 # How long a static member waits for the broker to release its id. With group.protocol=consumer, that
 # happens when the last session times out, by default after 45 s (group.consumer.session.timeout.ms).
 RELEASE_SECONDS: Final = 90.0
@@ -159,9 +154,7 @@ class GroupMember:
         self._fetching = False  # stays true after an exception, which may have lost records
         self._fatal: Failed | None = None  # set in a callback, raised by the next fetch
         self._next_check = 0.0
-        self._next_connection_check = 0.0
-        self._disconnected_checks = 0  # in a row; see `_replace_disconnected_clients`
-        self._was_reachable = True
+        self._connection_watch = ConnectionWatch()
         self._existing_topic: str | None = None  # a request about a missing topic could create it
         self._deleted: set[str] = set()  # topics missing at the last check; they may be recreated
         self._first_topics: list[str] = []  # checked while no partition is assigned
@@ -302,8 +295,7 @@ class GroupMember:
 
         if time.monotonic() >= self._next_check or any(topic in self._deleted for topic, _ in last_records):
             self._check_topics_and_offsets(client)
-        if time.monotonic() >= self._next_connection_check:
-            self._replace_disconnected_clients(client)
+        self._rejoin_if_stuck(client)
 
         # Leave out the records of partitions that this member has given up.
         if last_records.keys() <= self._stored.keys():
@@ -343,40 +335,15 @@ class GroupMember:
             self._kafka_log.note_failed_check(error.args[0].str())
             self._next_check = time.monotonic() + RETRY_SECONDS
 
-    def _replace_disconnected_clients(self, client: Consumer) -> None:
-        """Replace a client that has been disconnected for RECONNECT_CHECKS calls, if a new one can connect.
-
-        While Kafka seems unavailable, that is the admin client. Otherwise, it is the member's own client.
-        """
-        self._next_connection_check = time.monotonic() + RETRY_SECONDS
-        if self.reachable != self._was_reachable or (self.reachable and self._is_connected(client)):
-            self._was_reachable, self._disconnected_checks = self.reachable, 0
-            return
-
-        self._disconnected_checks += 1
-        if self._disconnected_checks < RECONNECT_CHECKS:
-            return
-
-        self._disconnected_checks = 0
-        try:
-            listing = TopicListing(self._settings, NEW_CLIENT_SECONDS)
-            listing.read_names(())
-        except OutboxError:
-            return  # a new client is no better, for example because Kafka is down
-
+    def _rejoin_if_stuck(self, client: Consumer) -> None:
+        """Replace a stuck client, but only if a new one can connect, because this causes a rebalance."""
         if not self.reachable:
-            self._listing = listing
-        elif not self._is_connected(client):
-            log.warning("the client has not reconnected to %s; rejoining with a new client", self._where)
-            self._rejoin_at = time.monotonic()
-
-    def _is_connected(self, client: Consumer) -> bool:
-        """Return whether the client can send a request to a broker. This does not wait for the response."""
-        try:
-            client.list_topics(self._existing_topic, timeout=0.001)
-        except KafkaException as error:
-            return bool(error.args[0].code() != KafkaError._TRANSPORT)
-        return True
+            self._connection_watch.reset()
+        elif self._connection_watch.is_stuck(client, self._existing_topic):
+            with suppress(OutboxError):
+                TopicListing(self._settings, NEW_CLIENT_SECONDS).read_names(())
+                log.warning("the client has not reconnected to %s; rejoining with a new client", self._where)
+                self._rejoin_at = time.monotonic()
 
     def _store_positions(self, client: Consumer) -> None:
         """Store offsets past transaction markers and aborted records, which the client never returns."""

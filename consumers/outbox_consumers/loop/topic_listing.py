@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import wait
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
 
@@ -11,6 +12,7 @@ from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException, Topi
 from confluent_kafka.admin import AdminClient, ConfigResource, ConsumerGroupDescription, ResourceType
 
 from outbox_connectors.errors import OutboxError
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.group_descriptions import describing_groups
 from outbox_connectors.shared.clients.kafka_refusals import (
     CONNECTION_TIME_LIMIT,
@@ -49,6 +51,7 @@ class TopicListing:
         reporting = {"log_level": 0, "error_cb": self.reasons.append}
         self._settings = CONNECTION_TIME_LIMIT | connection_settings(kafka) | reporting
         self.admin = self._new_client()
+        self._connection_watch = ConnectionWatch()
 
     def _new_client(self) -> AdminClient:
         try:
@@ -93,6 +96,9 @@ class TopicListing:
 
         self.admin.poll(0)  # or the client's errors would pile up
         self.reasons.clear()
+        if self._connection_watch.is_stuck(self.admin):
+            with suppress(OutboxError):  # creating a client fails while oauth_cb gives no token
+                self.admin = self._new_client()
 
         answers = self.admin.describe_topics(TopicCollection([*names]), request_timeout=seconds)
         by_name = {}
@@ -102,6 +108,7 @@ class TopicListing:
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
+        self._connection_watch.reset()
         return by_name
 
     def describe_group(self, group: str, seconds: float) -> ConsumerGroupDescription:

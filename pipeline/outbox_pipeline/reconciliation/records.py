@@ -26,6 +26,7 @@ from confluent_kafka import (
 from outbox_connectors import record
 from outbox_connectors.definition import Encoding, Kafka
 from outbox_connectors.errors import AccessDenied
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.clients.record_headers import (
     HEADER_ERRORS,
@@ -156,6 +157,7 @@ class KafkaClients(Topics):
         self._offsets = OffsetReader(kafka, "outboxctl-reconciliation")
         self._reasons: list[KafkaError] = []
         self._consumer: Consumer | None = None
+        self._connection_watch = ConnectionWatch()
         self._ids: dict[str, str] = {}
         self.servers = self._admin.servers
 
@@ -233,7 +235,9 @@ class KafkaClients(Topics):
         Stops early, without an error, if retention has just removed the next records or a transaction stays
         open. Each batch's `next_offset` shows how far its partition was read.
         """
-        consumer = self._consumer = self._consumer or self._open_consumer()
+        if self._consumer is None or self._connection_watch.is_stuck(self._consumer):
+            self._consumer = self._open_consumer()
+        consumer = self._consumer
         consumer.assign([TopicPartition(*partition, offsets.start) for partition, offsets in ranges.items()])
         reading = _Reading(
             consumer, {partition: offsets.stop for partition, offsets in ranges.items()}, form, messages
@@ -247,6 +251,7 @@ class KafkaClients(Topics):
                     # consume() would wait for the full number; with time-out 0 it returns what is there.
                     self._check(reading.take([first, *consumer.consume(2000, 0)]), reading)
                     heard_at = time.monotonic()
+                    self._connection_watch.reset()
                 reading.finish_partitions()
 
                 now = time.monotonic()
@@ -255,8 +260,6 @@ class KafkaClients(Topics):
                 stable = reading.at_end >= reading.ends.keys() and now > heard_at + STABLE_SECONDS
                 # Until its first message, a reading gets extra time.
                 late = now > deadline and (reading.started or now > deadline + time_limits.KAFKA_OFFSETS)
-                if late and not reading.started:
-                    self._consumer = None  # it may never connect again (librdkafka#5301)
                 if stable or late:
                     break
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import re
 import time
 from contextlib import closing, suppress
-from threading import Event
 from typing import Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import Failed
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.service import background_thread
 from outbox_pipeline.destinations.kafka.producers import CLIENT_DEFAULTS
 from outbox_pipeline.destinations.protocol import PROGRESS_DELAY_SECONDS, ProgressRecord
@@ -24,7 +24,6 @@ from outbox_pipeline.servers.kafka import TO_THE_END, client_settings, new_clien
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 READ_SECONDS: Final = 5.0
-RECONNECT_SECONDS: Final = 20.0  # how long a new producer is kept, even if its records time out
 _LAST_RECORDS: Final = -2010  # librdkafka's RD_KAFKA_OFFSET_TAIL(10)
 _RECORD: Final = re.compile(rb"(-?[0-9]{1,19}) (.{1,500})")
 _REMEDY: Final = "run outboxctl relay --init, and check that the relay may read and write this topic"
@@ -35,13 +34,10 @@ class ProgressWriter:
 
     def __init__(self, definition: Definition, on_progress: OnProgress) -> None:
         self._topic = topic = relay_names(definition).progress_topic
-        self._timed_out = timed_out = Event()
         is_logged = False
 
         def note_failure(error: KafkaError, _: object) -> None:
             nonlocal is_logged
-            if error.code() == KafkaError._MSG_TIMED_OUT:
-                timed_out.set()
             if not is_logged and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 is_logged = True
                 problem = "Kafka denies WRITE, so the check for copies of this database will not work"
@@ -60,23 +56,20 @@ class ProgressWriter:
         }
         self._config = config
         self._producer = new_client(Producer, config)
-        self._keep_until = time.monotonic() + RECONNECT_SECONDS
+        self._connection_watch = ConnectionWatch()
 
     def write(self, stripe: int, database: int, description: str) -> None:
         with suppress(KafkaException, BufferError):  # `read` and `doctor` report a missing topic
             self._producer.poll(0)
             self._producer.produce(self._topic, f"{database} {description}", str(stripe), stripe)
 
-        if self._timed_out.is_set() and time.monotonic() >= self._keep_until:
-            self._keep_until = time.monotonic() + RECONNECT_SECONDS
+        if self._connection_watch.is_stuck(self._producer, self._topic):
             background_thread.start(self._replace_producer)  # creating or destroying a client can block
 
     def _replace_producer(self) -> None:
-        """Create a new producer, because the present one may never connect again (librdkafka#5301)."""
         new = new_client(Producer, self._config)
         replaced, self._producer = self._producer, new
         replaced.flush(2 * PROGRESS_DELAY_SECONDS)
-        self._timed_out.clear()
 
     def close(self) -> None:
         self._producer.flush(PROGRESS_DELAY_SECONDS)

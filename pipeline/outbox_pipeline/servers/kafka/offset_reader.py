@@ -25,6 +25,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import AccessDenied
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import (
@@ -87,7 +88,7 @@ class OffsetReader:
         settings = {"isolation.level": "read_committed" if stable else "read_uncommitted"}
         self._open_consumer = partial(open_groupless_consumer, kafka, group, settings, self._reasons)
         self._consumer = self._open_consumer()
-        self._needs_new_consumer = False
+        self._connection_watch = ConnectionWatch()
 
     def forget_reasons(self) -> None:
         """Discard recorded connection errors so they are not reported as the cause of a later failure.
@@ -156,10 +157,9 @@ class OffsetReader:
 
     def _ask_once(self, call: Callable[[], Answer]) -> Answer:
         """Send a request, and convert access and connection errors to AccessDenied and Unreachable."""
-        if self._needs_new_consumer:
+        if self._connection_watch.is_stuck(self._consumer):
             replaced, self._consumer = self._consumer, self._open_consumer()
             replaced.close()
-            self._needs_new_consumer = False
         if self._logs_in and not self._is_connected:
             await_login(self._consumer, self._reasons, self._servers)
 
@@ -176,11 +176,11 @@ class OffsetReader:
                 ) from error
             if reason.code() in UNREACHABLE_ERRORS:
                 self._is_connected = False
-                self._needs_new_consumer = True  # this one may never connect again (librdkafka#5301)
                 raise unreachable(self._servers, self._reasons or [reason]) from error
             raise
 
         note_answer()
+        self._connection_watch.reset()
         self._is_connected = True
         return answer
 

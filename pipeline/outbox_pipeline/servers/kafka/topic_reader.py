@@ -31,6 +31,7 @@ from confluent_kafka import (
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import Unreachable
 from outbox_connectors.record import HEADERS, header_column_texts
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_connectors.shared.clients.record_headers import read_headers
 from outbox_connectors.shared.clients.watermarks import fetch_watermarks
@@ -197,6 +198,7 @@ class Reader:
         group = f"outboxctl-{uuid.uuid4()}"
         self._open_consumer = partial(open_groupless_consumer, kafka, group, settings, self._reasons)
         self._consumer = self._open_consumer()
+        self._connection_watch = ConnectionWatch()
 
     def __enter__(self) -> Self:
         return self
@@ -261,6 +263,9 @@ class Reader:
 
         Records from the same partition are in offset order. Raises Unreachable if Kafka rejects the client.
         """
+        if self._connection_watch.is_stuck(self._consumer, next((topic for topic, _ in self._next), None)):
+            self._replace_consumer()
+
         first = self._consumer.poll(timeout_seconds)
         # consume() would wait for the full number; with time-out 0 it returns what has been fetched already.
         messages = [] if first is None else [first, *self._consumer.consume(BATCH - 1, 0)]
@@ -286,9 +291,7 @@ class Reader:
             topics = list_readable_topics(self._consumer, expected, self.servers, time_limits.READER_METADATA)
         except KafkaException as error:
             self._consumer.poll(0)  # runs the error callback, which reports the cause
-            failure = unreachable(self.servers, self._reasons or [error.args[0]])
-            self._replace_consumer()
-            raise failure from error
+            raise unreachable(self.servers, self._reasons or [error.args[0]]) from error
 
         return {
             (name, partition)
@@ -298,7 +301,6 @@ class Reader:
         }
 
     def _replace_consumer(self) -> None:
-        """Continue with a new client, because the present one may never connect again (librdkafka#5301)."""
         replaced, self._consumer = self._consumer, self._open_consumer()
         replaced.close()
         self._consumer.incremental_assign(

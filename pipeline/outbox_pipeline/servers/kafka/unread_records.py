@@ -15,6 +15,7 @@ from typing import Final
 from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from outbox_connectors.definition import Kafka
+from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.record_headers import header_value, read_headers
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import TO_THE_END, open_groupless_consumer
@@ -22,7 +23,6 @@ from outbox_pipeline.servers.kafka.offset_reader import Partition
 
 COUNTED: Final = 100  # records read per partition; each further offset is assumed to be a record
 READ_SECONDS: Final = 1.0  # per group; the next call continues where this one stopped
-_UNANSWERED_READS: Final = 10  # then the client is replaced: it may never connect again (librdkafka#5301)
 _POLL_SECONDS: Final = 0.05
 _EVENT_ID: Final = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]{1,18}")
 _SMALL: Final = {"max.partition.fetch.bytes": 65536, "queued.max.messages.kbytes": 1024}
@@ -81,7 +81,7 @@ class UnreadRecords:
     def __init__(self, kafka: Kafka, client_group: str) -> None:
         self._kafka, self._client_group = kafka, client_group
         self._consumer: Consumer | None = None
-        self._unanswered_reads = 0  # in a row
+        self._connection_watch = ConnectionWatch()
         self._readings: dict[str, dict[Partition, _Reading]] = {}
 
     def count_unread(self, group: str, ranges: Mapping[Partition, range]) -> dict[Partition, Unread]:
@@ -118,14 +118,12 @@ class UnreadRecords:
         A partition is removed from `wanted` at its end, on an error, or once the number of records that
         `wanted` specifies has been found.
         """
-        if self._consumer is None or self._unanswered_reads >= _UNANSWERED_READS:
-            self._unanswered_reads = 0
+        if self._consumer is None or self._connection_watch.is_stuck(self._consumer):
             self._consumer = open_groupless_consumer(
                 self._kafka, self._client_group, {**TO_THE_END, **_SMALL}
             )
 
         consumer = self._consumer
-        self._unanswered_reads += 1
         consumer.incremental_assign(
             [TopicPartition(*partition, readings[partition].position) for partition in wanted]
         )
@@ -137,7 +135,7 @@ class UnreadRecords:
                     continue
 
                 note_answer()
-                self._unanswered_reads = 0
+                self._connection_watch.reset()
                 partition = (message.topic() or "", message.partition() or 0)
                 if partition not in wanted:
                     continue

@@ -10,14 +10,13 @@ from contextlib import suppress
 from itertools import product
 
 from outbox_connectors.definition import Kafka
-from outbox_connectors.errors import AccessDenied, OutboxError, Unreachable
+from outbox_connectors.errors import AccessDenied, OutboxError
 from outbox_pipeline.connect.heartbeats import Heartbeat
 from outbox_pipeline.servers.kafka import PerCluster
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 
 MAX_IN_FLIGHT = 32  # remember at most this many heartbeats in flight; older ones are treated as lost
 READ_SECONDS = 0.2
-CONNECTION_CHECK_SECONDS = 30.0  # the reader replaces its client if a request fails
 PAUSE_SECONDS = 5.0  # before Kafka is tried again
 
 
@@ -112,10 +111,6 @@ class _TickReader:
                 one.topic not in found for one in probes
             ):
                 found, looked_at = reader.follow(_topics_of(probes)), time.monotonic()
-            if time.monotonic() - looked_at >= CONNECTION_CHECK_SECONDS:
-                with suppress(Unreachable):
-                    reader.list_topics(_topics_of(probes))
-                looked_at = time.monotonic()
             with suppress(AccessDenied):  # if one topic is forbidden, keep reading the others
                 for record, probe in product(reader.read(READ_SECONDS), probes):
                     if record.topic == probe.topic:
