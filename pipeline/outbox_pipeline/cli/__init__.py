@@ -567,7 +567,7 @@ def as_own_error(error: Exception) -> Exception:
     if "confluent_kafka" in sys.modules:
         from confluent_kafka import KafkaException
 
-        from outbox_pipeline.servers.kafka.offset_reader import LEADER_MOVED
+        from outbox_connectors.shared.clients.watermarks import LEADER_MOVED
 
         if isinstance(error, KafkaException):
             if error.args[0].code() in LEADER_MOVED:

@@ -9,11 +9,11 @@ import psycopg
 import pytest
 
 from fixtures.consumer import Bench, running
+from outbox_connectors.shared.clients.connection_watch import CHECK_SECONDS, STUCK_SECONDS
 from outbox_consumers import Event
 from outbox_consumers.errors import NotDelivered
 from outbox_consumers.failures.dead_letter import NO_FAILURES
 from outbox_consumers.failures.dead_letter_topic import DeadLetterTopic
-from outbox_consumers.loop.group_member import RECONNECT_CHECKS, RETRY_SECONDS
 from support.kafka_proxy import FORGETFUL_CLIENT, kafka_proxy
 from support.waiting import until
 
@@ -52,7 +52,7 @@ def test_an_idle_consumer_with_long_fetches_keeps_its_client(
     bench.flush()
     with running(bench.applying(kafka={"fetch.wait.max.ms": 10_000})):
         until(lambda: len(bench.effects()) == 5, "the events")
-        time.sleep((RECONNECT_CHECKS + 2) * RETRY_SECONDS)
+        time.sleep(STUCK_SECONDS + 3 * CHECK_SECONDS)
     assert "new client" not in caplog.text
 
 

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
+
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END
 
 from fixtures.stack import Stack
 from outbox_connectors.definition import Kafka, TopicSpec
+from outbox_connectors.errors import Unreachable
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.offset_reader import OffsetReader
+from support.network_proxy import network_proxy
+from support.waiting import until
 
 pytestmark = pytest.mark.stack
 
@@ -26,3 +32,21 @@ def test_offsets_of_topics_that_were_made_a_moment_ago(stack: Stack, pipeline_na
         there = [(name, partition) for partition in range(PARTITIONS)]
         assert reader.read_offsets(there, OFFSET_END) == dict.fromkeys(there, 0)
         assert reader.read_offsets(there, OFFSET_BEGINNING) == dict.fromkeys(there, 0)
+
+
+@pytest.mark.slow
+def test_a_connection_that_goes_silent_is_soon_replaced(stack: Stack) -> None:
+    with network_proxy(int(stack.kafka.rpartition(":")[2])) as proxy:
+        spec = TopicSpec("unused", 1, 1, {})
+        reader = OffsetReader(Kafka({"bootstrap.servers": proxy.address}, spec.name, spec, {}), "unused")
+
+        def responds() -> bool:
+            with suppress(Unreachable):
+                reader.read_partitions()
+                return True
+            return False
+
+        until(responds, "the first response")
+        proxy.silent_before = time.monotonic()
+        until(responds, "a response on a new connection")
+        assert time.monotonic() - proxy.silent_before < 45  # librdkafka's default would be 60 s

@@ -8,7 +8,6 @@ a slow broker causes time-outs too.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from math import inf
 from typing import Final
 
@@ -22,8 +21,7 @@ STUCK_SECONDS: Final = 15.0  # a working client connects again within 10 s (reco
 class ConnectionWatch:
     """Tracks how long a client has been without a connection to any broker. Not thread-safe."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
@@ -35,18 +33,17 @@ class ConnectionWatch:
 
         A check requests the metadata of `topic`, or of all topics, but does not wait for the response.
         """
-        now = self._clock()
+        now = time.monotonic()
         self._next_check = min(self._next_check, now + CHECK_SECONDS)
         if now < self._next_check:
             return False
 
         self._next_check = now + CHECK_SECONDS
         self._disconnected_since = inf if _is_connected(client, topic) else min(self._disconnected_since, now)
-        if now - self._disconnected_since < STUCK_SECONDS:
-            return False
-
-        self.reset()
-        return True
+        is_stuck = now - self._disconnected_since >= STUCK_SECONDS
+        if is_stuck:
+            self.reset()  # for the new client
+        return is_stuck
 
 
 def _is_connected(client: Consumer | Producer | AdminClient, topic: str | None) -> bool:

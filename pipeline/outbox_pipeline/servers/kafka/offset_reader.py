@@ -16,21 +16,21 @@ A Consumer avoids both bugs: its calls wait for the answer in the calling thread
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import AccessDenied
 from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
+from outbox_connectors.shared.clients.watermarks import ask_leader
 from outbox_pipeline.servers import time_limits
 from outbox_pipeline.servers.answers import note_answer
 from outbox_pipeline.servers.kafka import (
     AUTHORIZATION_ERRORS,
     UNREACHABLE_ERRORS,
+    Result,
     await_login,
     is_forbidden,
     list_readable_topics,
@@ -40,19 +40,8 @@ from outbox_pipeline.servers.kafka import (
 )
 
 GONE = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION})
-# The topic is new, or its leader has just changed: the client reads the metadata again by itself.
-LEADER_MOVED = frozenset(
-    {
-        KafkaError.NOT_LEADER_FOR_PARTITION,
-        KafkaError.LEADER_NOT_AVAILABLE,
-        KafkaError.FENCED_LEADER_EPOCH,
-        KafkaError.UNKNOWN_LEADER_EPOCH,
-    }
-)
-LEADER_PAUSE_SECONDS = 0.1
 
 Partition = tuple[str, int]
-Answer = TypeVar("Answer")
 
 
 class OffsetReader:
@@ -66,26 +55,20 @@ class OffsetReader:
     broker does not answer or rejects the client. They raise KafkaException for any other error.
     """
 
-    def __init__(
-        self,
-        kafka: Kafka,
-        group: str,
-        *,
-        stable: bool = False,
-        clock: Callable[[], float] = time.monotonic,
-        sleep: Callable[[float], None] = time.sleep,
-    ) -> None:
+    def __init__(self, kafka: Kafka, group: str, *, stable: bool = False) -> None:
         """Create the client, which connects on first use. Raises DefinitionError for an invalid property.
 
         With `stable`, the end of a partition is its last stable offset, where the oldest open transaction
         starts. Otherwise it is the end of the log.
         """
-        self._clock, self._sleep = clock, sleep
         self._servers = place(kafka)
         self._reasons: list[KafkaError] = []
         self._logs_in = kafka.client.get("security.protocol", "plaintext").lower() != "plaintext"
         self._is_connected = False  # its last request was answered
-        settings = {"isolation.level": "read_committed" if stable else "read_uncommitted"}
+        settings = {
+            "isolation.level": "read_committed" if stable else "read_uncommitted",
+            "socket.timeout.ms": int(time_limits.KAFKA_OFFSETS * 1000),  # closes a silent connection
+        }
         self._open_consumer = partial(open_groupless_consumer, kafka, group, settings, self._reasons)
         self._consumer = self._open_consumer()
         self._connection_watch = ConnectionWatch()
@@ -144,18 +127,10 @@ class OffsetReader:
         )
         return {partition: offset for partition, offset in offsets.items() if offset >= 0}
 
-    def _ask(self, call: Callable[[], Answer]) -> Answer:
-        """Send a request, retrying for up to KAFKA_NEW_LEADER seconds during a leader change."""
-        deadline = self._clock() + time_limits.KAFKA_NEW_LEADER
-        while True:
-            try:
-                return self._ask_once(call)
-            except KafkaException as error:
-                if error.args[0].code() not in LEADER_MOVED or self._clock() >= deadline:
-                    raise
-            self._sleep(LEADER_PAUSE_SECONDS)
+    def _ask(self, call: Callable[[], Result]) -> Result:
+        return ask_leader(partial(self._ask_once, call), time_limits.KAFKA_NEW_LEADER)
 
-    def _ask_once(self, call: Callable[[], Answer]) -> Answer:
+    def _ask_once(self, call: Callable[[], Result]) -> Result:
         """Send a request, and convert access and connection errors to AccessDenied and Unreachable."""
         if self._connection_watch.is_stuck(self._consumer):
             replaced, self._consumer = self._consumer, self._open_consumer()

@@ -264,7 +264,11 @@ class Reader:
         Records from the same partition are in offset order. Raises Unreachable if Kafka rejects the client.
         """
         if self._connection_watch.is_stuck(self._consumer, next((topic for topic, _ in self._next), None)):
-            self._replace_consumer()
+            replaced, self._consumer = self._consumer, self._open_consumer()
+            replaced.close()
+            self._consumer.incremental_assign(
+                [TopicPartition(*partition, start) for partition, start in self._next.items()]
+            )
 
         first = self._consumer.poll(timeout_seconds)
         # consume() would wait for the full number; with time-out 0 it returns what has been fetched already.
@@ -299,13 +303,6 @@ class Reader:
             if pattern.fullmatch(name)
             for partition in partitions
         }
-
-    def _replace_consumer(self) -> None:
-        replaced, self._consumer = self._consumer, self._open_consumer()
-        replaced.close()
-        self._consumer.incremental_assign(
-            [TopicPartition(*partition, start) for partition, start in self._next.items()]
-        )
 
     def _read_watermarks(self, topic: str, partition: int) -> tuple[int, int]:
         try:
