@@ -21,7 +21,7 @@ from outbox_pipeline import sql as statements
 from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import postgres, time_limits
 from outbox_pipeline.servers.postgres import outbox_shape, trust
-from outbox_pipeline.servers.state.relay_names import relay_names, stripe_of
+from outbox_pipeline.servers.state.relay_names import not_blocked, relay_names, stripe_of
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, waiting_position_of
 
 APPLICATION_NAME: Final = "outboxctl backlog"
@@ -96,6 +96,7 @@ class BacklogReader:
                 "relay_read_backlog",
                 rows=shape.rows(),
                 stripe_of=stripe_of(stripes),
+                not_blocked=not_blocked(names),
                 dead_letter=names.qualified(names.dead_letter),
             )
             values = {"stripes": stripes, "limit": DEAD_LETTERS_COUNTED}

@@ -74,7 +74,7 @@ from outbox_pipeline.servers.postgres.open_writers import TransactionStaysOpen
 from outbox_pipeline.servers.postgres.outbox_shape import EventId, OutboxShape
 from outbox_pipeline.servers.state import gap_table, publisher
 from outbox_pipeline.servers.state.publisher import Publisher
-from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
+from outbox_pipeline.servers.state.relay_names import RelayNames, blocked, relay_names
 
 _Offsets = dict[str, TopicProgress]  # by topic
 BATCH_ROWS = 5000
@@ -241,7 +241,7 @@ def refuse_unfinished(pipeline: Pipeline) -> None:
 def _statement(pipeline: Pipeline, name: LiteralString, **places: sql.Composable) -> sql.Composed:
     names = relay_names(pipeline.definition)
     places |= {"settings": names.qualified(names.settings), "dead_letter": names.qualified(names.dead_letter)}
-    return statements.compose(name, **places)
+    return statements.compose(name, blocked=blocked(names), **places)
 
 
 def _read_cutover(pipeline: Pipeline) -> int | None:

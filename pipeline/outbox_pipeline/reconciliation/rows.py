@@ -29,7 +29,13 @@ from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import OutboxRow
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, delete_trigger, outbox_shape
+from outbox_pipeline.servers.postgres import (
+    auxiliary_tables,
+    catalog,
+    delete_trigger,
+    outbox_shape,
+    shard_layout,
+)
 from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres.snapshots import ExportedSnapshot
 from outbox_pipeline.servers.state.relay_names import relay_names
@@ -347,11 +353,11 @@ class Rows:
             "last": last,
             "only": None if only is None else only.multirange(),
             "before": before,
-            "shards": self._definition.postgres.shards,
             "as_of": as_of,
         }
+        shard_of_row = shard_layout.index_of("coalesce(key, '')", self._definition.postgres.shards)
         with self._reading(), self.conn.cursor(binary=True) as cursor:
-            query = self._statement("reconcile_read_groups")
+            query = self._statement("reconcile_read_groups", shard=sql.SQL(shard_of_row.replace("%", "%%")))
             for kind, shard, archived, numbers, earliest in cursor.stream(query, values):
                 positions = PositionSet.of(numbers)
                 yield RowGroup(self._topic(kind), shard, archived, positions, len(numbers), earliest)

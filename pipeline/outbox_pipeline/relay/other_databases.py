@@ -40,9 +40,8 @@ CHECK_SECONDS: Final = 10.0  # between two checks; the records that a check read
 def read_ids(conn: Connection, definition: Definition) -> tuple[int, int | None]:
     """Return the id of this database, and the id that is stored in it."""
     names = relay_names(definition)
-    [(current, stored)] = conn.execute(
-        statements.compose("relay_read_database", batch=names.qualified(names.batch))
-    )
+    places = {"database_id": statements.compose("relay_database_id"), "batch": names.qualified(names.batch)}
+    [(current, stored)] = conn.execute(statements.compose("relay_read_database", **places))
     return current, stored
 
 

@@ -29,7 +29,7 @@ from outbox_pipeline.servers.postgres.outbox_shape import (
     without_parameters,
 )
 from outbox_pipeline.servers.postgres.row_format import RowFormat
-from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names, stripe_of
+from outbox_pipeline.servers.state.relay_names import RelayNames, blocked, not_blocked, relay_names, stripe_of
 
 RECENT_POSITIONS: Final = 1000  # the highest position is first searched for among this many recent ones
 
@@ -279,6 +279,9 @@ def identifiers(names: RelayNames, rows: RowFormat, stripes: int) -> Mapping[str
         "payload_bytes": size if rows.definition.ownership.our_table else sql.SQL("payload_bytes"),
         "only_topic": sql.Literal(only_topic(rows.definition)),
         "stripe_of": stripe_of(stripes),
+        "blocked": blocked(names),
+        "not_blocked": not_blocked(names),
+        "database_id": statements.compose("relay_database_id"),
     }
 
 

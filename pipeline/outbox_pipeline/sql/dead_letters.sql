@@ -35,17 +35,17 @@ FROM gone
 ON CONFLICT (id) DO UPDATE SET
     cause = excluded.cause, attempts = d.attempts + excluded.attempts, failed_at = now(), blocks = excluded.blocks
 
+-- name: relay_blocked_condition
+-- The condition that a dead letter of the same aggregate blocks the outbox row `o`. Other statements embed it.
+EXISTS (
+    SELECT FROM {dead_letter} AS d
+    WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
+        AND d.position <= o.position
+)
+
 -- name: relay_count_blocked
 -- Count the rows that are blocked by a dead letter of the same aggregate.
-SELECT count(*)
-FROM {rows} AS r
-WHERE EXISTS (
-    SELECT FROM {dead_letter} AS d
-    WHERE d.blocks
-        AND d.position <= r.position
-        AND d.aggregate_type = r.aggregate_type
-        AND d.aggregate_id = r.aggregate_id
-)
+SELECT count(*) FROM {rows} AS o WHERE {blocked}
 
 -- name: relay_count_dead_letters
 -- Count all dead letters, or only those from the last `seconds` seconds.

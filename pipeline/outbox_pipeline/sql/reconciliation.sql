@@ -91,7 +91,7 @@ WHERE indexed_number = %(number)s::bigint
 -- Read the numbers of a range of rows, by aggregate type and shard, at most 65,536 in each result row.
 SELECT
     kind,
-    (hashtext(coalesce(key, '')) & 2147483647) %% %(shards)s::integer,
+    {shard},
     coalesce(relayed_at < to_timestamp(%(as_of)s), false),
     array_agg(number),
     date_part('epoch', min(occurred_at))

@@ -10,6 +10,12 @@ WITH gone AS (
 INSERT INTO {history} ({columns})
 SELECT {columns} FROM gone
 
+-- name: relay_database_id
+-- Read the id of this database, which is a hash of its oid and its server's start time.
+SELECT hashtextextended(extract(epoch FROM pg_postmaster_start_time())::text || ' ' || oid::text, 0) AS id
+FROM pg_database
+WHERE datname = current_database()
+
 -- name: relay_delete_batch
 -- Delete the rows of a published batch.
 DELETE FROM {table}
@@ -42,14 +48,7 @@ CROSS JOIN LATERAL (
     SELECT o.position
     FROM {rows} AS o
     WHERE {stripe_of} = s.stripe
-        AND (
-            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
-            OR NOT EXISTS (
-                SELECT FROM {dead_letter} AS d
-                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
-                    AND d.position <= o.position
-            )
-        )
+        AND {not_blocked}
     ORDER BY o.position
     LIMIT 1
 ) AS head
@@ -66,12 +65,8 @@ CROSS JOIN LATERAL (
 SELECT n, ids::text[] FROM {batch} WHERE stripe = %(stripe)s ORDER BY n DESC LIMIT 1
 
 -- name: relay_read_database
--- Read the id of this database, which is a hash of its oid and its server's start time, and the id that relay_write_database has stored.
-SELECT
-    hashtextextended(extract(epoch FROM pg_postmaster_start_time())::text || ' ' || oid::text, 0),
-    (SELECT max(n) FROM {batch} WHERE stripe = -1)
-FROM pg_database
-WHERE datname = current_database()
+-- Read the id of this database, and the id that relay_write_database has stored.
+SELECT ({database_id}), (SELECT max(n) FROM {batch} WHERE stripe = -1)
 
 -- name: relay_read_lowest_positions
 -- Read the lowest position at which each stripe has a dead letter, or a row that is not of `held_types`, at most `until` + 1. Uses the relay's index; reads all dead letters.
@@ -107,14 +102,7 @@ found AS (
         AND o.position >= %(start)s
         AND o.position <= %(until)s
         AND coalesce({only_topic}, o.aggregate_type, '') <> ALL (%(held_types)s::text[])
-        AND (
-            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
-            OR NOT EXISTS (
-                SELECT FROM {dead_letter} AS d
-                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
-                    AND d.position <= o.position
-            )
-        )
+        AND {not_blocked}
     ORDER BY position
     LIMIT %(limit)s
 ),
@@ -179,14 +167,7 @@ WHERE EXISTS (
         AND o.position >= s.start
         AND o.position <= %(until)s
         AND coalesce({only_topic}, o.aggregate_type, '') <> ALL (%(held_types)s::text[])
-        AND (
-            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
-            OR NOT EXISTS (
-                SELECT FROM {dead_letter} AS d
-                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
-                    AND d.position <= o.position
-            )
-        )
+        AND {not_blocked}
 )
 
 -- name: relay_read_workers
@@ -256,12 +237,9 @@ SELECT pg_try_advisory_lock_shared(hashtext(%(lock)s), 0) AS entered
 SELECT pg_advisory_unlock_shared(hashtext(%(lock)s || ' cut off'), 0) AS unmarked
 
 -- name: relay_write_database
--- Store the id of this database (see relay_read_database) in the table of batches, under stripe -1. Writes nothing if it is stored already.
+-- Store the id of this database in the table of batches, under stripe -1. Writes nothing if it is stored already.
 WITH this AS (
-    SELECT hashtextextended(extract(epoch FROM pg_postmaster_start_time())::text || ' ' || oid::text, 0) AS id
-    FROM pg_database
-    WHERE datname = current_database()
-),
+{database_id}),
 forgotten AS (
     DELETE FROM {batch} WHERE stripe = -1 AND n <> (SELECT id FROM this)
 )

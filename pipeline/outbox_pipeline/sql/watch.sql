@@ -96,14 +96,7 @@ LEFT JOIN LATERAL (
     SELECT o.occurred_at, o.position
     FROM {rows} AS o
     WHERE {stripe_of} = s.stripe
-        AND (
-            NOT EXISTS (SELECT FROM {dead_letter} WHERE blocks)
-            OR NOT EXISTS (
-                SELECT FROM {dead_letter} AS d
-                WHERE d.blocks AND d.aggregate_type = o.aggregate_type AND d.aggregate_id = o.aggregate_id
-                    AND d.position <= o.position
-            )
-        )
+        AND {not_blocked}
     ORDER BY o.position
     LIMIT 1
 ) AS b ON TRUE

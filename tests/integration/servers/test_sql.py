@@ -50,6 +50,7 @@ pytestmark = pytest.mark.matrix
 NAMES = sorted(variants(statements.__name__))
 # These are put together at run time, and test_the_reconciliation_reads_every_shape runs them.
 NAMES = [name for name in NAMES if not name.startswith(("reconcile_", "checkpoint_", "write_off_"))]
+NAMES.remove("relay_blocked_condition")  # only a part of other statements
 OF_THE_RELAY = (
     "relay_",
     "switch_",

@@ -178,5 +178,10 @@ def filter_matches(live: str | None, shard: CaptureShard | None, key: str) -> bo
     return any(live == _text(shard, value) for name in names for value in (name, f"({name})::text"))
 
 
+def index_of(value: str, count: int) -> str:
+    """Return the SQL expression for the shard of `value`, counted from 0, as pg_get_expr prints it."""
+    return f"((hashtext({value}) & 2147483647) % {count})"
+
+
 def _text(shard: CaptureShard, value: str) -> str:
-    return f"(((hashtext({value}) & 2147483647) % {shard.count}) = {shard.number - 1})"
+    return f"({index_of(value, shard.count)} = {shard.number - 1})"

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from psycopg import sql
 
 from outbox_connectors.definition import Definition
+from outbox_pipeline import sql as statements
 from outbox_pipeline.outbox_table import relay_settings_name
 
 
@@ -109,6 +110,17 @@ def stripe_of(stripes: int, key: sql.Composable | None = None) -> sql.Composed:
     """
     text = sql.SQL("((hashtext(coalesce({key}, ''::text)) & 2147483647) %% {stripes})")
     return text.format(key=key or sql.SQL("aggregate_id"), stripes=sql.Literal(stripes))
+
+
+def blocked(names: RelayNames) -> sql.Composed:
+    """Build the SQL condition that a dead letter blocks the outbox row `o`."""
+    return statements.compose("relay_blocked_condition", dead_letter=names.qualified(names.dead_letter))
+
+
+def not_blocked(names: RelayNames) -> sql.Composed:
+    """Build the negation of `blocked`, which skips the lookup for each row if no dead letter blocks."""
+    text = sql.SQL("(NOT EXISTS (SELECT FROM {} WHERE blocks) OR NOT {})")
+    return text.format(names.qualified(names.dead_letter), blocked(names))
 
 
 def internal_topics(definition: Definition) -> set[str]:

@@ -15,7 +15,7 @@ from outbox_pipeline import sql
 from outbox_pipeline.destinations.protocol import UNROUTABLE
 from outbox_pipeline.servers.postgres.outbox_shape import OutboxShape
 from outbox_pipeline.servers.state.publisher import parse_why
-from outbox_pipeline.servers.state.relay_names import RelayNames, stripe_of
+from outbox_pipeline.servers.state.relay_names import RelayNames, not_blocked, stripe_of
 from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, RelaySample, StoredPublisher
 
 _OLDEST = "watch_relay_oldest"
@@ -85,7 +85,9 @@ class RelaySource:
             "dead_letter": names.qualified(names.dead_letter),
         }
         if name == _OLDEST:
-            oldest = shape.statement(name, rows=shape.rows(), stripe_of=stripe_of(self._stripes), **places)
+            oldest = shape.statement(
+                name, rows=shape.rows(), stripe_of=stripe_of(self._stripes), not_blocked=not_blocked(names)
+            )
             return oldest, {"stripes": self._stripes}
         if name == _HISTORY:
             return sql.compose(name, history=names.qualified(names.history), id=shape.places()["id"]), None
