@@ -13,7 +13,7 @@ import click
 import psycopg
 
 from outbox_connectors.definition import Partitioning
-from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
+from outbox_connectors.errors import Refused, UsageError
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import quantities
 from outbox_consumers import durable, sql
@@ -30,6 +30,7 @@ from outbox_pipeline.cli.consumer_database import InboxTarget, pass_inbox
 from outbox_pipeline.cli.inbox_rename import rename_
 from outbox_pipeline.cli.options import Entries, dry_run_option, moment, yes_option
 from outbox_pipeline.cli.output import CommandResult, Line, Lines
+from outbox_pipeline.servers import postgres
 
 # The states that can be counted from the tables alone. The other states require an audit, which reads Kafka.
 _STORED_STATES: Final = (EventState.APPLIED, EventState.WAITING, EventState.DEAD_LETTER, EventState.DISCARDED)
@@ -411,13 +412,9 @@ def _duration(text: str) -> timedelta:
 def _set_up_errors() -> Iterator[None]:
     try:
         yield
-    except psycopg.errors.InsufficientPrivilege as error:
-        raise AccessDenied(
-            str(error).splitlines()[0],
-            remedy="print the statements with --sql, and have the schema's owner run them",
-        ) from None
     except psycopg.Error as error:
-        raise Failed(str(error).splitlines()[0]) from error
+        if_denied = "print the statements with --sql, and have the schema's owner run them"
+        raise postgres.failure(error, if_denied=if_denied, remedy="") from error
 
 
 def _initialized(todo: tuple[schema.Step, ...], existing: set[schema.Step], dry_run: bool) -> CommandResult:

@@ -19,7 +19,6 @@ from outbox_connectors.definition import Definition
 from outbox_connectors.definition_file import preserved_properties
 from outbox_connectors.errors import (
     ExitCode,
-    Failed,
     Refused,
     Unreachable,
     Unsupported,
@@ -59,13 +58,12 @@ _add_partitions = click.option(
 def open_for_provisioning(
     definition: Definition, *, only_look: bool = False, waits_for_locks: bool = True
 ) -> Iterator[Pipeline]:
-    """Open the pipeline, and turn a psycopg error in the block into Unreachable or Failed.
+    """Open the pipeline, and turn a psycopg error in the block into an OutboxError.
 
     Requests to Kafka Connect use the short timeouts of `plan`, and no lock is taken. Raises Refused if one of
     the pipeline's tables would run code written by an untrusted role. `only_look` defers that check until a
     statement uses the table. It does not make the session read-only.
     """
-    database = definition.postgres.database
     try:
         with open_pipeline(
             definition,
@@ -75,16 +73,8 @@ def open_for_provisioning(
             waits_for_locks=waits_for_locks,
         ) as pipeline:
             yield pipeline
-    except psycopg.errors.LockNotAvailable as error:
-        raise postgres.failure(error) from error
-    except psycopg.OperationalError as error:
-        problem = error.diag.message_primary or str(error)
-        raise Unreachable(
-            problem, where=f"PostgreSQL, database {database}", remedy="run the command again"
-        ) from error
     except psycopg.Error as error:
-        problem = error.diag.message_primary or str(error)
-        raise Failed(problem, where=f"PostgreSQL, database {database}") from error
+        raise postgres.failure(error, f"PostgreSQL, database {definition.postgres.database}") from error
 
 
 @click.command()

@@ -5,11 +5,12 @@ from __future__ import annotations
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import AccessDenied, Failed, Refused, UsageError
+from outbox_connectors.errors import Failed, OutboxError, Refused, UsageError
 from outbox_connectors.record import WRITTEN, OutboxEvent
 from outbox_pipeline import outbox
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.outbox_table import OutboxTable, parameters
+from outbox_pipeline.servers import postgres
 from outbox_pipeline.servers.postgres import live_table, outbox_shape
 from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
 
@@ -58,19 +59,15 @@ def _read_mapping(pipeline: Pipeline, shape: OutboxShape, *, own_id: bool) -> Ou
     return OutboxTable(pipeline.definition.outbox.table, fields)
 
 
-def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -> AccessDenied | Failed:
+def _refused(error: psycopg.Error, definition: Definition, event: OutboxEvent) -> OutboxError:
     place = f"table {definition.outbox.table} of database {definition.postgres.database}"
     if isinstance(error, psycopg.errors.UniqueViolation):
         return Failed(f"an event with id {event.id} exists already", where=place, remedy="leave out --id")
-    problem = " ".join((error.diag.message_primary or str(error)).split())
-    if isinstance(error, psycopg.errors.UndefinedTable):
-        return Failed(
-            problem, where=place, remedy="run outboxctl apply, or outboxctl relay --init if you use the relay"
-        )
-    if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        return AccessDenied(
-            problem,
-            where=place,
-            remedy="connect as a role listed in outbox.writers, or add this role to the list",
-        )
-    return Failed(problem, where=place)
+
+    set_up = "run outboxctl apply, or outboxctl relay --init if you use the relay"
+    return postgres.failure(
+        error,
+        place,
+        if_denied="connect as a role listed in outbox.writers, or add this role to the list",
+        remedy=set_up if isinstance(error, psycopg.errors.UndefinedTable) else "",
+    )

@@ -17,7 +17,7 @@ from psycopg import sql
 from outbox_connectors.connector.ownership import heartbeat_topics
 from outbox_connectors.connector.versions import CHANGES_OFFSETS
 from outbox_connectors.definition import DESTINATIONS, Definition, TableName
-from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
+from outbox_connectors.errors import OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.text import shell
 from outbox_pipeline import sql as statements
@@ -34,7 +34,7 @@ from outbox_pipeline.provision import (
     roles,
     tables,
 )
-from outbox_pipeline.servers import Connection, OnProgress
+from outbox_pipeline.servers import Connection, OnProgress, postgres
 from outbox_pipeline.servers.plan import HOLDS_EVENTS, Removal, RemovalStep, StillUsed, removal_of
 from outbox_pipeline.servers.postgres import (
     catalog,
@@ -179,7 +179,7 @@ def _remove_step(step: RemovalStep, on_progress: OnProgress) -> Removal:
         on_progress(f"{title}: keep, {why}")
         return Removal(planned.kind, planned.name, "keep", why)
     except psycopg.Error as error:
-        raise Failed(error.diag.message_primary or str(error), where=title) from error
+        raise postgres.failure(error, title, remedy="") from error
 
     on_progress(f"{title}: removed")
     return Removal(planned.kind, planned.name, "removed")

@@ -13,7 +13,7 @@ from psycopg.pq import TransactionStatus
 
 from outbox_connectors.connector.ownership import has_heartbeat_table
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import AccessDenied, Failed, OutboxError, Refused, Unreachable
+from outbox_connectors.errors import Failed, OutboxError, Refused, Unreachable
 from outbox_connectors.shared.clients import table_locks
 from outbox_connectors.shared.service import background_thread, backoff
 from outbox_pipeline import sql as statements
@@ -35,7 +35,7 @@ from outbox_pipeline.provision import (
     shards,
     tables,
 )
-from outbox_pipeline.servers import Connection, time_limits
+from outbox_pipeline.servers import Connection, postgres, time_limits
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topics import TopicState
 from outbox_pipeline.servers.plan import ObjectPlan, Plan, ProvisioningStep, State, blocked
@@ -54,6 +54,8 @@ from outbox_pipeline.servers.state import origin, publisher
 # The kinds of objects that are not in PostgreSQL. They are the last steps, in this order.
 _OUTSIDE_POSTGRES = (event_topics.KIND, debezium_connector.KIND)
 _SPREAD_SECONDS = 10.0  # for a change to reach every broker or worker
+_CONTINUE = "run this command again to continue"
+_ASK_A_DBA = "run with a role that has the privilege, or let a DBA run the output of outboxctl plan --sql"
 
 
 def steps(pipeline: Pipeline, *, add_partitions: bool = False) -> Iterator[ProvisioningStep]:
@@ -506,8 +508,9 @@ def _apply_step(step: ProvisioningStep, pipeline: Pipeline) -> ObjectPlan:
     try:
         step.apply(planned)
     except psycopg.Error as error:
-        if step.plan().state is not State.PRESENT:  # another client may have created it at the same moment
-            raise _failed(error, title) from error
+        # Another client may have created it at the same moment. A session that has ended cannot check that.
+        if postgres.is_lost(error) or step.plan().state is not State.PRESENT:
+            raise postgres.failure(error, title, if_denied=_ASK_A_DBA, remedy=_CONTINUE) from error
 
     after = plan_after_change(step, _SPREAD_SECONDS if step.kind in _OUTSIDE_POSTGRES else 0.0)
     if after.state is not State.PRESENT:
@@ -529,19 +532,6 @@ def plan_after_change(step: ProvisioningStep, seconds: float) -> ObjectPlan:
         if after.state is State.PRESENT:
             break
     return after
-
-
-_CONTINUE = "run this command again to continue"
-
-
-def _failed(error: psycopg.Error, where: str) -> OutboxError:
-    problem = error.diag.message_primary or " ".join(str(error).split())
-    if isinstance(error, psycopg.OperationalError) and error.sqlstate is None:
-        return Unreachable(f"the connection broke: {problem}", where=where, remedy=_CONTINUE)
-    if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        remedy = "run with a role that has the privilege, or let a DBA run the output of outboxctl plan --sql"
-        return AccessDenied(problem, where=where, remedy=remedy)
-    return Failed(problem, where=where, remedy=_CONTINUE)
 
 
 def execute_sql(pipeline: Pipeline, planned: ObjectPlan, *, exclusive: bool = False) -> None:

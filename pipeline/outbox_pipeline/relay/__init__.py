@@ -67,10 +67,8 @@ def run(
             if settings.until_empty:
                 last = read_highest_position(conn, outbox_shape.read(conn, definition.outbox))
                 settings = replace(settings, backlog_end=last)
-    except psycopg.OperationalError as error:
-        problem = " ".join((error.diag.message_primary or str(error)).split())
-        where = f"PostgreSQL, database {definition.postgres.database}"
-        raise Unreachable(problem, where=where, remedy="run the command again") from error
+    except psycopg.Error as error:
+        raise postgres.failure(error, f"PostgreSQL, database {definition.postgres.database}") from error
 
     on_progress(f"publishing {definition.outbox.table} to {definition.destination.title}")
     waiter = waiter or Waiter()

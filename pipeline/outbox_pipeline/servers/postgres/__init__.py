@@ -247,21 +247,32 @@ def is_refused(error: psycopg.Error) -> bool:
     return (error.sqlstate or "").startswith("42")
 
 
-def failure(error: psycopg.Error) -> OutboxError:
-    """Turn a failed statement into a one-line error, for callers without a more specific message."""
+def failure(
+    error: psycopg.Error,
+    where: str = "PostgreSQL",
+    *,
+    if_denied: str = "set postgres.admin or PGUSER to a role with this privilege",
+    remedy: str | None = None,
+) -> OutboxError:
+    """Turn a failed statement into a one-line error with the server's reason and the right exit code.
+
+    `if_denied` is the advice for a missing privilege. `remedy` replaces the advice for any other error,
+    except a lost connection or a lock time-out.
+    """
     problem = " ".join((error.diag.message_primary or str(error)).split())
     if is_lost(error):
-        return Unreachable(f"the connection broke: {problem}", where="PostgreSQL", remedy="run it again")
+        return Unreachable(f"the connection broke: {problem}", where=where, remedy="run it again")
     if isinstance(error, psycopg.errors.LockNotAvailable):
         description, *_ = getattr(error, "__notes__", [locks.UNKNOWN_HOLDER])
-        return TableBusy(description, where="PostgreSQL", remedy=locks.REMEDY)
-    if isinstance(error, psycopg.errors.UndefinedTable | psycopg.errors.UndefinedColumn):
-        return Failed(problem, where="PostgreSQL", remedy="run outboxctl plan to see what is missing")
+        return TableBusy(description, where=where, remedy=locks.REMEDY)
     if isinstance(error, psycopg.errors.InsufficientPrivilege):
-        return AccessDenied(
-            problem, where="PostgreSQL", remedy="set postgres.admin or PGUSER to a role with this privilege"
-        )
-    return Failed(problem, where="PostgreSQL", remedy="run the command with --debug to see a traceback")
+        return AccessDenied(problem, where=where, remedy=if_denied)
+
+    if remedy is not None:
+        return Failed(problem, where=where, remedy=remedy)
+    if isinstance(error, psycopg.errors.UndefinedTable | psycopg.errors.UndefinedColumn):
+        return Failed(problem, where=where, remedy="run outboxctl plan to see what is missing")
+    return Failed(problem, where=where, remedy="run the command with --debug to see a traceback")
 
 
 def _resolve_settings(
