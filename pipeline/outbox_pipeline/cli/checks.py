@@ -23,7 +23,6 @@ from outbox_pipeline.operations import failover_check as failover
 from outbox_pipeline.operations.doctor import Report
 from outbox_pipeline.servers.postgres import locks
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
-from outbox_pipeline.servers.state import publisher
 from outbox_pipeline.watch.output import layout
 
 
@@ -64,9 +63,7 @@ def _examine_setup(definition: Definition) -> Report:
     if not definition.ownership.has_outbox:
         return examination.examine_without_outbox(definition)
     with open_for_provisioning(definition, waits_for_locks=False) as pipeline:
-        current = publisher.read_current(pipeline.conn, definition)
-        awaits_relay = current is None and identity.is_meant_for_relay(pipeline.conn, definition)
-        if awaits_relay or current is publisher.Publisher.RELAY:
+        if identity.is_meant_for_relay(pipeline.conn, definition):
             return examination.examine_relayed(pipeline, set_up_relay(pipeline, dry_run=True))
         return examination.examine(pipeline)
 

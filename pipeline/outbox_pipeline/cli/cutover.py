@@ -10,7 +10,7 @@ from outbox_pipeline.cli import Invocation, output, pass_invocation
 from outbox_pipeline.cli.options import dry_run_option, moment
 from outbox_pipeline.cli.output import CommandResult
 from outbox_pipeline.operations import identity, reshard, switch, take_over
-from outbox_pipeline.servers.postgres import slots
+from outbox_pipeline.servers.state.publisher import read_evidence
 
 _START_RELAY = "the relay is the publisher now: start outboxctl relay"
 _START_WATCH = (
@@ -79,13 +79,13 @@ def switch_(
             raise
         if dry_run:
             (switch.check_to_relay if publisher == "relay" else switch.check_to_cdc)(pipeline)
-            has_slot = slots.find_any(pipeline.conn, pipeline.definition) is not None
+            relayed = read_evidence(pipeline.conn, pipeline.definition).rows_wait_for_relay
             document = {
                 "publisher": publisher,
-                "now": "cdc" if has_slot else "relay",
+                "now": "relay" if relayed else "cdc",
                 "plan": _STEPS[publisher],
             }
-            line = f"publisher now: {'connector' if has_slot else 'relay'}; steps: {_STEPS[publisher]}"
+            line = f"publisher now: {'relay' if relayed else 'connector'}; steps: {_STEPS[publisher]}"
             return CommandResult(document, [line])
         if publisher == "relay":
             rows = switch.move_to_relay(pipeline, delivered_until=delivered_until)

@@ -35,8 +35,6 @@ from outbox_pipeline.servers.kafka.topic_reader import Reader
 from outbox_pipeline.servers.postgres import catalog
 from outbox_pipeline.servers.postgres.catalog import Slot
 from outbox_pipeline.servers.state import origin, publisher
-from outbox_pipeline.servers.state.publisher import Publisher
-from outbox_pipeline.servers.state.relay_names import relay_names
 
 ADDRESS: Final = ("database.hostname", "database.port", "database.dbname")
 GUIDE: Final = "docs/how-to/copy-a-database.md"
@@ -79,12 +77,10 @@ def refusal(conn: Connection, definition: Definition, reason: str) -> Refused:
 
 def is_meant_for_relay(conn: Connection, definition: Definition) -> bool:
     """Return whether this outbox is published by a relay, or is set up for a relay that has not started."""
-    stored = publisher.read_stored(conn, definition)
-    if stored is None:  # a relay's first start stores it, and so does a switch
-        # A missing publication is not enough evidence, because logical replication does not copy it.
-        is_set_up = publisher.read_relay_settings(conn, relay_names(definition)) is not None
-        return is_set_up and catalog.read_publication(conn, definition.shards[0].postgres.publication) is None
-    return stored is Publisher.RELAY
+    evidence = publisher.read_evidence(conn, definition)
+    if evidence.current is None and catalog.read_publication(conn, definition.shards[0].postgres.publication):
+        return False  # it was set up for a connector too
+    return evidence.rows_wait_for_relay
 
 
 def refuse_other_database(

@@ -49,7 +49,6 @@ from outbox_pipeline.servers.postgres import (
 )
 from outbox_pipeline.servers.postgres.outbox_shape import EVERY_ROW, OutboxShape
 from outbox_pipeline.servers.state import publisher
-from outbox_pipeline.servers.state.publisher import Publisher
 from outbox_pipeline.servers.state.relay_names import RelayNames, relay_names
 
 Pages = Mapping[str, str]  # the first and the last page of a range in a table
@@ -115,8 +114,7 @@ def prune(pipeline: Pipeline, now: datetime, *, dry_run: bool = False) -> PruneR
     before = now - definition.outbox.retention
     run = _Run(pipeline, relay_names(definition), shape, before, dry_run, PruneResult())
     live = relay_objects.read(conn, run.names)
-    current = publisher.read_current(conn, definition)
-    relayed = current is Publisher.RELAY or (current is None and live.settings)
+    relayed = publisher.read_evidence(conn, definition).rows_wait_for_relay
     # The age of a history row is measured from the time it was published.
     shape.require("outboxctl prune", *(("id",) if relayed else ("id", "occurred_at")))
     history = [run.names.history] if live.history else []

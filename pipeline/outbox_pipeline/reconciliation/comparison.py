@@ -397,7 +397,7 @@ class ComparisonRun:
             stored=self._stored,
             on_progress=self._on_progress,
         )
-        checkpoint.relayed = not final and round_.is_relayed()
+        checkpoint.relayed = not final and round_.rows.is_relayed()
 
         deadline, next_line = inf, time_limits.FIRST_LINE
         for attempt, _ in enumerate(poll_until(inf, send_heartbeat, lambda: not checkpoint.relayed)):

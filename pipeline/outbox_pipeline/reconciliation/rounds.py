@@ -196,7 +196,7 @@ class Round:
         """
         checkpoint, rows, state = self.checkpoint, self.rows, self.rows.state
         doubt.follow_sequence(checkpoint, rows)  # may make the checkpoint start over
-        checkpoint.follow_publisher(relayed=self.is_relayed())
+        checkpoint.follow_publisher(relayed=rows.is_relayed())
 
         mark = Mark(  # the order of these readings matters
             at=state.at,
@@ -219,9 +219,6 @@ class Round:
         self.judge(target)
         kept_rows.follow_trigger(checkpoint, rows, target)
         checkpoint.advance_compared_until()
-
-    def is_relayed(self) -> bool:
-        return not self.definition.has_kafka or self.rows.is_relayed()
 
     def confirmed(self, lock_holder: int | None) -> list[int]:
         """Return the LSN that each shard's slot has confirmed, or an empty list if slots must be ignored.

@@ -38,6 +38,7 @@ from outbox_pipeline.servers.postgres import (
 )
 from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres.snapshots import ExportedSnapshot
+from outbox_pipeline.servers.state.publisher import Publisher, PublisherEvidence
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 BATCH_ROWS: Final = 5000
@@ -263,14 +264,17 @@ class Rows:
         return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
 
     def is_relayed(self) -> bool:
-        """Return whether the relay publishes the outbox. Always False if the pipeline has a slot."""
-        if own_slots(self.state, self._definition):
-            return False
-        if "publisher" in self.state.readable:
+        """Return whether the outbox's rows are left to the relay."""
+        evidence = PublisherEvidence(
+            has_slot=bool(own_slots(self.state, self._definition)),
+            has_kafka=self._definition.has_kafka,
+            relay_set_up="relay" in self.state.present,
+        )
+        if evidence.current is None and "publisher" in self.state.readable:
             table = self.names.qualified(self.names.publisher)
             if rows := self._fetch_all("publisher_read", {}, publisher=table):
-                return bool(rows[0][0] == "relay")
-        return "relay" in self.state.present
+                evidence = replace(evidence, stored=Publisher(rows[0][0]))
+        return evidence.rows_wait_for_relay
 
     def read_last_position(self) -> int:
         """Read the present value of the sequence that numbers the rows."""

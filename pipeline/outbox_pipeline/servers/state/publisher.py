@@ -11,6 +11,7 @@ is stored in the table `<outbox>_publisher`. `relay.admission` checks that table
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import LiteralString
 
@@ -47,6 +48,34 @@ class Why(StrEnum):
     OTHER = "other"  # no code, or an unknown one; nothing is concluded from it
 
 
+@dataclass(frozen=True, slots=True)
+class PublisherEvidence:
+    """The facts that decide who publishes an outbox. Every command and the watch decide through this class."""
+
+    has_slot: bool  # even an invalidated one
+    has_kafka: bool = True
+    stored: Publisher | None = None  # None if nothing is stored, or if it could not be read
+    relay_set_up: bool = False  # the relay's table of settings exists
+    relay_runs: bool = False  # needed only if the stored publisher could not be read
+
+    @property
+    def current(self) -> Publisher | None:
+        """The publisher, or None if there is none yet. A relay that is set up but has never run is none."""
+        if not self.has_kafka:
+            return Publisher.RELAY
+        if self.has_slot:
+            return Publisher.CDC
+        return self.stored or (Publisher.RELAY if self.relay_runs else None)
+
+    @property
+    def rows_wait_for_relay(self) -> bool:
+        """Whether the outbox's rows are left to the relay, so that they are neither missing nor deletable.
+
+        That is so even before the relay's first start, because it can start at any moment.
+        """
+        return self.current is Publisher.RELAY or (self.current is None and self.relay_set_up)
+
+
 def parse_why(stored: str) -> tuple[Why, str]:
     """Return the code and the detail in a value of the column `why`. Pure."""
     code, _, detail = stored.partition(":")
@@ -60,36 +89,38 @@ def read_stored(conn: Connection, definition: Definition) -> Publisher | None:
 
     Runs at most three queries and takes no lock.
     """
-    row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
+    row = _run(conn, definition, "publisher_read") if _exists(conn, _table(definition)) else None
     return Publisher(str(row[0])) if row else None
 
 
 def read_reason(conn: Connection, definition: Definition) -> tuple[Why, str]:
     """Return the stored reason code and detail for the last publisher. The code defaults to OTHER."""
-    row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
+    row = _run(conn, definition, "publisher_read") if _exists(conn, _table(definition)) else None
     return parse_why(str(row[1]) if row else "")
 
 
 def read_time_of_switch_to_relay(conn: Connection, definition: Definition) -> float | None:
     """Return the epoch time of the last publisher change if it was a switch to the relay, otherwise None."""
-    row = _run(conn, definition, "publisher_read") if _table_exists(conn, definition) else None
+    row = _run(conn, definition, "publisher_read") if _exists(conn, _table(definition)) else None
     if row is None or parse_why(str(row[1]))[0] is not Why.SWITCH_TO_RELAY:
         return None
     return float(str(row[2]))
 
 
-def read_current(conn: Connection, definition: Definition) -> Publisher | None:
-    """Return the outbox's current publisher.
+def read_evidence(conn: Connection, definition: Definition) -> PublisherEvidence:
+    """Read the facts that decide who publishes the outbox."""
+    evidence = PublisherEvidence(slots.find_any(conn, definition) is not None, definition.has_kafka)
+    if evidence.current is not None:  # a connector's roles need no privileges on the relay's tables
+        return evidence
 
-    A pipeline without Kafka always uses the relay. If the connector's replication slot exists, even an
-    invalidated one, the result is `Publisher.CDC`. Otherwise the stored publisher is returned, or None if
-    none is stored.
-    """
-    if not definition.has_kafka:
-        return Publisher.RELAY
-    if slots.find_any(conn, definition):
-        return Publisher.CDC
-    return read_stored(conn, definition)
+    names = relay_names(definition)
+    is_set_up = _exists(conn, names.qualified(names.settings))
+    return replace(evidence, stored=read_stored(conn, definition), relay_set_up=is_set_up)
+
+
+def read_current(conn: Connection, definition: Definition) -> Publisher | None:
+    """Return the outbox's current publisher, or None if there is none yet."""
+    return read_evidence(conn, definition).current
 
 
 def read_relay_settings(conn: Connection, names: RelayNames) -> tuple[str, int] | None:
@@ -118,8 +149,8 @@ def relay_runs(conn: Connection, definition: Definition) -> bool:
     return bool(workers)
 
 
-def _table_exists(conn: Connection, definition: Definition) -> bool:
-    [(exists,)] = conn.execute("SELECT to_regclass(%s) IS NOT NULL", (_table(definition).as_string(conn),))
+def _exists(conn: Connection, table: sql.Identifier) -> bool:
+    [(exists,)] = conn.execute("SELECT to_regclass(%s) IS NOT NULL", (table.as_string(conn),))
     return bool(exists)
 
 
@@ -128,7 +159,7 @@ def create_table(conn: Connection, definition: Definition) -> None:
 
     If the table already exists, the function does nothing and needs no privilege on the schema.
     """
-    if _table_exists(conn, definition):
+    if _exists(conn, _table(definition)):
         return
     # If two sessions create the table at once, the second can fail despite IF NOT EXISTS.
     with suppress(psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable), conn.transaction():

@@ -28,12 +28,7 @@ _STEPS_OF_A_SWITCH = frozenset({"slot_missing", "connector_stopped", "connector_
 
 
 def relayed(facts: Facts) -> bool:
-    """Return whether the relay publishes the outbox.
-
-    This is normally determined by the publisher stored in the database, so no worker needs to be running. If
-    the destination also supports a connector, the result is False while the connector's slot exists. If
-    PostgreSQL is unreachable, the last successful sample is used.
-    """
+    """Return whether the relay publishes the outbox, by the last sample in which PostgreSQL responded."""
     if facts.names.destination.only_relay:
         return True
     if facts.postgres is not None:

@@ -25,7 +25,7 @@ from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters
 from outbox_pipeline.servers.postgres.shard_layout import ShardLayout
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
-from outbox_pipeline.servers.state.publisher import Publisher, Why
+from outbox_pipeline.servers.state.publisher import Publisher, PublisherEvidence, Why
 from outbox_pipeline.watch.verdict import UnreachableSource
 
 DEAD_LETTERS_COUNTED = 10_000  # count no more than this: the table may have grown for months
@@ -329,15 +329,16 @@ class PostgresSample:
         return self.server.in_recovery and (slot.synced or slot.failover)
 
     def by_relay(self, slot: str) -> bool:
-        """Return whether the relay publishes the outbox. Always False if `slot` exists, even if it is lost.
-
-        If the stored publisher cannot be read, the result is inferred from the running workers. That guess is
-        good enough only for monitoring, so commands that make changes use `servers.state.publisher` instead.
-        """
-        relay = self.relay
-        if relay is None or self.slot(slot) is not None:
-            return False
-        return relay.is_stored if relay.stored else relay.workers > 0 or bool(self.lock and relay.set_up)
+        """Return whether the relay publishes the outbox."""
+        relay = self.relay or RelaySample()
+        evidence = PublisherEvidence(
+            has_slot=self.slot(slot) is not None,
+            stored=Publisher(relay.stored.publisher) if relay.stored else None,
+            relay_set_up=relay.set_up,
+            relay_runs=relay.workers > 0,
+        )
+        # A lock can hide the stored publisher, which must not turn a relay's outbox into one without a slot.
+        return evidence.rows_wait_for_relay if self.lock else evidence.current is Publisher.RELAY
 
 
 @dataclass(frozen=True, slots=True)
