@@ -23,7 +23,6 @@ from threading import Event
 import psycopg
 
 from outbox_connectors.definition import Definition
-from outbox_connectors.errors import Unreachable
 from outbox_pipeline.relay import admission
 from outbox_pipeline.relay.health import MetricSource, MonitoredRelay, RelayCounters, serve_health
 from outbox_pipeline.relay.settings import OnPoison, RelaySettings
