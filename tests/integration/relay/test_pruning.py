@@ -273,3 +273,15 @@ def test_the_history_is_pruned_even_if_partitions_cannot_be_dropped(
     assert "to drop old partitions, run outboxctl prune as" in done.err
     assert run(daily, "SELECT id FROM outbox_history") == []
     assert pruned(daily).partitions == [old]
+
+
+def test_no_unpublished_row_is_pruned_while_no_publisher_is_stored(relayed: Relayed) -> None:
+    run(relayed, INSERT, LONG_AGO)
+    assert run(relayed, "SELECT publisher FROM outbox_publisher") == []
+    status = compare(relayed)
+    assert (status.in_flight, status.missing, pruned(relayed).rows) == (1, 0, 0)
+
+    run(relayed, "DROP TABLE outbox_relay")  # now no relay is expected to publish the row
+    with pytest.raises(Refused, match="none of them is known to be delivered"):
+        pruned(relayed)
+    assert relayed.left() == 1

@@ -50,7 +50,7 @@ class Why(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PublisherEvidence:
-    """The facts that decide who publishes an outbox. Every command and the watch decide through this class."""
+    """The facts that decide who publishes an outbox. All commands and the watch use this class."""
 
     has_slot: bool  # even an invalidated one
     has_kafka: bool = True
