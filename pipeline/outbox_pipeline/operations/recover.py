@@ -54,7 +54,6 @@ from outbox_pipeline.relay import relay_objects
 from outbox_pipeline.servers import Connection, time_limits
 from outbox_pipeline.servers.plan import ObjectPlan
 from outbox_pipeline.servers.postgres import (
-    catalog,
     live_table,
     lsn,
     outbox_shape,
@@ -298,8 +297,7 @@ def _connector_fault(
 
 
 def _is_undecodable(shard: Pipeline) -> bool:
-    slot, publication = catalog.read_slot(shard.conn, shard.slot), shard.definition.postgres.publication
-    return slots.is_undecodable(shard.conn, slot, publication, time_limits.PEEK_ALL)
+    return slots.is_undecodable_when_released(shard.conn, shard.definition)
 
 
 def _diagnose_external(shard: Pipeline) -> RecoveryPlan:

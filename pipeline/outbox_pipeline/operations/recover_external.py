@@ -65,7 +65,9 @@ def judge_slot(shard: Pipeline) -> Finding:
 
     if not slot.active:
         shard.on_progress(f"waiting up to {READER_SECONDS:.0f} s for the connector to read slot {name}")
-    if any(external_connector.is_reading(shard) for _ in backoff.pace_attempts(READER_SECONDS, POLL_SECONDS)):
+    attempts = backoff.pace_attempts(READER_SECONDS, POLL_SECONDS)
+    has_reader = any(external_connector.is_reading(shard) for _ in attempts)
+    if has_reader and not slots.is_undecodable_when_released(shard.conn, shard.definition):
         return Finding(PositionCode.RESUMES, Severity.OK, f"the connector reads slot {name}")
     return Finding(NOT_READ, Severity.CRITICAL, f"nothing reads slot {name}")
 

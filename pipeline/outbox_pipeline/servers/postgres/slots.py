@@ -80,10 +80,10 @@ def predates_publication(
     if live is None or live.active or live.lost or live.plugin != PLUGIN or live.database != conn.info.dbname:
         return False
 
-    values = {"slot": live.name, "publication": publication, "changes": _PEEKED_CHANGES}
-    if conn.execute(statements.get("read_publication_after_slot"), values).fetchone() != (True,):
+    if not _is_publication_newer(conn, live, publication):
         return False
 
+    values = {"slot": live.name, "publication": publication, "changes": _PEEKED_CHANGES}
     warnings: list[str | None] = []
 
     def note(warning: psycopg.errors.Diagnostic) -> None:
@@ -108,6 +108,33 @@ def predates_publication(
 def is_undecodable(conn: Connection, live: Slot | None, publication: str, seconds: float) -> bool:
     """Return whether the slot is known to predate its publication on PostgreSQL 17 or earlier."""
     return postgres.server_major(conn) < 18 and bool(predates_publication(conn, live, publication, seconds))
+
+
+def is_undecodable_when_released(conn: Connection, definition: Definition) -> bool:
+    """Like `is_undecodable`, but wait for a client that may be about to fail on the slot.
+
+    A connector holds an undecodable slot briefly at each retry. A client has shown that it can decode the
+    slot once it is streaming, and is assumed to if it still holds the slot after time_limits.PEEK_FIRST.
+    """
+    if postgres.server_major(conn) >= 18:
+        return False
+
+    publication = definition.postgres.publication
+    for _ in backoff.pace_attempts(time_limits.PEEK_FIRST, POLL_SECONDS):
+        live = read_slot(conn, definition.postgres.slot)
+        if live is None or not _is_publication_newer(conn, live, publication):
+            return False
+        if live.sender is not None:
+            if live.sender.state == "streaming":
+                return False
+        elif (predates := predates_publication(conn, live, publication, time_limits.PEEK_ALL)) is not None:
+            return predates  # None can mean that the client has just taken the slot again
+    return False
+
+
+def _is_publication_newer(conn: Connection, live: Slot, publication: str) -> bool:
+    values = {"slot": live.name, "publication": publication}
+    return conn.execute(statements.get("read_publication_after_slot"), values).fetchone() == (True,)
 
 
 def plan(live: Slot | None, definition: Definition, rights: Rights, *, too_old: bool = False) -> ObjectPlan:
