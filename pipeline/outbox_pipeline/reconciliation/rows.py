@@ -29,9 +29,16 @@ from outbox_pipeline.reconciliation.pairing import Matches
 from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.reconciliation.status import OutboxRow
 from outbox_pipeline.servers import Connection
-from outbox_pipeline.servers.postgres import auxiliary_tables, catalog, delete_trigger, outbox_shape
+from outbox_pipeline.servers.postgres import (
+    auxiliary_tables,
+    catalog,
+    delete_trigger,
+    outbox_shape,
+    shard_layout,
+)
 from outbox_pipeline.servers.postgres.outbox_shape import IdKind, OutboxShape
 from outbox_pipeline.servers.postgres.snapshots import ExportedSnapshot
+from outbox_pipeline.servers.state.publisher import Publisher, PublisherEvidence
 from outbox_pipeline.servers.state.relay_names import relay_names
 
 BATCH_ROWS: Final = 5000
@@ -257,14 +264,17 @@ class Rows:
         return self._definition.kafka.topic if self._definition.has_kafka else "{aggregate_type}"
 
     def is_relayed(self) -> bool:
-        """Return whether the relay publishes the outbox. Always False if the pipeline has a slot."""
-        if own_slots(self.state, self._definition):
-            return False
-        if "publisher" in self.state.readable:
+        """Return whether the outbox's rows are left to the relay."""
+        evidence = PublisherEvidence(
+            has_slot=bool(own_slots(self.state, self._definition)),
+            has_kafka=self._definition.has_kafka,
+            relay_set_up="relay" in self.state.present,
+        )
+        if evidence.current is None and "publisher" in self.state.readable:
             table = self.names.qualified(self.names.publisher)
             if rows := self._fetch_all("publisher_read", {}, publisher=table):
-                return bool(rows[0][0] == "relay")
-        return "relay" in self.state.present
+                evidence = replace(evidence, stored=Publisher(rows[0][0]))
+        return evidence.rows_wait_for_relay
 
     def read_last_position(self) -> int:
         """Read the present value of the sequence that numbers the rows."""
@@ -347,11 +357,11 @@ class Rows:
             "last": last,
             "only": None if only is None else only.multirange(),
             "before": before,
-            "shards": self._definition.postgres.shards,
             "as_of": as_of,
         }
+        shard_of_row = shard_layout.index_of("coalesce(key, '')", self._definition.postgres.shards)
         with self._reading(), self.conn.cursor(binary=True) as cursor:
-            query = self._statement("reconcile_read_groups")
+            query = self._statement("reconcile_read_groups", shard=sql.SQL(shard_of_row.replace("%", "%%")))
             for kind, shard, archived, numbers, earliest in cursor.stream(query, values):
                 positions = PositionSet.of(numbers)
                 yield RowGroup(self._topic(kind), shard, archived, positions, len(numbers), earliest)
