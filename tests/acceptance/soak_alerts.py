@@ -173,7 +173,7 @@ def await_pages(outages: dict[str, tuple[PagedPipeline, float]]) -> None:
     assert not late
 
 
-def test_each_outage_pages_within_ten_minutes(new: NewPipeline) -> None:
+def test_each_kind_of_outage_triggers_a_paging_alert_within_ten_minutes(new: NewPipeline) -> None:
     p = new()
     outages = {lost_slot.__name__: (p, lost_slot(p))}  # alone, because the limit applies to every slot
     others = {
@@ -257,7 +257,9 @@ def slow_consumer(p: PagedPipeline) -> Check:
     return lambda: p.query('outbox_finding{key="group_lagging"} == 1')
 
 
-def test_no_harmless_situation_pages(new: NewPipeline) -> None:
+def test_normal_operations_such_as_backfills_and_deployments_trigger_no_paging_alert(
+    new: NewPipeline,
+) -> None:
     pipelines = {
         situation: new()
         for situation in (
@@ -281,7 +283,9 @@ def test_no_harmless_situation_pages(new: NewPipeline) -> None:
     assert [name for name, has_lasted in started.items() if not has_lasted()] == []
 
 
-def test_an_outage_of_kafka_pages_for_every_kind_of_pipeline(new: NewPipeline, own_stack: Stack) -> None:
+def test_a_kafka_outage_triggers_a_paging_alert_for_every_kind_of_pipeline(
+    new: NewPipeline, own_stack: Stack
+) -> None:
     connector, relay, tables = (
         with_connector(new()),
         with_relay(new(), watch=False),

@@ -134,7 +134,9 @@ def megabytes_of_servers() -> float:
     return kilobytes / 1024
 
 
-def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) -> None:
+def test_killing_brokers_and_connect_workers_does_not_lose_duplicate_or_reorder_events(
+    cluster: Stack, tmp_path: Path
+) -> None:
     sharded = new_pipeline(cluster, "cdc", tmp_path).changed(postgres={"shards": 4})
     relayed, admin = new_pipeline(cluster, "relayed", tmp_path), admin_of(cluster)
     succeed(relayed, "relay", "--init", "--stripes", "2")
@@ -163,7 +165,9 @@ def test_nothing_is_lost_doubled_or_reordered(cluster: Stack, tmp_path: Path) ->
     assert megabytes < MOST_MEGABYTES
 
 
-def test_a_rolling_restart(cluster: Stack, tmp_path: Path) -> None:
+def test_pipelines_survive_a_rolling_broker_restart_without_intervention(
+    cluster: Stack, tmp_path: Path
+) -> None:
     """Each broker is restarted gracefully. A partition always has a leader, so no pipeline may need help."""
     admin = admin_of(cluster)
     with ExitStack() as started:
@@ -204,7 +208,9 @@ def ids_on_kafka(cluster: Stack, topic: str) -> list[str]:
     return ids
 
 
-def test_an_unclean_election_is_noticed_and_repaired(cluster: Stack, tmp_path: Path) -> None:
+def test_events_lost_in_an_unclean_leader_election_are_detected_and_republished(
+    cluster: Stack, tmp_path: Path
+) -> None:
     """A replica that lacks the last records becomes the leader, and later records get their offsets.
 
     `status` has found the lost records on Kafka before, so that nothing but the topic itself has changed.
@@ -254,7 +260,9 @@ def test_an_unclean_election_is_noticed_and_repaired(cluster: Stack, tmp_path: P
     succeed(pipeline, "destroy", "--yes", "--data")
 
 
-def test_the_relay_names_a_partition_without_a_leader(cluster: Stack, tmp_path: Path) -> None:
+def test_relay_logs_which_partition_has_no_leader_and_delivers_once_it_is_back(
+    cluster: Stack, tmp_path: Path
+) -> None:
     topic, broker = "leaderless.count", BROKERS[-1]
     defaults = {"partitions": 1, "replication_factor": 1, "config": {"min.insync.replicas": "1"}}
     pipeline = new_pipeline(cluster, "leaderless", tmp_path).changed(kafka={"defaults": defaults})
@@ -291,7 +299,9 @@ def replica_findings(pipeline: Pipeline) -> set[str]:
     return {one["code"] for one in report["findings"] if re.search("_replicas?$", one["code"])}
 
 
-def test_doctor_names_what_one_failure_would_stop(cluster: Stack, tmp_path: Path) -> None:
+def test_doctor_reports_replication_settings_that_cannot_survive_one_broker_failure(
+    cluster: Stack, tmp_path: Path
+) -> None:
     sound = new_pipeline(cluster, "examined", tmp_path)
     strict = sound.changed(kafka={"defaults": {"config": {"min.insync.replicas": 3}}})
     succeed(strict, "apply", "--no-wait")

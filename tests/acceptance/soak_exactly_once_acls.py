@@ -39,7 +39,7 @@ def shop(tmp_path: Path) -> Iterator[secured.SecuredShop]:
         run(STACK, "reset")
 
 
-def test_the_missing_acl_is_named(shop: secured.SecuredShop) -> None:
+def test_plan_and_status_report_the_missing_acl_for_exactly_once_delivery(shop: secured.SecuredShop) -> None:
     login = {
         "OUTBOX_KAFKA_USER": credentials.ADMIN,
         "OUTBOX_KAFKA_PASSWORD": shop.instance.passwords()["kafka"],

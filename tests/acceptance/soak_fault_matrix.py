@@ -89,7 +89,7 @@ def test_every_event_takes_effect_once(matrix: Matrix, victim: str, fault: Fault
     survive(outages, busy=matrix.busy, quiet=matrix.quiet)
 
 
-def test_the_audit_agrees_with_the_ledger(matrix: Matrix) -> None:
+def test_audit_succeeds_for_every_pipeline_after_the_injected_outages(matrix: Matrix) -> None:
     print("", *(pipeline.summary() for pipeline in matrix.pipelines), sep="\n")
     for pipeline in matrix.pipelines:
         pipeline.succeed("audit")

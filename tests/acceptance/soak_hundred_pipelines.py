@@ -105,7 +105,7 @@ def peak_megabytes(pid: int) -> float:
     return int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) / 1024
 
 
-def test_the_sick_ones_come_first(folder: Path) -> None:
+def test_status_of_100_pipelines_lists_the_unhealthy_ones_first(folder: Path) -> None:
     wanted = {PAUSED: "connector_stopped", **dict.fromkeys(DOWN, "postgres_unreachable")}
     with served_watch(folder, "--interval", "10") as watch:
         until(

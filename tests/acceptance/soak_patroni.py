@@ -62,7 +62,7 @@ def delivers_everything(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize(("major", "setting"), [(16, "slots.shop_outbox"), (18, "sync_replication_slots")])
-def test_the_slot_survives_exactly_when_doctor_says_so(
+def test_doctor_predicts_whether_the_slot_survives_a_patroni_failover(
     stack: Stack, tmp_path: Path, major: int, setting: str
 ) -> None:
     with patroni_cluster(major, stack.environ["PGPASSWORD"]) as cluster:

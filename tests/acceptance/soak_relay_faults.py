@@ -57,7 +57,9 @@ def longest_delay(loaded: LedgerPipeline) -> float:
 
 
 @pytest.mark.parametrize("lag_seconds", [0.02, 1.0])
-def test_a_failover_to_an_asynchronous_standby(tmp_path: Path, lag_seconds: float) -> None:
+def test_relay_keeps_delivering_after_a_failover_to_an_asynchronous_standby(
+    tmp_path: Path, lag_seconds: float
+) -> None:
     """The consumer's database is on another server, and loses nothing."""
     with ExitStack() as started:
         stack = started.enter_context(servers(1))
@@ -91,7 +93,7 @@ def test_a_failover_to_an_asynchronous_standby(tmp_path: Path, lag_seconds: floa
         loaded.succeed("audit")
 
 
-def test_a_relay_that_is_cut_off_from_kafka(tmp_path: Path) -> None:
+def test_delivery_continues_when_one_of_two_relays_is_cut_off_from_kafka(tmp_path: Path) -> None:
     with servers(1) as stack, network_proxy(int(stack.kafka.rpartition(":")[2])) as proxy:
         direct = define_pipeline(create_database(stack, "cut_off"), tmp_path)
         proxied = direct.changed(kafka={"client": {"bootstrap.servers": proxy.address}})
@@ -115,7 +117,7 @@ def test_a_relay_that_is_cut_off_from_kafka(tmp_path: Path) -> None:
             loaded.succeed("audit")
 
 
-def test_a_frozen_broker_among_three(tmp_path: Path) -> None:
+def test_relay_keeps_delivering_while_one_of_three_brokers_is_frozen(tmp_path: Path) -> None:
     """Each broker is frozen in turn, so the active controller is too."""
     with servers(3) as stack:
         defined = define_pipeline(create_database(stack, "frozen"), tmp_path, kafka={"defaults": REPLICATED})
@@ -135,7 +137,7 @@ def test_a_frozen_broker_among_three(tmp_path: Path) -> None:
             loaded.succeed("audit")
 
 
-def test_topics_that_need_a_stopped_broker_delay_no_other(tmp_path: Path) -> None:
+def test_topics_blocked_by_a_stopped_broker_do_not_delay_other_topics(tmp_path: Path) -> None:
     """The progress topic has one replica, and the topic of payments requires all three."""
     with servers(3) as stack:
         strict = {"payment": {"config": {"min.insync.replicas": "3"}}}
@@ -164,7 +166,9 @@ def test_topics_that_need_a_stopped_broker_delay_no_other(tmp_path: Path) -> Non
             loaded.succeed("audit")
 
 
-def test_new_topics_are_replicated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relay_init_and_adopt_choose_a_replication_factor_that_fits_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with servers(3) as stack:
         defined = define_pipeline(create_database(stack, "replicas"), tmp_path)
         kafka = defined.site.definition.kafka

@@ -16,7 +16,7 @@ PROGRAM = ROOT / "tests" / "programs" / "strimzi"
 COPY = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
 
 
-def test_the_model_accepts_the_resources_and_no_misspelt_ones(tmp_path: Path) -> None:
+def test_strimzi_accepts_the_rendered_resources_and_rejects_misspelled_ones(tmp_path: Path) -> None:
     options = ("-DincludeScope=runtime", f"-DoutputDirectory={tmp_path}")
     subprocess.run(["mvn", "--quiet", "--batch-mode", COPY, *options], cwd=PROGRAM, check=True)
     render = ("render", "--format", "strimzi", "--debezium", "3.7.0.Final", "--postgres", "18")

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(1800)
-def test_tutorial_on_docker(tmp_path: Path) -> None:
+def test_tutorial_works_as_written_on_docker_compose(tmp_path: Path) -> None:
     with terminal_with_docker(tmp_path / "outbox-tutorial") as reader:
         reader.environ["PWD"] = str(tmp_path)  # the tutorial creates its folder
         reader.follow(pages.read("tutorial"))

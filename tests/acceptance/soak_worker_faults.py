@@ -34,7 +34,7 @@ def two_workers() -> Iterator[Stack]:
         run(NAME, "reset")
 
 
-def test_a_frozen_worker_keeps_the_slot_after_a_rebalance(
+def test_status_explains_how_to_free_a_slot_held_by_a_frozen_connect_worker(
     two_workers: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, tmp_path: Path
 ) -> None:
     ports = load(Layout(), NAME).ports
@@ -57,7 +57,7 @@ def test_a_frozen_worker_keeps_the_slot_after_a_rebalance(
             faulty.is_cured()
 
 
-def test_a_worker_out_of_memory(
+def test_status_reports_a_connect_worker_that_ran_out_of_memory(
     two_workers: Stack,
     new_database: Callable[[Stack], Database],
     pipeline_name: str,

@@ -46,7 +46,7 @@ def servers() -> Iterator[Servers]:
 @pytest.mark.kafka
 @pytest.mark.connect
 @pytest.mark.parametrize("part", [part for part in DEFAULT if part != BY_COMMAND])
-def test_a_part(servers: Servers, part: str) -> None:
+def test_each_benchmark_produces_valid_figures_at_a_small_scale(servers: Servers, part: str) -> None:
     module = import_module(f"benchmarks.{part}")
     figures = module.measure(Bench(servers, [WORKING_TREE], print, scale=0.02, rounds=1, warm_up_seconds=0))
     check_figures(Run("", "", "", 1, 0.02, tuple(figures), module.GOALS))
@@ -56,7 +56,7 @@ def test_a_part(servers: Servers, part: str) -> None:
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.connect
-def test_growth_has_every_cost_of_every_command_at_both_sizes(servers: Servers) -> None:
+def test_growth_benchmark_measures_time_memory_and_blocks_of_every_command(servers: Servers) -> None:
     figures = growth.measure(Bench(servers, [WORKING_TREE], print, scale=0.002, rounds=1, warm_up_seconds=0))
     check_figures(Run("", "", "", 1, 0.002, tuple(figures), growth.GOALS))
 
@@ -68,7 +68,7 @@ def test_growth_has_every_cost_of_every_command_at_both_sizes(servers: Servers) 
 
 
 @pytest.mark.postgres
-def test_the_command_measures_on_a_stack_of_its_own(tmp_path: Path) -> None:
+def test_bench_script_writes_json_results_and_leaves_the_docs_unchanged(tmp_path: Path) -> None:
     file, before = tmp_path / "run.json", page.PAGE.read_bytes()
     options = ["--scale=0.02", "--rounds=1", "--warm-up=0", "--name=test-bench", f"--json={file}"]
     command = [sys.executable, str(ROOT / "scripts/bench"), f"--only={BY_COMMAND}", *options]

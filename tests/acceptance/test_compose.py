@@ -22,13 +22,13 @@ DOCKERFILE = (ROOT / "Dockerfile").read_text("utf-8")
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_every_port_is_published_to_this_machine_only(name: str) -> None:
+def test_compose_publishes_ports_only_on_localhost(name: str) -> None:
     for port in SERVICES[name].get("ports", []):
         assert isinstance(port, str)
         assert port.startswith("127.0.0.1:"), f"{name} publishes {port} to the network"
 
 
-def test_every_port_can_be_chosen() -> None:
+def test_every_compose_port_can_be_set_by_an_environment_variable() -> None:
     """So that two projects, as the test's and a running one, live side by side."""
     chosen = port_variables(TEXT)
     published = [port for service in SERVICES.values() for port in service.get("ports", [])]
@@ -43,19 +43,19 @@ def test_every_image_has_a_version(name: str) -> None:
     assert re.search(r"\d", tag), f"{name} takes whatever {SERVICES[name]['image']} is today"
 
 
-def test_the_base_image_has_a_version_and_needs_no_frontend() -> None:
+def test_dockerfile_pins_its_base_image_and_has_no_syntax_directive() -> None:
     bases = re.findall(r"^FROM ([^\s@]+)", DOCKERFILE, re.M)
     assert set(bases) == {"python:3.13-slim"}
     assert "# syntax=" not in DOCKERFILE, "that line asks a registry for a frontend at each build"
 
 
-def test_debezium_is_that_of_the_local_stack() -> None:
+def test_compose_and_the_local_stack_use_the_same_debezium_version() -> None:
     pom = (ROOT / "connectors" / "runtime" / "pom.xml").read_text("utf-8")
     version = SERVICES["connect"]["image"].partition("@")[0].rpartition(":")[2]
     assert f">{version}<" in pom, "compose.yaml and the local stack run different versions"
 
 
-def test_the_broker_does_not_lose_transactions() -> None:
+def test_compose_uses_a_kafka_version_without_the_lost_transaction_bug() -> None:
     """Kafka 4.3 and 4.4 can (KAFKA-20734). The local stack runs 4.3, so that the tests meet that defect."""
     assert SERVICES["kafka"]["image"].startswith("apache/kafka:4.2.")
 
@@ -67,7 +67,7 @@ def test_no_password_has_a_default() -> None:
                 assert (name, value) == ("passwords", f"${{{variable}:-}}")
 
 
-def test_the_superusers_password_is_out_of_the_reach_of_connect_and_the_applications() -> None:
+def test_superuser_password_is_not_mounted_into_connect_or_application_containers() -> None:
     readers = {name for name, service in SERVICES.items() if "password-postgres:" in str(service["volumes"])}
     assert readers == {"passwords", "postgres", "provision"}
 
@@ -87,7 +87,7 @@ def test_passwords_are_generated_once_unless_they_are_given(tmp_path: Path) -> N
     assert (tmp_path / "app" / "pgpass").read_text() == "*:*:*:*:a\\:b\n"
 
 
-def test_no_password_on_a_command_line() -> None:
+def test_no_compose_service_has_a_password_on_its_command_line() -> None:
     for name, service in SERVICES.items():
         words = [
             *map(str, service.get("command", [])),
@@ -97,7 +97,7 @@ def test_no_password_on_a_command_line() -> None:
 
 
 @pytest.mark.parametrize("name", ["postgres", "kafka", "connect"])
-def test_servers_have_a_health_check_that_lets_them_start(name: str) -> None:
+def test_compose_servers_have_a_health_check_with_a_start_period(name: str) -> None:
     check = SERVICES[name]["healthcheck"]
     assert {"test", "interval", "timeout", "start_period", "start_interval"} <= check.keys()
     assert SERVICES[name]["restart"] == "unless-stopped"
@@ -110,7 +110,7 @@ def test_memory_and_logs_are_bounded(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_services_can_write_nothing_and_gain_nothing(name: str) -> None:
+def test_compose_services_are_read_only_and_have_no_extra_privileges(name: str) -> None:
     service = SERVICES[name]
     assert service.get("read_only") is True or name in ("kafka", "grafana")
     assert service["cap_drop"] == ["ALL"]
@@ -118,7 +118,7 @@ def test_services_can_write_nothing_and_gain_nothing(name: str) -> None:
     assert re.search(r"^USER \d+$", DOCKERFILE, re.M), "a number, so that it can be seen not to be root"
 
 
-def test_one_service_builds_our_image_and_each_has_a_temporary_folder() -> None:
+def test_compose_builds_the_project_image_once_and_mounts_a_tmpfs_for_its_services() -> None:
     assert [name for name, service in SERVICES.items() if "build" in service] == ["passwords"]
     for service in SERVICES.values():
         if service["image"] == SERVICES["passwords"]["image"]:
@@ -126,36 +126,36 @@ def test_one_service_builds_our_image_and_each_has_a_temporary_folder() -> None:
             assert service["tmpfs"][0].startswith("/tmp:")
 
 
-def test_no_service_depends_on_the_modes_of_the_clones_files() -> None:
+def test_compose_services_do_not_depend_on_file_permissions_in_the_checkout() -> None:
     """After umask 077 only their owner can read them. The folder of secrets is empty in a clone."""
     mounts = [mount for service in SERVICES.values() for mount in service["volumes"]]
     assert [mount for mount in mounts if mount.startswith(".")] == ["./compose/secrets:/run/secrets:ro"]
     assert "chmod -R a+rX /app" in DOCKERFILE
 
 
-def test_services_ignore_the_proxy_that_docker_passes_to_containers() -> None:
+def test_compose_services_bypass_the_http_proxy_set_by_docker() -> None:
     assert "--noproxy" in SERVICES["connect"]["healthcheck"]["test"]
     assert "no_proxy='*' python" in DOCKERFILE
     assert {SERVICES[name]["environment"]["no_proxy"] for name in ("provision", "watch")} == {"connect"}
 
 
-def test_the_documented_commands_are_found() -> None:
+def test_documented_compose_commands_include_the_main_outboxctl_commands() -> None:
     assert {"status", "plan", "audit", "recover", "prune"} <= {words[-1] for words in documented_commands()}
 
 
-def test_the_watch_waits_for_the_provisioning() -> None:
+def test_compose_starts_the_watch_service_only_after_provisioning_completes() -> None:
     """A one-shot that nothing waits for makes `up --wait` fail when it ends."""
     waits = SERVICES["watch"]["depends_on"]["provision"]["condition"]
     assert waits == "service_completed_successfully"
 
 
-def test_the_worker_reads_only_our_variables_and_its_secrets_folder() -> None:
+def test_connect_worker_can_read_only_outbox_variables_and_the_secrets_folder() -> None:
     environment = SERVICES["connect"]["environment"]
     assert environment["CONNECT_CONFIG_PROVIDERS_ENV_PARAM_ALLOWLIST_PATTERN"] == "OUTBOX_.*"
     assert environment["CONNECT_CONFIG_PROVIDERS_FILE_PARAM_ALLOWED_PATHS"] == "/run/secrets"
 
 
-def test_ps_is_read_in_both_forms_that_compose_prints() -> None:
+def test_compose_ps_output_is_parsed_as_a_json_array_or_as_json_lines() -> None:
     one = '{"Service": "a", "Name": "p-a-1", "ID": "1", "State": "running", "ExitCode": 0}'
     assert documents(f"[{one}]") == documents(one + "\n") == documents(f"{one}\n")
     assert documents("") == []
@@ -178,7 +178,7 @@ def test_ps_is_read_in_both_forms_that_compose_prints() -> None:
         ("created", "", 0, False),  # still waiting for another, which is the unhealthy one
     ],
 )
-def test_a_failure_shows_the_logs_of_unhealthy_containers(
+def test_containers_are_classified_as_unhealthy_by_state_health_and_exit_code(
     state: str, health: str, exit_code: int, unhealthy: bool
 ) -> None:
     document = {"Service": "a", "Name": "p-a-1", "ID": "1", "State": state, "Health": health}
@@ -190,7 +190,7 @@ def test_a_failure_shows_the_logs_of_unhealthy_containers(
 @pytest.mark.connect
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_the_project_comes_up_carries_events_and_goes_down() -> None:
+def test_compose_project_starts_delivers_events_and_shuts_down() -> None:
     problem = engine_problem()
     if problem:
         pytest.skip(f"no Docker engine with Compose answers: {problem}")

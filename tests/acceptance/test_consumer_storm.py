@@ -38,7 +38,7 @@ def bench(broker: Stack, database: Database, pipeline_name: str) -> Iterator[Ben
 
 
 @pytest.mark.parametrize(("protocol", "concurrency"), VARIANTS)
-def test_a_storm_over_a_group_loses_repeats_and_reorders_nothing(
+def test_random_consumer_failures_do_not_lose_duplicate_or_reorder_events(
     bench: Bench, tmp_path: Path, protocol: str, concurrency: int
 ) -> None:
     chance = random.Random(f"{SEED} {protocol}")

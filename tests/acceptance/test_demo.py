@@ -46,7 +46,9 @@ def demo(stack: str, exactly_once: str, *options: str) -> subprocess.CompletedPr
 @pytest.mark.kafka
 @pytest.mark.connect
 @pytest.mark.parametrize("exactly_once", ["disabled", "enabled"] if LONG else ["enabled"])
-def test_demo(demo_stack: str, exactly_once: str) -> None:
+def test_demo_applies_every_order_once_although_processes_are_killed(
+    demo_stack: str, exactly_once: str
+) -> None:
     done = demo(demo_stack, exactly_once, "--orders", str(ORDERS))
     lines = done.stdout.splitlines()
     assert lines[-1] == (

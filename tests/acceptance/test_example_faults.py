@@ -94,7 +94,7 @@ def shop(request: pytest.FixtureRequest, broker: Stack, database: Database, tmp_
 
 
 @pytest.mark.soak
-def test_the_crash_matrix(shop: Shop) -> None:
+def test_example_consumer_applies_each_event_once_when_killed_at_any_step(shop: Shop) -> None:
     writer = OrderWriter(shop.bench, 0, random.Random(SEED), keys=7)
 
     def is_done() -> bool:
@@ -117,7 +117,9 @@ def test_the_crash_matrix(shop: Shop) -> None:
 
 
 @pytest.mark.soak
-def test_a_storm(shop: Shop, tmp_path: Path) -> None:
+def test_example_service_applies_each_event_once_despite_kills_and_rebalances(
+    shop: Shop, tmp_path: Path
+) -> None:
     class ShopStorm(Storm):
         UNREACHABLE = (ExitCode.UNREACHABLE, *([UVICORN_START_FAILED, 1] if LONG else []))
 

@@ -42,7 +42,7 @@ def service_files(example: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("example", example_services.NAMES)
-def test_at_most_25_lines_concern_us(example: str) -> None:
+def test_example_services_need_at_most_25_lines_of_outbox_code(example: str) -> None:
     """Events and handlers count whole, apart from imports that any service has."""
     lines = [
         line
@@ -54,14 +54,14 @@ def test_at_most_25_lines_concern_us(example: str) -> None:
 
 
 @pytest.mark.parametrize("example", example_services.NAMES)
-def test_the_guide_shows_the_code_of_the_example(example: str) -> None:
+def test_python_code_in_each_framework_guide_matches_its_example_project(example: str) -> None:
     shown = {
         line.strip() for block in pages.code(f"how-to/{example}", "python") for line in block.splitlines()
     }
     assert shown - {line for path in python_files(example) for line in code_lines(path)} == {""}
 
 
-def test_a_test_client_starts_no_consumer_unless_it_is_asked_to() -> None:
+def test_fastapi_example_starts_the_consumer_only_when_enabled_by_an_env_variable() -> None:
     program = """
 import os
 from unittest import mock
@@ -145,7 +145,7 @@ def test_each_order_gets_one_invoice(
 @pytest.mark.connect
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("example", example_services.NAMES)
-def test_the_whole_guide_on_docker(tmp_path: Path, example: str) -> None:
+def test_fastapi_and_django_guides_work_as_written_on_docker(tmp_path: Path, example: str) -> None:
     folder = tmp_path / example
     left_out = shutil.ignore_patterns("outbox.yaml", "compose.yaml", "__pycache__", ".*")
     shutil.copytree(ROOT / "examples" / example, folder, ignore=left_out)

@@ -79,7 +79,7 @@ class Reader:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_guide(
+def test_following_the_flask_guide_creates_an_invoice_for_each_order(
     broker: Stack, database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader = Reader(tmp_path, database)
@@ -106,7 +106,7 @@ def test_the_guide(
         assert reader.curl(place_order).is_server_error
 
 
-def test_the_listeners_see_what_was_flushed_and_committed() -> None:
+def test_commit_listeners_from_the_flask_guide_see_only_committed_objects() -> None:
     app = Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
     db = SQLAlchemy(app)

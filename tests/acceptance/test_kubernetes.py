@@ -44,7 +44,7 @@ app.handler("OrderPlaced")(lambda conn, event: None)
 
 
 @pytest.mark.parametrize("name", ["consumer", "relay", "watch"])
-def test_the_parts_of_a_deployment_name_each_other(name: str) -> None:
+def test_kubernetes_deployments_have_consistent_labels_volumes_ports_and_probes(name: str) -> None:
     """The schema does not check this."""
     spec, container = DEPLOYMENTS[name]["spec"], CONTAINERS[name]
     assert spec["selector"]["matchLabels"] == spec["template"]["metadata"]["labels"]
@@ -60,7 +60,7 @@ def test_the_parts_of_a_deployment_name_each_other(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_manifests_fit_the_schema_of_the_api(tmp_path: Path) -> None:
+def test_kubernetes_manifests_are_valid_against_the_api_schema(tmp_path: Path) -> None:
     """The schemas are 17,000 files, so they are installed here and not with every .venv."""
     packages = ["--no-deps", f"--target={tmp_path}", "kubernetes-validate", "importlib-resources"]
     subprocess.run(
@@ -83,7 +83,7 @@ def test_the_manifests_fit_the_schema_of_the_api(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_the_commands_of_the_jobs_succeed(own_pipeline: Pipeline) -> None:
+def test_commands_of_the_kubernetes_apply_and_prune_jobs_succeed(own_pipeline: Pipeline) -> None:
     for job in (RESOURCES["apply"], RESOURCES["prune"]["spec"]["jobTemplate"]):
         pod = job["spec"]["template"]["spec"]
         (container,) = pod["containers"]

@@ -72,7 +72,9 @@ def read_topic(stack: Stack, topic: str) -> Ledger:
 
 
 @pytest.mark.timeout(900)
-def test_from_init_through_a_lost_slot_to_healthy(stack: Stack, database: Database, tmp_path: Path) -> None:
+def test_managed_connect_guide_sets_up_a_pipeline_and_recovers_a_lost_slot(
+    stack: Stack, database: Database, tmp_path: Path
+) -> None:
     name = database.name  # `init` names the database after the pipeline
     guide = pages.read("how-to/managed-connect").replace("shop", name)
     _, create, start, recover, restart, adopt, *_ = guide.split("\n## ")

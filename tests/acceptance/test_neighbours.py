@@ -332,7 +332,7 @@ def copied_customers(pipeline: Pipeline, connector: str, last: int) -> list[int]
 
 
 @pytest.mark.soak
-def test_no_command_harms_a_neighbour(
+def test_no_command_disturbs_other_connectors_or_subscribers_of_the_same_database(
     subscriber: Database,
     ordinary: str,
     second: Pipeline,

@@ -34,7 +34,7 @@ def commands_of(page: str) -> list[str]:
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/quick-start.md"])
-def test_the_page_shows_these_commands_and_this_program(page: str) -> None:
+def test_readme_and_quick_start_show_the_commands_and_program_that_are_tested(page: str) -> None:
     assert commands_of(page)[:4] == [*START, RUN]
     assert f"```python\n{PROGRAM}```" in (ROOT / page).read_text("utf-8")
     assert PROGRAM.count("\n") <= 26
@@ -56,7 +56,9 @@ def install_wheel(venv: Path) -> None:
 @pytest.mark.kafka
 @pytest.mark.connect
 @pytest.mark.timeout(900)
-def test_on_docker_with_the_wheel_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quick_start_works_on_docker_with_only_the_wheel_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = tmp_path / "quick-start"
     folder.mkdir()
     monkeypatch.chdir(folder)
@@ -88,7 +90,7 @@ def test_on_docker_with_the_wheel_alone(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-def test_on_the_servers_of_the_tests(
+def test_quick_start_program_creates_invoices_on_the_local_test_servers(
     stack: Stack, new_database: Callable[[Stack], Database], tmp_path: Path
 ) -> None:
     """Needs no Docker. The environment and other names in the program lead to other servers."""

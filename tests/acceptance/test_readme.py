@@ -50,7 +50,9 @@ def shell_environment() -> Iterator[dict[str, str]]:
 @pytest.mark.kafka
 @pytest.mark.connect
 @pytest.mark.timeout(900)
-def test_commands_run_as_written(shell_environment: dict[str, str], tmp_path: Path) -> None:
+def test_shell_commands_in_the_documentation_run_as_written(
+    shell_environment: dict[str, str], tmp_path: Path
+) -> None:
     """The READMEs run in the clone; the site in a folder that has nothing but definition files."""
     (tmp_path / "pipelines").mkdir()
     for copy in ("outbox.yaml", "pipelines/shop.yaml"):
@@ -77,7 +79,7 @@ def test_commands_run_as_written(shell_environment: dict[str, str], tmp_path: Pa
     assert run.returncode == 0, f"{run.stdout[-1500:]}\n{run.stderr[-3000:]}"
 
 
-def test_the_case_is_made_in_a_screen_and_a_half() -> None:
+def test_readme_introduction_has_the_key_examples_in_under_150_lines() -> None:
     """The promise with its limit, the three uses, a slot's output, the comparison and the figures."""
     case = (ROOT / "README.md").read_text("utf-8").split("\n## What is in it")[0]
     assert case.count("\n") < 150

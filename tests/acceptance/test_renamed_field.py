@@ -137,7 +137,9 @@ def take_picture(admin: AdminBrowser, generated_name: str, folder: Path) -> None
 
 
 @pytest.mark.timeout(900)
-def test_from_the_warning_to_the_retry(broker: Stack, database: Database, tmp_path: Path) -> None:
+def test_dead_letters_caused_by_a_renamed_field_can_be_retried_in_the_django_admin(
+    broker: Stack, database: Database, tmp_path: Path
+) -> None:
     service = example_services.copy("django", tmp_path, database)
     reported: list[Any] = []
     with ExitStack() as stack:

@@ -95,16 +95,16 @@ def ledger(
     pipeline.run("destroy", "--yes", "--data")
 
 
-def test_the_guide_shows_the_script_of_the_manifest() -> None:
+def test_recovery_guide_shows_the_same_script_as_the_kubernetes_manifest() -> None:
     assert f"```python\n{COMMAND[-1]}```" in (ROOT / "docs/reference/recovery.md").read_text("utf-8")
 
 
-def test_the_job_fails_if_status_fails(file: Path) -> None:
+def test_scheduled_recovery_job_fails_if_the_status_command_fails(file: Path) -> None:
     assert run_job(file) == ExitCode.USAGE  # the file does not exist
 
 
 @pytest.mark.timeout(900)
-def test_a_slot_that_is_lost_during_an_outage_of_kafka_is_repaired(
+def test_scheduled_recovery_job_repairs_a_slot_lost_during_a_kafka_outage(
     stack: Stack, ledger: LedgerPipeline, file: Path
 ) -> None:
     assert run_job(file) == ExitCode.OK
@@ -130,7 +130,7 @@ def test_a_slot_that_is_lost_during_an_outage_of_kafka_is_repaired(
 
 
 @pytest.mark.timeout(900)
-def test_a_stopped_connector_is_started_only_if_a_recovery_has_stopped_it(
+def test_scheduled_recovery_does_not_start_a_connector_that_an_operator_stopped(
     ledger: LedgerPipeline, file: Path
 ) -> None:
     ledger.succeed("connectors", "pause")

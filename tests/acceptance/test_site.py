@@ -39,7 +39,9 @@ def test_nothing_is_loaded_from_another_host(built_site: Path) -> None:
         ("how-to/relay", '<span class="caption-text">When something is wrong'),
     ],
 )
-def test_generated_content(built_site: Path, page: str, content: str) -> None:
+def test_documentation_site_includes_the_generated_reference_content(
+    built_site: Path, page: str, content: str
+) -> None:
     assert content in (built_site / f"{page}.html").read_text("utf-8")
 
 

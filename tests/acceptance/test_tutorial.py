@@ -39,7 +39,7 @@ def reader(tmp_path: Path) -> Iterator[ReaderTerminal]:
 
 @pytest.mark.timeout(sized(900, 1800))
 @pytest.mark.parametrize("python", ["clone", *(pythons() if LONG else ())], ids=lambda path: Path(path).name)
-def test_tutorial(reader: ReaderTerminal, python: str) -> None:
+def test_tutorial_works_as_written_in_an_empty_folder(reader: ReaderTerminal, python: str) -> None:
     start_servers(reader)
     if python != "clone":
         install_wheel(reader, python)

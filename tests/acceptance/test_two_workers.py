@@ -55,7 +55,7 @@ def second(
         until(lambda: answers(stack.connect_url, untouched), "the first worker is alone again")
 
 
-def test_every_command_works_through_either_and_one_may_die(
+def test_commands_work_through_either_connect_worker_and_after_one_is_killed(
     own_pipeline: Pipeline, second: tuple[subprocess.Popen[bytes], str]
 ) -> None:
     worker, url = second

@@ -12,12 +12,12 @@ GUIDE = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
 PACKAGES = ("connectors/outbox_connectors/", "pipeline/outbox_pipeline/", "consumers/outbox_consumers/")
 
 
-def test_the_page_is_short() -> None:
+def test_architecture_page_stays_under_its_size_limit() -> None:
     """Put details into the docstring of the package that they concern."""
     assert len(GUIDE.encode()) < 10_500
 
 
-def test_paths_exist() -> None:
+def test_paths_mentioned_on_the_architecture_page_exist() -> None:
     prose = "\n".join(line for line in GUIDE.splitlines() if not line.startswith("|"))
     paths = re.findall(r"`(\w+/[^`]*)`", prose)
     assert paths
@@ -29,7 +29,7 @@ def test_paths_exist() -> None:
     assert [path for path in paths if not in_repository(path).exists()] == []
 
 
-def test_the_paths_and_names_of_the_modes_exist() -> None:
+def test_architecture_page_table_refers_only_to_existing_files_and_functions() -> None:
     table = GUIDE.partition("| mode |")[2].partition("\n\n")[0]
     package = ROOT / "pipeline/outbox_pipeline"
     paths = re.findall(r"`(\w+/[^`]*)`", table)
@@ -40,7 +40,7 @@ def test_the_paths_and_names_of_the_modes_exist() -> None:
         assert f"def {name}(" in (package / path).read_text("utf-8")
 
 
-def test_constants_are_in_the_code() -> None:
+def test_constants_mentioned_on_the_architecture_page_exist_in_the_code() -> None:
     code = "".join(file.read_text("utf-8") for package in PACKAGES for file in (ROOT / package).rglob("*.py"))
     constants = re.findall(r"`([A-Z_]{4,})`", GUIDE)
     assert constants

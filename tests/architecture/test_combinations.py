@@ -29,13 +29,13 @@ def is_accepted(adopted: bool, shards: int, managed_by: str) -> bool:
     return True
 
 
-def test_each_row_names_a_test() -> None:
+def test_each_row_of_the_supported_setups_table_refers_to_an_existing_test() -> None:
     for *_, test in ROWS:
         file, name = test.split("::")
         assert f"def {name}(" in (ROOT / "tests" / file).read_text("utf-8")
 
 
-def test_the_connectors_of_the_table_are_accepted_and_no_others() -> None:
+def test_only_the_documented_combinations_of_connector_settings_are_accepted() -> None:
     listed = {
         (publisher.startswith("adopted"), int(shards.split()[0]), managed_by)
         for _, publisher, shards, managed_by, *_ in ROWS

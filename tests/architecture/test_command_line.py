@@ -29,5 +29,5 @@ def described(command: click.Command, name: str) -> Iterator[str]:
             yield from described(below, f"{name} {word}")
 
 
-def test_commands_and_options_are_those_that_were_decided() -> None:
+def test_cli_commands_and_options_match_the_approved_list() -> None:
     assert list(described(cli, "outboxctl")) == PINNED.read_text("utf-8").splitlines()

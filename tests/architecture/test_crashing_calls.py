@@ -16,7 +16,7 @@ CRASHING = re.compile(
 )
 
 
-def test_no_package_makes_a_call_that_can_crash() -> None:
+def test_no_code_calls_kafka_admin_client_methods_that_can_crash_the_process() -> None:
     found = [
         f"{path.relative_to(ROOT)}:{number}: {line.strip()}"
         for package in ("connectors", "consumers", "examples", "pipeline", "scripts")

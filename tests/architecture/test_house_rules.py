@@ -70,7 +70,7 @@ def test_functions_are_short() -> None:
     assert long == []
 
 
-def test_names_say_what_is_inside() -> None:
+def test_no_module_or_package_has_a_vague_name() -> None:
     vague = [p for p in PYTHON if p.stem in FORBIDDEN_NAMES or p.parent.name in FORBIDDEN_NAMES]
     assert vague == []
 
@@ -92,7 +92,7 @@ def _loaded_names(package: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("name", ["outbox_pipeline", "outbox_consumers"])
-def test_sql_files_and_their_users_agree(name: str) -> None:
+def test_every_named_sql_statement_is_defined_once_and_used_by_the_code(name: str) -> None:
     files = set(variants(f"{name}.sql"))
     written = [
         line
@@ -110,7 +110,7 @@ def test_sql_files_and_their_users_agree(name: str) -> None:
     assert _loaded_names(PACKAGES[name]) - files == set(), "statements that have no file"
 
 
-def test_the_first_line_of_an_sql_file_and_of_a_statement_says_what_it_does() -> None:
+def test_every_sql_file_and_statement_starts_with_a_descriptive_comment() -> None:
     texts = [path.read_text("utf-8") for path in tracked("*.sql")]
     parts = [part for text in texts for part in re.split(r"\n-- name: \w+\n", text)]
     assert [part for part in parts if not re.match(r"-- [A-Z].+\n", part)] == []
@@ -132,7 +132,7 @@ def test_no_long_sql_in_python() -> None:
     assert found == []
 
 
-def test_every_public_function_is_described() -> None:
+def test_every_public_function_and_class_has_a_docstring() -> None:
     missing = [
         f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
         for package in PACKAGES.values()
@@ -149,7 +149,7 @@ def test_every_public_function_is_described() -> None:
     assert missing == []
 
 
-def test_nothing_is_left_open() -> None:
+def test_repository_contains_no_markers_of_unfinished_work() -> None:
     left_open = re.compile(r"\b(" + "|".join(["TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK"]) + r")\b")
     found = []
     for path in tracked():
@@ -181,7 +181,7 @@ def test_fixture_names_are_unique() -> None:
     assert {name: files for name, files in places.items() if len(files) > 1} == {}
 
 
-def test_a_class_name_means_one_thing() -> None:
+def test_public_class_names_are_unique_across_packages() -> None:
     """Django prescribes the names of commands and migrations, and names permissions after the models."""
     named_for_django = re.compile(r"frameworks/django/(management/|migrations/|models\.py)")
     names = Counter(
@@ -195,7 +195,7 @@ def test_a_class_name_means_one_thing() -> None:
     assert {name for name, count in names.items() if count > 1} == set()
 
 
-def test_no_statement_of_a_command_gets_around_the_check_of_tables() -> None:
+def test_pipeline_code_never_creates_psycopg_connections_or_cursors_directly() -> None:
     """Only the cursors of a connection from `servers.postgres` check a table before they use it."""
     unchecked = re.compile(r"psycopg\.(connect|\w*Cursor|\w*Connection\.connect)|(Client|Raw|Server)?Cursor")
     found = [

@@ -19,7 +19,7 @@ def loaded_by(statement: str) -> set[str]:
     return {name.partition(".")[0] for name in run.stdout.split()}
 
 
-def test_writing_an_event_loads_psycopg_and_nothing_heavier() -> None:
+def test_importing_the_outbox_writer_loads_no_heavy_dependency_except_psycopg() -> None:
     heavy = {
         "requests",
         "yaml",
@@ -41,17 +41,17 @@ def test_consuming_never_loads_the_pipeline() -> None:
     assert loaded & {"django", "sqlalchemy", "outbox_pipeline", "requests", "yaml", "click", "rich"} == set()
 
 
-def test_the_plug_in_of_pytest_loads_nothing_until_a_fixture_is_used() -> None:
+def test_importing_the_pytest_plugin_loads_no_third_party_modules() -> None:
     loaded = loaded_by("import pytest; before = set(sys.modules); import outbox_consumers.pytest_plugin")
     assert loaded - set(sys.stdlib_module_names) == {"outbox_consumers"}
 
 
-def test_only_sending_webhooks_loads_their_extra() -> None:
+def test_importing_consumers_or_the_webhooks_cli_does_not_load_aiohttp() -> None:
     statement = "from outbox_consumers import *; assert 'outbox_consumers.webhooks' not in sys.modules"
     assert "aiohttp" not in loaded_by(f"{statement}; import outbox_pipeline.cli.webhooks")
 
 
-def test_help_imports_no_command() -> None:
+def test_cli_help_does_not_import_heavy_dependencies() -> None:
     loaded = loaded_by("from outbox_pipeline.cli import cli; cli.main(['--help'], standalone_mode=False)")
     assert loaded & {"psycopg", "requests", "yaml", "rich", "confluent_kafka"} == set()
 

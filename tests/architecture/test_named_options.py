@@ -47,12 +47,12 @@ def named_in(path: Path) -> set[str]:
     return set(OPTION.findall("\n".join(lines)))
 
 
-def test_every_named_option_exists() -> None:
+def test_every_option_mentioned_in_a_message_or_help_text_exists() -> None:
     ours = set(options_of(cli))
     unknown = {path.name: " ".join(sorted(named)) for path in FILES if (named := named_in(path) - ours)}
     assert unknown == FOREIGN
 
 
-def test_kafkas_tools_are_told_which_broker_to_ask() -> None:
+def test_printed_kafka_tool_commands_include_the_bootstrap_server_option() -> None:
     without_broker = re.compile(r"kafka-[a-z-]+\.sh --(?!bootstrap-server)")
     assert [path.name for path in FILES if without_broker.search(path.read_text("utf-8"))] == []

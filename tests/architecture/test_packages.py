@@ -50,7 +50,7 @@ def wheel(source_archive: Path, tmp_path_factory: pytest.TempPathFactory) -> Pat
 
 
 @pytest.mark.slow
-def test_the_source_archive_is_the_repository_without_its_hosting(source_archive: Path) -> None:
+def test_source_archive_contains_all_tracked_files_except_ci_configuration(source_archive: Path) -> None:
     with tarfile.open(source_archive) as archive:
         archived = {name.partition("/")[2] for name in archive.getnames()}
     hosting = (".ci/", ".github/", ".gitattributes")
@@ -99,18 +99,18 @@ def test_every_link_on_pypi_leads_to_a_file_of_the_release(wheel: Path) -> None:
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
-def test_without_an_address_a_link_becomes_its_text() -> None:
+def test_relative_links_in_the_pypi_description_become_text_without_a_repository_url() -> None:
     code = "```python\nhandlers[name](event)\n```\n"
     readme = f'[a](docs/a.md#b) [c](https://c.org) ![d](d.png)<img src="e.png" alt="e">\n{code}'
     assert description(readme, None, "v1") == f"a [c](https://c.org) \n{code}"
 
 
-def test_the_page_on_pypi_installs_from_pypi() -> None:
+def test_pypi_description_tells_users_to_install_from_pypi() -> None:
     page = description((ROOT / "README.md").read_text("utf-8"), REPOSITORY, "v1")
     assert "not on PyPI" not in page
     assert re.findall(r"pip install ([^`]+)", page) == ['"outbox-pipeline[binary]"']
 
 
-def test_pypi_names_the_tested_releases_of_django() -> None:
+def test_pypi_classifiers_list_the_tested_django_versions() -> None:
     for end in SUPPORTED["Django"]:
         assert f"Framework :: Django :: {end[0]}.{end[1]}" in PROJECT["classifiers"]

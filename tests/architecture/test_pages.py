@@ -62,11 +62,11 @@ def unknown_word(arguments: str) -> str | None:
 
 
 @pytest.mark.parametrize("arguments", ["pln", "-f x plan --sq", "connectors halt", "runbook slot_gone"])
-def test_a_wrong_command_is_noticed(arguments: str) -> None:
+def test_documentation_check_detects_an_unknown_command_or_option(arguments: str) -> None:
     assert unknown_word(arguments) == arguments.split()[-1]
 
 
-def test_commands_and_options_exist() -> None:
+def test_commands_and_options_used_in_the_documentation_exist() -> None:
     lines = [line for _, block in BLOCKS if block.language == "sh" for line in block.commands()]
     lines += [line for text in TEXTS.values() for line in re.findall(r"`(outboxctl\s[^`]+)`", text)]
     used = {arguments for line in lines for arguments in re.findall(r"outboxctl\s([^#|&>;)`]+)", line)}
@@ -74,7 +74,7 @@ def test_commands_and_options_exist() -> None:
     assert {arguments: word for arguments in used - messages if (word := unknown_word(arguments))} == {}
 
 
-def test_commands_are_in_sh_blocks() -> None:
+def test_shell_commands_in_the_documentation_are_in_sh_code_blocks() -> None:
     """In any other block they would be neither executed nor marked."""
     command = re.compile(r"(\$ )?(outboxctl|psql|pip|python3?|make|docker|kubectl|scripts/\S+) ")
     assert [
@@ -86,7 +86,7 @@ def test_commands_are_in_sh_blocks() -> None:
     ] == []
 
 
-def test_marks_name_tests_that_exist() -> None:
+def test_test_files_cited_in_documentation_comments_exist() -> None:
     named = {block.mark.split()[2] for _, block in BLOCKS if block.mark.startswith("tested by")}
     assert [name for name in named if not (ROOT / name).is_file()] == []
 
@@ -106,7 +106,7 @@ def test_links_work_in_the_repository() -> None:
     ] == []
 
 
-def test_no_page_for_users_needs_a_clone() -> None:
+def test_user_documentation_mentions_no_path_that_requires_a_git_clone() -> None:
     """A link to a file of the repository is allowed: the site offers it as a download."""
     path_of_a_clone = re.compile(
         r"(?<![\w/.-])(?:scripts|tests|examples|connectors|consumers|pipeline)/[\w./-]*"
@@ -135,35 +135,35 @@ def test_no_page_for_users_needs_a_clone() -> None:
         ("docs/how-to/register-connectors.md", ["Register and update connectors"]),
     ],
 )
-def test_pages_have_the_terms_that_readers_search_for(page: str, terms: list[str]) -> None:
+def test_documentation_pages_contain_common_search_terms(page: str, terms: list[str]) -> None:
     text = " ".join(TEXTS[Path(page)].split())
     assert [term for term in terms if term not in text] == []
 
 
-def test_both_guides_delete_rows_with_the_statement_that_is_tested() -> None:
+def test_erasure_guide_and_writing_guide_show_the_same_delete_statement() -> None:
     assert pages.code("how-to/erase-personal-data", "sql")[0] in pages.code("how-to/write-events", "sql")
 
 
-def test_every_guide_is_in_one_group() -> None:
+def test_every_how_to_guide_is_listed_once_in_the_index() -> None:
     """Give a new guide a line in docs/how-to/index.md."""
     listed = [page for group in guide_groups.groups().values() for page in group]
     guides = {f"how-to/{path.stem}" for path in pages.DOCS.glob("how-to/*.md")} - {"how-to/index"}
     assert sorted(page for page in listed if page.startswith("how-to/")) == sorted(guides)
 
 
-def test_the_reference_has_every_metric_of_the_watch() -> None:
+def test_reference_documents_every_metric_of_the_watch_command() -> None:
     """If one is missing, give metric_tables a sample in which the watch knows its value."""
     modules = (ROOT / "pipeline/outbox_pipeline/watch/output").glob("*metrics.py")
     names = {name for path in modules for name in re.findall(r'"(outbox_\w+)"', path.read_text("utf-8"))}
     assert names - set(re.findall(r"`(\w+?)(?:_total)?`", metric_tables.sections())) == set()
 
 
-def test_every_verdict_and_alert_has_a_runbook() -> None:
+def test_every_status_verdict_and_alert_has_a_runbook() -> None:
     assert set(runbook.names()) == {*declared(), *runbook_pages.alert_rules()}
 
 
 @pytest.mark.parametrize("path", pages.RUNBOOKS, ids=lambda path: path.stem)
-def test_runbooks_have_one_form(path: Path) -> None:
+def test_all_runbooks_have_the_same_structure(path: Path) -> None:
     text = path.read_text("utf-8")
     assert text.startswith(f"# {path.stem}\n\n")
     assert runbook.summary(path.stem).endswith(".")

@@ -72,7 +72,7 @@ def faults(source: str) -> Iterator[int]:
             yield call.lineno
 
 
-def test_no_command_is_put_together_by_hand() -> None:
+def test_printed_shell_commands_are_always_built_with_the_quoting_helper() -> None:
     found = {
         f"{path.relative_to(ROOT)}:{line}"
         for path in FILES
@@ -82,7 +82,7 @@ def test_no_command_is_put_together_by_hand() -> None:
     assert not found, f"use shell.command in {' '.join(sorted(found))}"
 
 
-def test_the_output_recognizes_every_program_that_a_command_starts_with() -> None:
+def test_every_printed_command_starts_with_a_program_the_output_formatter_knows() -> None:
     templates = {
         text_of(node.args[0])
         for path in FILES
@@ -108,5 +108,5 @@ def test_the_output_recognizes_every_program_that_a_command_starts_with() -> Non
         'shell.command(f"{program} {{}}", name)',
     ],
 )
-def test_the_check_sees(source: str) -> None:
+def test_lint_check_detects_shell_commands_built_without_the_quoting_helper(source: str) -> None:
     assert list(faults(source))

@@ -83,7 +83,7 @@ def own_names(nodes: Nodes) -> Iterator[str]:
             yield node.attr
 
 
-def test_private_attributes_are_listed(nodes: Nodes) -> None:
+def test_only_allowlisted_private_attributes_of_other_libraries_are_used(nodes: Nodes) -> None:
     own = {*own_names(nodes), *DOCUMENTED} - PRIVATE.keys()
     used = {
         (node.attr, path.name)
@@ -93,12 +93,12 @@ def test_private_attributes_are_listed(nodes: Nodes) -> None:
     assert used == set(PRIVATE.items())
 
 
-def test_the_undocumented_names_are_still_used(nodes: Nodes) -> None:
+def test_allowlisted_undocumented_library_attributes_are_still_in_use(nodes: Nodes) -> None:
     used = {(node.attr, path.name) for path, node in nodes if isinstance(node, ast.Attribute)}
     assert set(UNDOCUMENTED.items()) <= used
 
 
-def test_the_indirect_names_are_still_used_and_their_libraries_have_them() -> None:
+def test_indirectly_accessed_library_attributes_still_exist_and_are_still_used() -> None:
     for name, (file, usage, owner) in INDIRECT.items():
         assert any(usage in text for path, text in SOURCES.items() if path.name == file), name
         assert hasattr(owner, name), name
@@ -114,11 +114,11 @@ def test_nothing_private_is_imported(nodes: Nodes) -> None:
     assert [name for name in imported if re.search(r"\._[a-zA-Z]", name)] == []
 
 
-def test_no_class_is_swapped_and_no_frame_is_read() -> None:
+def test_no_code_reassigns_an_object_class_or_inspects_stack_frames() -> None:
     assert [path.relative_to(ROOT) for path, text in SOURCES.items() if SURGERY.search(text)] == []
 
 
-def test_the_accepted_releases_are_documented_and_can_be_installed() -> None:
+def test_supported_library_versions_match_the_docs_and_the_package_requirements() -> None:
     page = (ROOT / "docs/project/compatibility.md").read_text()
     for package, (lowest, newest) in SUPPORTED.items():
         assert f"| {package} | {'.'.join(map(str, lowest))} | {newest[0]}.{newest[1]}.x |" in page

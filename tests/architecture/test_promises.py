@@ -410,31 +410,31 @@ def outcomes(shown: MonitoredConsumer | MonitoredWorker) -> set[str]:
     return {sample.labels["outcome"] for sample in samples if "outcome" in sample.labels}
 
 
-def test_public_names_of_the_consumers() -> None:
+def test_public_names_of_the_consumer_package_are_unchanged() -> None:
     assert sorted(outbox_consumers.__all__) == CONSUMER_NAMES
     assert [name for name in CONSUMER_NAMES if not hasattr(outbox_consumers, name)] == []
 
 
-def test_public_names_of_the_outbox() -> None:
+def test_public_names_of_the_outbox_module_are_unchanged() -> None:
     assert sorted(outbox.__all__) == OUTBOX_NAMES
     assert [name for name in OUTBOX_NAMES if not hasattr(outbox, name)] == []
 
 
-def test_exit_codes() -> None:
+def test_exit_code_names_and_values_are_unchanged() -> None:
     assert {code.name: int(code) for code in ExitCode} == EXIT_CODES
 
 
-def test_verdict_keys() -> None:
+def test_diagnosis_codes_reported_by_status_are_unchanged() -> None:
     assert set(declared()) == VERDICT_KEYS
 
 
-def test_definition_keys() -> None:
+def test_keys_of_the_pipeline_definition_file_are_unchanged() -> None:
     """Every key is one more thing to learn. Add one only if a user has asked for it and a guide needs it."""
     pinned = Path(__file__).with_name("definition_keys.txt").read_text("utf-8").splitlines()
     assert sorted(path for path, _ in all_keys()) == pinned
 
 
-def test_metrics_of_the_watch() -> None:
+def test_metric_names_of_the_watch_command_are_unchanged() -> None:
     text = "".join(
         exposition(answer, WatchCounts()).decode()
         for answer in (watched(), watched(relayed(HEALTHY)), watched(down()))
@@ -442,50 +442,50 @@ def test_metrics_of_the_watch() -> None:
     assert {series(line) for line in text.splitlines() if not line.startswith("#")} == WATCH_METRICS
 
 
-def test_metrics_of_a_consumer() -> None:
+def test_consumer_metric_names_are_unchanged() -> None:
     assert metrics(monitored_consumer()) == CONSUMER_METRICS
     assert outcomes(monitored_consumer()) == CONSUMER_OUTCOMES
 
 
-def test_metrics_of_a_durable_inbox() -> None:
+def test_durable_inbox_metric_names_are_unchanged() -> None:
     assert metrics(monitored_worker()) == DURABLE_METRICS
     assert outcomes(monitored_worker()) == DURABLE_OUTCOMES
 
 
-def test_metrics_of_a_relay() -> None:
+def test_relay_metric_names_are_unchanged() -> None:
     assert metrics(monitored_relay()) == RELAY_METRICS
 
 
-def test_json_of_plan() -> None:
+def test_json_fields_of_the_plan_command_are_unchanged() -> None:
     plan = Plan((ObjectPlan("table", "public.outbox", State.PRESENT),)).document()
     assert set(plan) == PLAN_FIELDS
     assert set(plan["objects"][0]) == PLANNED_OBJECT_FIELDS
     assert {state.value for state in State} == PLAN_STATES
 
 
-def test_json_of_status() -> None:
+def test_json_fields_of_the_status_command_are_unchanged() -> None:
     answer = watched()
     assert set(document.status(answer.facts, answer.verdict)) == STATUS_FIELDS
 
 
-def test_json_of_a_finding() -> None:
+def test_json_fields_of_a_diagnostic_finding_are_unchanged() -> None:
     found = Finding("slot_lost", Severity.CRITICAL, "slot shop is lost").document()
     assert set(found) == FINDING_FIELDS
     assert found["next_step"] == {"advice": "", "commands": []}
 
 
-def test_json_of_audit() -> None:
+def test_json_fields_of_the_audit_command_are_unchanged() -> None:
     assert set(AuditReport().document()) == AUDIT_FIELDS
 
 
-def test_tables_of_the_inbox() -> None:
+def test_inbox_table_names_are_unchanged() -> None:
     steps = (*schema.steps("inbox", daily_from=date(2026, 1, 2)), *job_tables.steps("inbox"))
     tables = {step.name for step in steps if step.kind in ("table", "partition")}
     of_other_days = {name for name in tables if re.fullmatch(r"inbox_p\d{8}", name)} - {"inbox_p20260102"}
     assert tables - of_other_days == INBOX_TABLES
 
 
-def test_tables_beside_the_outbox() -> None:
+def test_names_of_the_auxiliary_outbox_tables_are_unchanged() -> None:
     names = relay_names(DEFINITION)
     assert [names.settings, names.batch, names.dead_letter, names.history] == RELAY_TABLES
     strings = {
@@ -497,7 +497,7 @@ def test_tables_beside_the_outbox() -> None:
     assert OTHER_OUTBOX_SUFFIXES - strings == set()
 
 
-def test_topics() -> None:
+def test_default_topic_names_are_unchanged() -> None:
     names = relay_names(DEFINITION)
     assert DEFINITION.kafka.topic_of("order") == "outbox.event.order"
     assert DEFINITION.heartbeat_topic == "shop.public.outbox_heartbeat"

@@ -38,7 +38,9 @@ def public_docstrings(module: ModuleType) -> str:
     ("documented", "exporting"),
     [(outbox_consumers, outbox_consumers), (webhooks, outbox_consumers), (outbox, outbox)],
 )
-def test_the_errors_that_docstrings_name_are_exported(documented: ModuleType, exporting: ModuleType) -> None:
+def test_exceptions_mentioned_in_public_docstrings_are_exported(
+    documented: ModuleType, exporting: ModuleType
+) -> None:
     named = ERRORS & set(re.findall(r"\w+", public_docstrings(documented)))
     assert named
     assert named <= {*documented.__all__, *exporting.__all__}
@@ -70,5 +72,5 @@ def test_the_classes_that_public_functions_return_are_exported(module: ModuleTyp
     assert ours - {*module.__all__, *outbox_consumers.__all__} == set()
 
 
-def test_a_consumer_has_few_parameters() -> None:
+def test_consumer_constructor_has_at_most_18_parameters() -> None:
     assert len(inspect.signature(Consumer).parameters) <= 18

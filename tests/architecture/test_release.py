@@ -16,7 +16,7 @@ from page_screenshots.browser import SANDBOX_VARIABLE
 ROOT = Path(__file__).parents[2]
 
 
-def test_compose_names_the_image_that_make_builds() -> None:
+def test_compose_and_kubernetes_files_use_the_image_tag_of_the_current_version() -> None:
     version = subprocess.check_output([ROOT / "scripts" / "version"], text=True).strip()
     assert f"image: outbox-pipeline:{version}\n" in (ROOT / "compose.yaml").read_text("utf-8")
     for manifest in "watch.yaml", "relay.yaml", "optional/recover.yaml":
@@ -25,20 +25,20 @@ def test_compose_names_the_image_that_make_builds() -> None:
         )
 
 
-def test_the_workflow_tries_every_supported_python() -> None:
+def test_ci_workflow_tests_every_supported_python_version() -> None:
     steps = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text("utf-8"))["jobs"]["pythons"]["steps"]
     assert [step["run"] for step in steps if "run" in step] == [".ci/run install", "scripts/try-pythons"]
     installed = {one for step in steps for one in step.get("with", {}).get("python-version", "").split()}
     assert installed == set(re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text("utf-8")))
 
 
-def test_the_scheduled_workflow_runs_every_part_of_the_soak() -> None:
+def test_scheduled_workflow_runs_every_group_of_soak_tests() -> None:
     workflow = yaml.safe_load((ROOT / ".github/workflows/scheduled.yml").read_text("utf-8"))
     listed = subprocess.run([ROOT / "scripts/soak", "--list"], capture_output=True, text=True, check=True)
     assert workflow["jobs"]["long"]["strategy"]["matrix"]["part"] == listed.stdout.split()
 
 
-def test_every_test_that_the_tiers_leave_to_the_soak_is_in_one_of_its_parts() -> None:
+def test_every_soak_test_file_is_run_by_the_soak_script() -> None:
     script = (ROOT / "scripts/soak").read_text("utf-8")
     paths = " ".join(re.findall(r"tests/[a-z][\w/{},]*\.py(?!::)", script))
     in_parts = subprocess.check_output(["bash", "-c", f"echo {paths}"], text=True).split()
@@ -50,7 +50,7 @@ def test_every_test_that_the_tiers_leave_to_the_soak_is_in_one_of_its_parts() ->
     assert left_to_soak.difference(in_parts) == set()
 
 
-def test_the_scheduled_workflow_tries_the_newest_published_libraries() -> None:
+def test_scheduled_workflow_tests_the_newest_library_releases() -> None:
     workflow = yaml.safe_load((ROOT / ".github/workflows/scheduled.yml").read_text("utf-8"))
     assert {"target": "test-upstream"} in workflow["jobs"]["long"]["strategy"]["matrix"]["include"]
     planned = subprocess.run(
@@ -59,7 +59,7 @@ def test_the_scheduled_workflow_tries_the_newest_published_libraries() -> None:
     assert "scripts/try-libraries upstream" in planned.stdout
 
 
-def test_the_workflows_name_each_action_by_its_commit() -> None:
+def test_workflows_pin_each_github_action_to_a_commit_hash() -> None:
     """Whoever owns an action can move its tags."""
     for workflow in (ROOT / ".github/workflows").iterdir():
         for action in re.findall(r"uses: (\w\S*)", workflow.read_text("utf-8")):
@@ -67,17 +67,17 @@ def test_the_workflows_name_each_action_by_its_commit() -> None:
 
 
 @pytest.mark.parametrize("name", ["ci.yml", "scheduled.yml"])
-def test_the_workflows_let_the_browser_start(name: str) -> None:
+def test_ci_workflows_disable_the_browser_sandbox(name: str) -> None:
     workflow = yaml.safe_load((ROOT / ".github/workflows" / name).read_text("utf-8"))
     assert workflow["env"][SANDBOX_VARIABLE] == "off"
 
 
-def test_line_ends_survive_a_clone_on_windows() -> None:
+def test_scripts_keep_unix_line_endings_in_a_windows_checkout() -> None:
     checkout = ["git", "-c", "core.autocrlf=true", "cat-file", "--filters", "HEAD:scripts/install-pinned"]
     assert b"\r" not in subprocess.check_output(checkout, cwd=ROOT)
 
 
-def test_the_bug_form_names_commands_that_exist() -> None:
+def test_commands_mentioned_in_the_bug_report_template_exist() -> None:
     form = yaml.safe_load((ROOT / ".github/ISSUE_TEMPLATE/bug.yml").read_text("utf-8"))
     commands = re.findall(r"`outboxctl ([^`>]+)", str(form))
     assert {run_outboxctl([*command.split(), "--help"], ()).code for command in commands} == {0}
@@ -91,7 +91,9 @@ def test_the_bug_form_names_commands_that_exist() -> None:
         ("v1.3.0", "1.2.0 - 2027-01-31", (1, "")),
     ],
 )
-def test_release_notes(tmp_path: Path, tag: str, heading: str, result: tuple[int, str]) -> None:
+def test_release_notes_are_printed_only_for_a_tag_with_a_dated_changelog_entry(
+    tmp_path: Path, tag: str, heading: str, result: tuple[int, str]
+) -> None:
     (tmp_path / "scripts").mkdir()
     for name in ("version", "release-notes"):
         shutil.copy(ROOT / "scripts" / name, tmp_path / "scripts")

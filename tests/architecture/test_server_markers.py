@@ -57,7 +57,7 @@ def test_a_test_that_starts_a_server_has_its_marker(
     assert missing == {}
 
 
-def test_a_module_that_starts_stacks_of_its_own_has_marked_tests(
+def test_modules_that_start_their_own_servers_have_tests_with_server_markers(
     collected: Collected,
 ) -> None:
     marked = {name.split("::")[0] for name, (markers, _) in collected.items() if markers}
@@ -74,7 +74,7 @@ def test_unit_and_architecture_tests_have_no_server_marker(request: pytest.Fixtu
     assert [item.nodeid for item in tests if marked_servers(item)] == []
 
 
-def test_postgres_and_no_broker_selects_what_starts_postgresql_alone(collected: Collected) -> None:
+def test_tests_marked_for_postgres_but_not_for_a_broker_start_only_postgres(collected: Collected) -> None:
     selected = [
         fixtures
         for markers, fixtures in collected.values()

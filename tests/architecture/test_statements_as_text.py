@@ -12,7 +12,7 @@ TEXT: Final = re.compile(r"""^(['"]|sql\.get\(|(composing\.)?SQL\()|\.decode\(\)
 OTHER_TEXT: Final = {"concurrent", "step.statement", "_create(table, concurrently=True)"}
 
 
-def test_statements_for_the_cursor_factory_of_a_connection_are_text() -> None:
+def test_sql_statements_are_passed_to_execute_as_text_and_not_as_bytes() -> None:
     statements = {
         ast.unparse(node.args[0])
         for path in PACKAGE.rglob("*.py")

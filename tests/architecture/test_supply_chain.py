@@ -30,7 +30,7 @@ def test_every_dependency_is_pinned() -> None:
     assert set(map(canonicalize_name, wanted)) <= {Requirement(pin).name for pin in PINS}, "run make lock"
 
 
-def test_another_file_of_a_pinned_version_is_refused(tmp_path: Path) -> None:
+def test_installing_a_pinned_package_with_a_wrong_hash_fails(tmp_path: Path) -> None:
     version = next(pin for pin in PINS if pin.startswith("mdurl==")).partition("==")[2]
     with ZipFile(tmp_path / f"mdurl-{version}-py3-none-any.whl", "w") as wheel:
         wheel.writestr("mdurl.py", "")
@@ -40,7 +40,7 @@ def test_another_file_of_a_pinned_version_is_refused(tmp_path: Path) -> None:
     assert (done.returncode, "DO NOT MATCH THE HASHES" in done.stderr) == (1, True), done.stderr
 
 
-def test_every_image_that_is_pulled_gets_one_digest() -> None:
+def test_pinning_images_twice_leaves_each_pulled_image_with_one_digest() -> None:
     text = "".join((ROOT / name).read_text("utf-8") for name in ("compose.yaml", "Dockerfile"))
     twice = pinned(pinned(text, lambda image: "sha256:old"), lambda image: "sha256:new")
     images = re.findall(r"(?:^FROM|\bimage:) (\S+)", twice, re.M)

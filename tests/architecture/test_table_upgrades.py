@@ -67,7 +67,7 @@ def test_every_change_since_the_previous_release_has_an_upgrade(tmp_path: Path) 
     assert {name: lines for name, lines in changes.items() if lines} == {}
 
 
-def test_the_upgrades_reach_every_table_with_added_columns() -> None:
+def test_schema_upgrades_cover_every_added_column() -> None:
     outbox = TableName("public", "outbox")
     reached = [column for _, column in schema.added_columns(inbox_steps("inbox", webhooks=True))]
     for suffix in auxiliary_tables.CREATE_STATEMENTS:
@@ -93,6 +93,8 @@ BEFORE = "CREATE TABLE t (\n    a int NOT NULL,\n    b text\n)"
         (["b text"], ["a int NOT NULL"]),
     ],
 )
-def test_which_changes_are_rejected(columns: list[str], rejected: list[str]) -> None:
+def test_upgrade_check_rejects_table_changes_that_cannot_be_migrated(
+    columns: list[str], rejected: list[str]
+) -> None:
     now = "CREATE TABLE t (\n    " + ",\n    ".join(columns) + "\n)"
     assert changes_without_upgrade(BEFORE, now) == rejected

@@ -22,7 +22,7 @@ SECONDS = """
     ("payload", "content_type"), [("jsonb", "application/json"), ("bytea", "application/octet-stream")]
 )
 @pytest.mark.slow
-def test_a_message_has_the_bytes_of_the_record(
+def test_rabbitmq_message_has_the_same_body_and_headers_as_the_kafka_record(
     unapplied: ToRabbitMQ, payload: str, content_type: str
 ) -> None:
     site, rng, binary = unapplied, random.Random(17), payload == "bytea"

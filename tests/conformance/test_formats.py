@@ -96,7 +96,9 @@ def _as_before_3_8(record: Arrival) -> Arrival:
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.core if name in CORE_FORMATS else ()) for name in FORMATS]
 )
-def test_the_same_bytes(own_pipeline: Pipeline, name: str) -> None:
+def test_relay_and_debezium_write_identical_bytes_in_every_record_format(
+    own_pipeline: Pipeline, name: str
+) -> None:
     key, payload, record = FORMATS[name]
     columns = {"aggregate_type": "kind", "aggregate_id": key, "payload": payload}
     outbox = {"table": "events", "columns": columns, "payload": "bytea" if payload == "p_bytes" else "jsonb"}

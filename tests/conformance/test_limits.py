@@ -97,14 +97,16 @@ def insert(conn: psycopg.Connection[Any], event: OutboxEvent, schema: str = "j")
 
 
 @pytest.mark.parametrize("change", FITS, ids=lambda change: next(iter(change)))
-def test_what_fits_here_fits_there(outboxes: psycopg.Connection[Any], change: dict[str, Any]) -> None:
+def test_events_within_the_limits_pass_validation_and_the_table_constraints(
+    outboxes: psycopg.Connection[Any], change: dict[str, Any]
+) -> None:
     event = replace(EVENT, **change)
     validate(event)
     insert(outboxes, event)
 
 
 @pytest.mark.parametrize("change", TOO_MUCH, ids=lambda change: next(iter(change)))
-def test_what_is_refused_here_is_refused_there(
+def test_events_over_the_limits_fail_both_validation_and_the_table_constraints(
     outboxes: psycopg.Connection[Any], change: dict[str, Any]
 ) -> None:
     event = replace(EVENT, **change)
@@ -114,7 +116,9 @@ def test_what_is_refused_here_is_refused_there(
         insert(outboxes, event)
 
 
-def test_bytes_have_the_same_limit(outboxes: psycopg.Connection[Any]) -> None:
+def test_binary_payloads_have_the_same_size_limit_in_python_and_in_the_table(
+    outboxes: psycopg.Connection[Any],
+) -> None:
     fits = replace(EVENT, payload=b"x" * record.MAX_PAYLOAD_BYTES)
     validate(fits)
     insert(outboxes, fits, "b")

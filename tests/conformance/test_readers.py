@@ -93,7 +93,7 @@ def read_with_all(servers: str, topic: str) -> None:
     assert by_console_consumer(servers, topic) == headers
 
 
-def test_the_records_of_the_relay(new_relayed: NewRelayed) -> None:
+def test_third_party_kafka_clients_read_relay_records_with_default_settings(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"header_columns": ["tenant_id"]}, kafka={"defaults": {"partitions": 1}})
     with relayed.connect() as conn:
         write(conn)

@@ -51,7 +51,7 @@ def superuser(definition_config: dict[str, str], stack: Stack) -> dict[str, str]
     return {**definition_config, **login}
 
 
-def test_validation_passes_what_the_checks_find(
+def test_config_checks_find_mistakes_that_kafka_connect_validation_accepts(
     stack: Stack, new_database: Callable[[Stack], Database], pipeline_name: str
 ) -> None:
     found = definition(stack, new_database(stack), pipeline_name, "")
@@ -66,7 +66,7 @@ def test_validation_passes_what_the_checks_find(
 
 
 @pytest.mark.parametrize("extra", ["", "outbox: {payload: bytea}\nwatch: {heartbeat_interval: off}\n"])
-def test_every_option_we_set_is_one(
+def test_every_rendered_connector_option_is_known_to_debezium(
     stack: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, extra: str
 ) -> None:
     """An option that nobody knows is ignored, so a typo of ours would be a protection that is not there."""

@@ -144,7 +144,7 @@ def add_without_keeping(conn: psycopg.Connection[TupleRow]) -> Row:
     return Row(str(event_id), AGGREGATE_TYPES[0], "gone", "Gone", "1", '{"a": 1.5}', moment, *unset)
 
 
-def test_jsonb_rows(
+def test_relay_and_debezium_write_identical_records_for_jsonb_rows(
     new_relayed: NewRelayed,  # in front, so that its roles go after all databases
     stack: Stack,
     new_database: Callable[[Stack], Database],
@@ -173,7 +173,7 @@ def test_jsonb_rows(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_bytea_rows_of_a_partitioned_outbox_with_heartbeats(
+def test_relay_and_debezium_write_identical_records_for_a_partitioned_bytea_outbox(
     new_relayed: NewRelayed,  # in front, so that its roles go after all databases
     stack: Stack,
     new_database: Callable[[Stack], Database],
@@ -208,7 +208,7 @@ def slot_passes(made: ConnectedPipeline, lsn: str) -> None:
     until(lambda: made.conn.execute(query, values).fetchone() == (True,), "a move of the slot")
 
 
-def test_jsonb_text_prints_what_postgresql_prints(database: Database, from_seed: int) -> None:
+def test_python_jsonb_formatting_matches_the_output_of_postgresql(database: Database, from_seed: int) -> None:
     rng = random.Random(from_seed)
     texts = [json_text(rng) for _ in range(3000)] + list(strategies.drawn(strategies.JSON, 500, from_seed))
     with database.connect() as conn:

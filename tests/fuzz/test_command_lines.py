@@ -79,7 +79,9 @@ def commands(group: click.Group) -> Iterator[list[tuple[str, click.Command]]]:
 
 
 @pytest.mark.slow
-def test_command_lines(new_relayed: NewRelayed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzed_command_lines_give_a_result_or_a_one_line_error(
+    new_relayed: NewRelayed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     relayed = new_relayed(connect={"url": "http://127.0.0.1:1"})
     database = relayed.site.database
     for name, value in {**database.server.environ, "PGDATABASE": database.name}.items():

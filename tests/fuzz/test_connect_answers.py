@@ -107,7 +107,9 @@ def server() -> Iterator[FaultyServer]:
         listening.shutdown()
 
 
-def test_answers_of_connect(server: FaultyServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzed_kafka_connect_responses_give_a_result_or_a_one_line_error(
+    server: FaultyServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     url, clock = f"http://127.0.0.1:{server.server_port}", itertools.count(step=20.0).__next__
     impatient = partial(ConnectClient, timeout=ANSWER_SECONDS, sleep=lambda _: None, clock=clock)
     monkeypatch.setattr(connect_target, "ConnectClient", impatient)

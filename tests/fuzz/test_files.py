@@ -45,7 +45,9 @@ def with_values(document: Any, values: dict[str, str]) -> Any:
     return document
 
 
-def test_definition_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzed_definition_files_are_accepted_or_rejected_with_a_one_line_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OUTBOX_CDC_PASSWORD", SECRET)
     path, document = tmp_path / "outbox.yaml", yaml.safe_load(EXAMPLE.read_bytes())
 
@@ -63,7 +65,9 @@ def test_definition_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     fuzz(st.tuples(st.one_of(EDITS, SPLICES, values), st.sampled_from(COMMANDS)), check, examples=150)
 
 
-def test_connector_configurations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzed_connector_configs_are_accepted_or_rejected_with_a_one_line_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("OUTBOX_CONNECT_URL", "OUTBOX_FILE"):
         monkeypatch.delenv(name, raising=False)

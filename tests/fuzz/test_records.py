@@ -91,7 +91,7 @@ def reader(bench: Bench) -> Iterator[topic_reader.Reader]:
 
 
 @pytest.mark.slow
-def test_records_in_a_consumer_and_in_tail(
+def test_fuzzed_records_do_not_block_a_consumer_or_garble_the_tail_output(
     bench: Bench, reader: topic_reader.Reader, caplog: pytest.LogCaptureFixture
 ) -> None:
     copies = create_topic(bench.server, f"{bench.topic}.dead")
@@ -117,7 +117,9 @@ def test_records_in_a_consumer_and_in_tail(
 
 
 @pytest.mark.slow
-def test_records_in_a_durable_inbox(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_fuzzed_records_in_a_durable_inbox_are_handled_or_become_dead_letters(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
     with bench.database.connect() as conn:
         schema.apply(conn, steps())
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}

@@ -49,7 +49,7 @@ DOTTED_TYPE: list[tuple[str, Any]] = [("aggregate_type", "a.b.c")]
 TOPIC_TOO_LONG: list[tuple[str, Any]] = [("aggregate_type", "a" * 300)]
 
 
-def test_events_of_a_writer(relayed: Relayed) -> None:
+def test_fuzzed_events_are_written_or_rejected_with_a_documented_error(relayed: Relayed) -> None:
     def check(fields: list[tuple[str, Any]]) -> None:
         event = EVENT | dict(fields)
         try:
@@ -84,7 +84,7 @@ def insert(conn: psycopg.Connection[Any], columns: dict[str, Any]) -> int:
 
 
 @pytest.mark.slow
-def test_rows_of_a_table_without_checks(relayed: Relayed) -> None:
+def test_relay_publishes_or_dead_letters_every_fuzzed_outbox_row(relayed: Relayed) -> None:
     stop = threading.Event()
     written: list[int] = []
     settings = relay.RelaySettings(on_poison=relay.OnPoison.SKIP)

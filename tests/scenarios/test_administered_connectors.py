@@ -67,7 +67,7 @@ def play(name: str, database: Database, changes: list[Change]) -> list[str]:
 
 
 @soak_timeout(7200)
-def test_both_rules_hold(
+def test_status_matches_actual_delivery_after_random_changes_to_connectors(
     server: Stack, new_database: Callable[[Stack], Database], pipeline_name: str
 ) -> None:
     source = generated(SEED)
@@ -83,7 +83,7 @@ def test_both_rules_hold(
 
 
 @soak_timeout(1200)
-def test_the_evidence_alone_names_a_renamed_and_an_unpublished_table(
+def test_renamed_and_unpublished_tables_are_detected_from_missing_records_alone(
     server: Stack,
     new_database: Callable[[Stack], Database],
     pipeline_name: str,

@@ -27,7 +27,7 @@ OLDEST_BROKER = [versions for versions in selected() if versions == MATRIX[0]]
 
 
 @pytest.mark.parametrize("versions", REFUSED, ids=str)
-def test_below_the_floor_nothing_is_created(
+def test_provisioning_commands_create_nothing_on_unsupported_debezium_versions(
     versions: Versions, older_stack: OlderStack, new_site: NewSite, tmp_path: Path
 ) -> None:
     stack = older_stack(debezium=versions.debezium, kafka=versions.kafka)
@@ -44,7 +44,7 @@ def test_below_the_floor_nothing_is_created(
 
 
 @pytest.mark.parametrize("versions", REFUSED, ids=str)
-def test_a_working_connector_gets_advice_that_fits_and_its_losses_are_seen(
+def test_doctor_and_status_diagnose_a_connector_on_an_old_debezium_version(
     versions: Versions,
     older_stack: OlderStack,
     new_database: Callable[[Stack], Database],

@@ -104,7 +104,7 @@ class Life:
 
 
 @pytest.mark.timeout(900)
-def test_the_life_of_a_connector(
+def test_connector_guide_works_from_registration_to_deletion_and_recreation(
     existing: ExistingOutbox, stack: Stack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "checkout").mkdir()

@@ -123,7 +123,9 @@ def status(tutorial: ExistingOutbox, *options: str) -> dict[str, Any]:
     return tutorial.run("--json", "--connector", tutorial.name, "status", *options, exits=None).document()
 
 
-def test_the_time_left_is_the_time_until_the_server_stops(tutorial: ExistingOutbox, small_disk: Path) -> None:
+def test_disk_full_forecast_matches_the_time_when_postgres_runs_out_of_space(
+    tutorial: ExistingOutbox, small_disk: Path
+) -> None:
     with_size = ("--disk-size", f"{DISK_BYTES // MIB}MiB")
     working = status(tutorial, *with_size, "--no-history")
     assert abs(working["server"]["free_disk_bytes"] - shutil.disk_usage(small_disk).free) < 2 * MIB

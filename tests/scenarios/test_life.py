@@ -53,7 +53,9 @@ def expiring_stack() -> Iterator[Stack]:
         yield running_stack(name)
 
 
-def test_a_slot_is_lost_after_kafka_has_expired_records(expiring_stack: Stack, tmp_path: Path) -> None:
+def test_recover_reports_events_as_unknown_when_kafka_has_expired_their_records(
+    expiring_stack: Stack, tmp_path: Path
+) -> None:
     """Nobody has looked so far: there is no checkpoint, and the oldest rows have lost their records."""
     with closing(AgingPipeline(expiring_stack, tmp_path, retention_seconds=20)) as p:
         p.set_up()
@@ -85,7 +87,9 @@ def next_faults(began: float) -> Iterator[str]:
 
 
 @pytest.mark.timeout(sized(900, LIFE_SECONDS + 10 * PATIENCE_SECONDS))
-def test_a_life(expiring_stack: Stack, tmp_path: Path) -> None:
+def test_suggested_fixes_restore_delivery_while_retention_deletes_old_data(
+    expiring_stack: Stack, tmp_path: Path
+) -> None:
     repairs: list[tuple[str, float]] = []
     with closing(AgingPipeline(expiring_stack, tmp_path, RETENTION_SECONDS)) as p:
         p.set_up()

@@ -124,7 +124,7 @@ def run_beside_open_transactions(scene: Scene, command: str, *, with_event: bool
     scene.await_rows_on_kafka()
 
 
-def test_a_slot_is_made_lost_and_recovered_without_a_restart(scene: Scene) -> None:
+def test_slot_is_created_and_recovered_without_a_restart_when_wal_level_is_replica(scene: Scene) -> None:
     scene.succeed("destroy", "--yes", "--data")
     run_beside_open_transactions(scene, "apply --no-wait", with_event=False)
 
@@ -143,7 +143,9 @@ def test_a_slot_is_made_lost_and_recovered_without_a_restart(scene: Scene) -> No
     scene.await_rows_on_kafka()
 
 
-def test_only_untested_servers_get_a_note(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_and_apply_flag_server_versions_newer_than_those_tested(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
     tested = ask(scene, "doctor")
     assert not {"newer_than_tested", "wal_level_with_standby", "old_debezium"} & set(
         findings(tested.document())
@@ -157,7 +159,7 @@ def test_only_untested_servers_get_a_note(scene: Scene, monkeypatch: pytest.Monk
     assert (applying.code, applying.err.count(note["cause"])) == (ExitCode.OK, 1)
 
 
-def test_an_excluded_outbox_is_not_published(scene: Scene) -> None:
+def test_an_outbox_in_the_publication_except_list_is_reported_and_repaired(scene: Scene) -> None:
     name = scene.definition.postgres.publication
     with scene.connect() as conn:
         conn.execute(
@@ -181,7 +183,7 @@ def test_an_excluded_outbox_is_not_published(scene: Scene) -> None:
     scene.await_rows_on_kafka()
 
 
-def test_an_excluded_table_is_a_fault_only_if_the_connector_names_it(
+def test_an_excluded_table_is_an_error_only_if_the_connector_lists_it_explicitly(
     newest: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, tmp_path: Path
 ) -> None:
     with ConnectClient(
@@ -270,7 +272,9 @@ def standby_of(stack: Stack) -> Iterator[Standby]:
         standby.control("stop", "--mode=immediate")
 
 
-def test_a_failover_in_which_the_address_moves_before_the_promotion(scene: Scene, tmp_path: Path) -> None:
+def test_delivery_resumes_after_a_failover_that_moves_the_address_before_promotion(
+    scene: Scene, tmp_path: Path
+) -> None:
     """Our profile makes the connector retry. Without its property, the task fails and is restarted."""
     stack, config = scene.stack, scene.client.config(scene.definition.connect.connector) or {}
     assert f"{RETRIABLE_ERRORS}={config[RETRIABLE_ERRORS]}" in pages.read("how-to/fail-over")

@@ -98,7 +98,7 @@ def recover(scene: Scene) -> None:
         scene.expect("healthy")
 
 
-def test_plan_and_doctor_warn_once_of_the_known_losses(scene: Scene) -> None:
+def test_plan_and_doctor_warn_once_about_debezium_versions_that_can_lose_rows(scene: Scene) -> None:
     if is_newer_than_usual(scene):
         assert "can lose rows" not in scene.succeed("plan")
         return
@@ -112,7 +112,7 @@ def test_plan_and_doctor_warn_once_of_the_known_losses(scene: Scene) -> None:
     assert "outboxctl recover" in loss["cause"]
 
 
-def test_healthy_for_a_minute(scene: Scene) -> None:
+def test_status_stays_ok_for_a_minute_under_load_on_other_debezium_versions(scene: Scene) -> None:
     scene.thresholds = Thresholds()
     with scene.load():
         scene.expect("healthy")
@@ -125,7 +125,7 @@ def test_healthy_for_a_minute(scene: Scene) -> None:
     scene.await_rows_on_kafka()
 
 
-def test_the_causes_of_a_growing_slot(scene: Scene) -> None:
+def test_status_identifies_why_a_slot_grows_on_other_debezium_versions(scene: Scene) -> None:
     scene.thresholds = replace(QUICK, stuck=10.0, pinned=5.0, pinned_bytes=2 * MIB)
     write_wal(scene, 4)
     scene.expect("heartbeat_missing")
@@ -149,7 +149,7 @@ def test_an_invalidated_slot_is_recovered(scene: Scene) -> None:
     recover(scene)
 
 
-def test_a_stopped_task_that_waits_for_a_lost_slot_does_not_take_the_next_one(scene: Scene) -> None:
+def test_a_stopped_task_waiting_for_an_invalidated_slot_does_not_recreate_it(scene: Scene) -> None:
     if is_newer_than_usual(scene):
         pytest.skip("from Debezium 3.8 on, a task does not wait for a lost slot")
 
@@ -170,7 +170,7 @@ def test_a_stopped_task_that_waits_for_a_lost_slot_does_not_take_the_next_one(sc
     recover(scene)
 
 
-def test_a_dropped_slot_is_recovered_also_if_debezium_has_made_a_new_one(scene: Scene) -> None:
+def test_a_dropped_slot_is_recovered_even_if_debezium_created_a_new_one(scene: Scene) -> None:
     with worker_killed(scene):
         drop_slot(scene)
         scene.write()
@@ -197,7 +197,7 @@ def test_a_deleted_connector_is_recovered(scene: Scene) -> None:
     scene.succeed("plan")
 
 
-def test_the_record_has_the_same_bytes(
+def test_kafka_record_format_is_identical_on_other_debezium_versions(
     tour: Scene, new_database: Callable[[Stack], Database], pipeline_name: str
 ) -> None:
     check_header_changes(tour.stack, new_database(tour.stack), pipeline_name, partition="none")

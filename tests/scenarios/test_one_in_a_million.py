@@ -100,7 +100,7 @@ def stored(pipeline: OperatedPipeline) -> ReconciliationStatus:
 
 @pytest.mark.slow
 @soak_timeout(1800)
-def test_one_lost_event_is_named_and_published(pipeline: OperatedPipeline) -> None:
+def test_a_single_lost_event_under_load_is_identified_and_republished(pipeline: OperatedPipeline) -> None:
     with load(pipeline):
         # From cron, once a minute. One run is bounded in time, so it could not compare all rows at once.
         for written in range(60 * RATE, EVENTS // 2, 60 * RATE):

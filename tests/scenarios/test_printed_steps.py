@@ -43,8 +43,8 @@ ABOUT_A_LOSS = {
 FOLLOWED_ELSEWHERE = {
     "rabbitmq_unreachable": "test_messages_without_a_confirm_are_sent_again",
     "rabbitmq_blocked": "test_rows_wait_while_an_alarm_blocks_publishers",
-    "exchange_unwritable": "test_rows_wait_for_a_permission_and_for_the_exchange",
-    "events_unroutable": "test_returned_events_are_dead_letters_until_a_queue_is_bound",
+    "exchange_unwritable": "test_the_relay_waits_while_the_rabbitmq_permission_or_exchange_is_missing",
+    "events_unroutable": "test_unroutable_rabbitmq_events_are_dead_letters_until_a_queue_is_bound",
 }
 
 
@@ -60,7 +60,7 @@ def modes_of(verdict: str) -> set[Mode]:
 
 
 @pytest.mark.parametrize("verdict", sorted(set(declared()) - WITHOUT_A_STEP))
-def test_a_verdict_has_a_case_in_every_mode(verdict: str) -> None:
+def test_every_verdict_with_a_suggested_fix_has_a_test_case_in_every_mode(verdict: str) -> None:
     if verdict in FOLLOWED_ELSEWHERE:
         source = (TESTS / "integration/rabbitmq/test_confirms.py").read_text()
         test = FOLLOWED_ELSEWHERE[verdict]
@@ -125,7 +125,9 @@ def pipeline(
         if mode in case.modes and (LONG or mode is case.always)
     ],
 )
-def test_the_printed_step_ends_the_fault(pipeline: OperatedPipeline, mode: Mode, case: StepCase) -> None:
+def test_running_the_fix_printed_by_status_resolves_the_problem(
+    pipeline: OperatedPipeline, mode: Mode, case: StepCase
+) -> None:
     followed = []
 
     def follow(during: Callable[[], object] = lambda: None) -> str:

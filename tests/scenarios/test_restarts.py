@@ -39,7 +39,7 @@ def test_a_task_that_fails_once_is_restarted_by_the_watch(scene: Scene) -> None:
         assert '"event": "restart"' in notified.read_text()
 
 
-def test_a_dry_run_restarts_nothing_and_makes_every_check(scene: Scene) -> None:
+def test_automatic_restart_in_dry_run_mode_runs_its_checks_but_restarts_nothing(scene: Scene) -> None:
     with scene.load(), failing(scene) as repair:
         log = scene.file.parent / "restarts.log"
         with log.open("w") as file, watching(scene, file, "--restart-failed", "--dry-run"):
@@ -56,7 +56,7 @@ def test_a_dry_run_restarts_nothing_and_makes_every_check(scene: Scene) -> None:
         scene.expect("healthy")
 
 
-def test_a_task_that_fails_for_ever_is_given_up_and_left_to_a_person(scene: Scene) -> None:
+def test_automatic_restarts_stop_when_a_task_keeps_failing(scene: Scene) -> None:
     """The product's own pauses and limit, with a clock that is forty times as fast."""
     said: list[str] = []
     name = scene.definition.connect.connector

@@ -29,7 +29,7 @@ def watched(scene: Scene) -> Scene:
     return scene
 
 
-def test_a_record_that_a_group_does_not_get_past(watched: Scene) -> None:
+def test_a_consumer_group_stuck_on_a_record_is_reported_with_the_offset(watched: Scene) -> None:
     topic = watched.definition.kafka.topic_of("order")
     consumer = Consumer(
         {

@@ -186,7 +186,7 @@ BREAKS = {
 
 
 @pytest.mark.parametrize("name", BREAKS)
-def test_the_printed_step_makes_the_task_run(scene: Scene, name: str) -> None:
+def test_running_the_printed_fix_gets_a_failed_connector_task_running_again(scene: Scene, name: str) -> None:
     broken = BREAKS[name]
     assert until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     broken.do(scene)
@@ -199,7 +199,7 @@ def test_the_printed_step_makes_the_task_run(scene: Scene, name: str) -> None:
     runs_and_delivers(scene)
 
 
-def test_a_right_on_the_topic_is_granted_as_printed(scene: Scene) -> None:
+def test_the_printed_acl_command_fixes_a_missing_topic_permission(scene: Scene) -> None:
     until(lambda: [task.state for task in status(scene).tasks] == ["RUNNING"], "a running task")
     refuse_topic(scene)
     try:

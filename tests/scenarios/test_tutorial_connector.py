@@ -89,7 +89,9 @@ def kafka_down(tutorial: TutorialConnector) -> Iterator[None]:
 
 @pytest.mark.timeout(1800)
 @pytest.mark.soak
-def test_ordinary_life_raises_no_alarm(tutorial: TutorialConnector, tmp_path: Path) -> None:
+def test_normal_activity_on_the_tutorial_connector_triggers_no_warning(
+    tutorial: TutorialConnector, tmp_path: Path
+) -> None:
     def quiet() -> None:
         for _ in range(sized(2, 22)):  # the long form outlasts `Thresholds.stuck`
             time.sleep(5)
@@ -122,7 +124,9 @@ def test_ordinary_life_raises_no_alarm(tutorial: TutorialConnector, tmp_path: Pa
 
 
 @pytest.mark.soak
-def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
+def test_status_identifies_why_a_slot_grows_and_forecasts_its_invalidation(
+    tutorial: TutorialConnector,
+) -> None:
     position = "SELECT (pg_current_wal_lsn() - '0/0')::float8"
     # At 0.5 MB a second, the limit must outlast the test on a busy machine, or the slot is really lost.
     with tutorial.wal_limit(f"{sized(384, 1024)}MB"), tutorial.repeating(OTHER_WAL):
@@ -160,7 +164,7 @@ def test_the_causes_of_a_growing_slot(tutorial: TutorialConnector) -> None:
 
 
 @pytest.mark.parametrize("server", CHANGING_OFFSETS, indirect=True, ids=str, scope="module")
-def test_a_loss_stays_until_it_is_accepted(tutorial: TutorialConnector) -> None:
+def test_data_loss_is_reported_until_an_operator_writes_it_off(tutorial: TutorialConnector) -> None:
     def accept(cause: str) -> None:
         status = tutorial.expect("events_missing")
         assert status["severity"] == "critical"

@@ -85,7 +85,9 @@ def nothing_missing(scene: Scene) -> bool:
         *([("predicates.isOutbox.pattern", "nothing")] if LONG else []),
     ],
 )
-def test_a_connector_changed_by_hand(scene: Scene, key: str, value: str) -> None:
+def test_a_manual_connector_change_is_reported_as_drift_and_repaired(
+    scene: Scene, key: str, value: str
+) -> None:
     with scene.load():
         scene.expect("healthy", steady=3)
         change(scene, **{key: value.format(heartbeat_topic=scene.definition.heartbeat_topic)})
@@ -118,7 +120,7 @@ def restart_lsn_behind_stored_offset(scene: Scene) -> Iterator[None]:
         yield
 
 
-def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
+def test_manually_advancing_the_slot_is_reported_as_missing_events(scene: Scene) -> None:
     """No configuration differs and every state is RUNNING: only the ids tell."""
     name, slot = scene.definition.connect.connector, scene.definition.postgres.slot
     with scene.load():
@@ -138,7 +140,7 @@ def test_a_slot_that_was_moved_forward_by_hand(scene: Scene) -> None:
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
 
 
-def test_rows_that_reach_kafka_before_they_are_visible(scene: Scene) -> None:
+def test_rows_that_reach_kafka_before_they_are_visible_cause_no_false_alarm(scene: Scene) -> None:
     """A commit that waits for a synchronous standby is decoded at once, but no snapshot sees its rows yet."""
 
     def records() -> int:
@@ -177,7 +179,7 @@ def quietly(scene: Scene, seconds: float, *allowed: str) -> list[str]:
     return said
 
 
-def test_a_writer_that_mostly_rolls_back(scene: Scene) -> None:
+def test_frequent_rollbacks_do_not_cause_a_false_alarm(scene: Scene) -> None:
     """Its rows are counted and never arrive: no reason for anything."""
 
     def write() -> None:
@@ -191,7 +193,7 @@ def test_a_writer_that_mostly_rolls_back(scene: Scene) -> None:
         quietly(scene, QUIET_SECONDS, "healthy")
 
 
-def test_prune_under_load(scene: Scene) -> None:
+def test_pruning_under_load_does_not_cause_a_false_alarm(scene: Scene) -> None:
     """Rows vanish from the table while they are looked for: their records stay."""
     keep = scene.file.read_text()
     scene.file.write_text(keep.replace("writers: []", "writers: []\n  retention: 5s"))
@@ -203,7 +205,7 @@ def test_prune_under_load(scene: Scene) -> None:
         scene.file.write_text(keep)
 
 
-def test_a_large_backlog_is_catching_up(scene: Scene) -> None:
+def test_a_large_backlog_is_reported_as_catching_up(scene: Scene) -> None:
     with scene.load():
         scene.expect("healthy")
         scene.client.stop(scene.definition.connect.connector)

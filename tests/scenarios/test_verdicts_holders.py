@@ -31,7 +31,7 @@ pytestmark = pytest.mark.matrix
 
 @pytest.mark.slow
 @on_one_major
-def test_pinned_by_a_writer_in_another_database(
+def test_a_writer_in_another_database_is_reported_as_pinning_the_slot(
     stage: Stage, new_database: Callable[[Stack], Database]
 ) -> None:
     stage.thresholds = replace(stage.thresholds, quiet_bytes=64 * MIB)
@@ -50,7 +50,7 @@ def test_pinned_by_a_writer_in_another_database(
         stage.expect("healthy", lambda: _advance(stage))
 
 
-def test_pinned_by_a_prepared_transaction(stage: Stage) -> None:
+def test_a_prepared_transaction_is_reported_as_pinning_the_slot(stage: Stage) -> None:
     with stage.consumer():
         with psycopg.connect(stage.database.conninfo) as conn:
             conn.execute("INSERT INTO other VALUES ('x')")
@@ -62,7 +62,7 @@ def test_pinned_by_a_prepared_transaction(stage: Stage) -> None:
     assert "ROLLBACK PREPARED" not in str(verdict.next_step)
 
 
-def test_a_writer_of_the_outbox_keeps_its_name_when_it_is_prepared(stage: Stage) -> None:
+def test_an_outbox_writer_keeps_its_identifier_after_prepare_transaction(stage: Stage) -> None:
     """The reconciliation and the relay wait for writers by name."""
 
     def writers() -> list[tuple[str]]:
@@ -93,7 +93,7 @@ def _advance(stage: Stage) -> None:
 
 
 @on_one_major
-def test_a_reader_pins_nothing(stage: Stage) -> None:
+def test_a_read_only_transaction_is_not_reported_as_pinning_the_slot(stage: Stage) -> None:
     stage.thresholds = replace(stage.thresholds, quiet_bytes=64 * MIB)
     with stage.database.connect() as reader, stage.consumer():
         reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
@@ -101,7 +101,7 @@ def test_a_reader_pins_nothing(stage: Stage) -> None:
         stage.expect("healthy", lambda: _advance(stage), steady=8)
 
 
-def test_outbox_that_vacuum_cannot_clean(stage: Stage) -> None:
+def test_a_transaction_that_blocks_vacuum_of_the_outbox_is_reported(stage: Stage) -> None:
     with stage.database.connect() as holder, stage.consumer():
         holder.execute("BEGIN")
         holder.execute("INSERT INTO other VALUES ('x')")
@@ -116,7 +116,7 @@ def test_outbox_that_vacuum_cannot_clean(stage: Stage) -> None:
 
 
 @on_one_major
-def test_catalogs_held_by_the_slot(stage: Stage) -> None:
+def test_an_old_catalog_xmin_on_the_slot_is_reported(stage: Stage) -> None:
     stage.thresholds = replace(stage.thresholds, catalog_xmin_warn=50, pinned_bytes=10**12)
     with stage.database.connect() as holder, stage.consumer():
         holder.execute("BEGIN")
@@ -153,7 +153,7 @@ def _drive(stage: Stage, seconds: float, rate: float = 4.0) -> tuple[Verdict, fl
 
 @pytest.mark.slow
 @on_one_major
-def test_a_young_transaction_is_named_with_half_of_the_time_left(stage: Stage) -> None:
+def test_a_transaction_pinning_the_slot_is_reported_before_half_the_wal_limit_is_used(stage: Stage) -> None:
     stage.thresholds = PROMPT
     stage.set(**SMALL_CAP)
     stage.burn(1)
@@ -178,7 +178,7 @@ def test_a_young_transaction_is_named_with_half_of_the_time_left(stage: Stage) -
 
 
 @on_one_major
-def test_a_foreign_slot_that_fills_the_disk(stage: Stage) -> None:
+def test_another_slot_that_fills_the_disk_is_reported_as_critical(stage: Stage) -> None:
     stage.set(max_slot_wal_keep_size="-1")
     stage.admin.execute("SELECT pg_create_physical_replication_slot('nobodys', true)")
     with stage.consumer():
@@ -201,7 +201,7 @@ def test_a_foreign_slot_that_fills_the_disk(stage: Stage) -> None:
 
 
 @on_one_major
-def test_an_unread_slot_comes_before_the_advice_to_set_a_limit(stage: Stage) -> None:
+def test_an_unused_slot_takes_priority_over_the_missing_wal_limit_warning(stage: Stage) -> None:
     stage.thresholds = replace(stage.thresholds, other_slot_bytes=4 * MIB)
     stage.set(max_slot_wal_keep_size="-1")
     stage.admin.execute("SELECT pg_create_physical_replication_slot('nobodys', true)")
@@ -217,7 +217,7 @@ def test_an_unread_slot_comes_before_the_advice_to_set_a_limit(stage: Stage) -> 
 
 
 @on_one_major
-def test_wal_that_nobody_explains(stage: Stage) -> None:
+def test_wal_growth_from_a_failing_archive_command_is_reported(stage: Stage) -> None:
     stage.set(archive_command="false", max_wal_size="32MB")
     with stage.consumer():
 
@@ -230,7 +230,9 @@ def test_wal_that_nobody_explains(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("command", ["false", "no_such_program"])  # pg_stat_archiver counts only the first
-def test_a_stalled_archiver_comes_before_the_advice_to_set_a_limit(stage: Stage, command: str) -> None:
+def test_a_stalled_archiver_takes_priority_over_the_missing_wal_limit_warning(
+    stage: Stage, command: str
+) -> None:
     stage.thresholds = replace(stage.thresholds, archive_stalled=2.0, unexplained_bytes=1024 * MIB)
     stage.set(archive_command=command, max_slot_wal_keep_size="-1")
     with stage.consumer():
@@ -247,13 +249,13 @@ def _is_all_archived(stage: Stage) -> bool:
         return not conn.execute("SELECT FROM pg_ls_archive_statusdir() WHERE name ~ 'ready$'").fetchall()
 
 
-def test_made_without_failover(stage: Stage) -> None:
+def test_a_slot_without_the_failover_flag_is_reported_on_postgres_17_and_later(stage: Stage) -> None:
     renamed(stage, failover=True)
     with stage.consumer():
         stage.expect("failover_not_ready" if stage.major >= 17 else "healthy", stage.insert)
 
 
-def test_waiting_for_a_standby_that_is_gone(stage: Stage) -> None:
+def test_a_slot_waiting_for_a_missing_standby_is_reported_as_not_failover_ready(stage: Stage) -> None:
     if stage.major < 17:
         pytest.skip("failover slots come with PostgreSQL 17")
     stage.admin.execute("SELECT pg_drop_replication_slot(%s)", (stage.names.slot,))
@@ -268,7 +270,7 @@ def test_waiting_for_a_standby_that_is_gone(stage: Stage) -> None:
 
 
 @on_one_major
-def test_server_gone(stage: Stage) -> None:
+def test_watch_reports_postgres_as_unreachable_until_it_can_reconnect(stage: Stage) -> None:
     with stage.consumer():
         stage.expect("healthy", stage.insert)
         source = stage.sampler
@@ -289,7 +291,7 @@ def test_server_gone(stage: Stage) -> None:
 
 @pytest.mark.slow
 @on_one_major
-def test_time_that_is_left_comes_true(stage: Stage) -> None:
+def test_slot_invalidation_forecast_matches_the_actual_invalidation(stage: Stage) -> None:
     """The slot is invalidated where it was foreseen: expected within 20 %, earliest not later."""
     stage.set(**wal_forecasts.SETTINGS)
     began = wal_forecasts.write(stage.admin, 1)

@@ -87,7 +87,7 @@ def written(scene: Scene) -> tuple[threading.Thread, list[float]]:
     return thread, done
 
 
-def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None:
+def test_delivering_a_large_transaction_does_not_cause_a_false_alarm(scene: Scene) -> None:
     with sending_heartbeats(scene):
         scene.expect("healthy", "idle", "verifying")  # the outbox is empty at first
         before, began, said = produced(scene), time.monotonic(), []
@@ -107,7 +107,7 @@ def test_a_large_transaction_that_is_delivered_is_no_alarm(scene: Scene) -> None
 
 @pytest.mark.parametrize("delivered", DELIVERED)
 @pytest.mark.soak
-def test_a_crash_inside_a_large_transaction_loses_nothing(scene: Scene, delivered: int) -> None:
+def test_a_connect_crash_during_a_large_transaction_loses_no_events(scene: Scene, delivered: int) -> None:
     """Heartbeats are confirmed beyond rows of a transaction that is still open; the server sends it again."""
     with sending_heartbeats(scene):
         scene.expect("healthy", "idle", "verifying")  # the outbox is empty at first

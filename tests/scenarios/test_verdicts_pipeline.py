@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 UNHURRIED = replace(Thresholds(), stuck=3600.0, stalled_critical=3600.0)
 
 
-def test_status_as_a_user_runs_it(scene: Scene) -> None:
+def test_status_and_slots_commands_succeed_on_a_healthy_pipeline(scene: Scene) -> None:
     with scene.load():
         scene.expect("healthy", steady=10)
         done = scene.outboxctl("status", "--json")
@@ -42,7 +42,7 @@ def test_status_as_a_user_runs_it(scene: Scene) -> None:
         assert scene.outboxctl("slots").returncode == 0
 
 
-def test_worker_frozen(scene: Scene) -> None:
+def test_status_reports_the_connector_as_frozen_when_its_worker_freezes(scene: Scene) -> None:
     with scene.setting(wal_sender_timeout="0"), scene.load():  # or the server soon ends the session
         scene.expect("healthy")
         with scene.stack.frozen("connect"):
@@ -51,7 +51,7 @@ def test_worker_frozen(scene: Scene) -> None:
         scene.expect("healthy")
 
 
-def test_broker_killed_as_status_tells_it(scene: Scene) -> None:
+def test_status_reports_a_killed_broker_and_is_healthy_after_it_restarts(scene: Scene) -> None:
     """The worker keeps its state in Kafka: it soon lets go of the slot and answers nothing any more."""
     with scene.load():
         assert scene.await_status("healthy")["exit"] == 0
@@ -67,7 +67,7 @@ def test_broker_killed_as_status_tells_it(scene: Scene) -> None:
         scene.expect("healthy")
 
 
-def test_group_that_stopped_or_lags(scene: Scene) -> None:
+def test_a_stopped_or_lagging_consumer_group_is_reported(scene: Scene) -> None:
     watched = replace(scene.definition, watch=replace(scene.definition.watch, groups=("readers",)))
     scene.sampler = Sampler.of(watched)
     topic = scene.definition.kafka.topic_of("order")
@@ -104,7 +104,7 @@ def test_group_that_stopped_or_lags(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("service", ["connect", "postgres", "kafka"])
-def test_a_restart_is_no_critical_verdict(scene: Scene, service: str) -> None:
+def test_a_server_restart_is_not_reported_as_critical(scene: Scene, service: str) -> None:
     """With the product's own thresholds: a restart warns at most, and ends healthy."""
     scene.thresholds = UNHURRIED
     scene.history = History()  # the scenes before wrote WAL in bursts, which the forecast rightly remembers
@@ -126,7 +126,7 @@ def _restart(scene: Scene, service: str) -> None:
     scene.stack.start(service)
 
 
-def test_a_rebalance_is_no_critical_verdict(scene: Scene) -> None:
+def test_a_consumer_group_rebalance_is_not_reported_as_critical(scene: Scene) -> None:
     """With the product's own thresholds: a member that joins and leaves is nothing to speak of."""
     scene.thresholds = UNHURRIED
     watched = replace(scene.definition, watch=replace(scene.definition.watch, groups=("balanced",)))
@@ -154,7 +154,7 @@ def _members(sample: Sample | None) -> int:
 # --- from here on slot, offset and server are at odds ---------------------------------------------
 
 
-def test_restored_from_an_older_copy(scene: Scene) -> None:
+def test_restoring_postgres_from_an_older_backup_is_detected_and_recovered(scene: Scene) -> None:
     """A snapshot of the whole data directory, slots included: the stored offset is in its future."""
     data = _instance(scene.stack.name).data("postgres")
     copy = data.with_name("postgres.copy")
@@ -238,7 +238,7 @@ def _own(like: Path, tree: Path) -> None:
     tree.chmod(0o700)
 
 
-def test_slot_made_anew_behind_a_stored_offset(scene: Scene) -> None:
+def test_a_slot_recreated_past_the_stored_offset_is_reported(scene: Scene) -> None:
     scene.history = History()
     postgres = scene.definition.postgres
     name = scene.definition.connect.connector

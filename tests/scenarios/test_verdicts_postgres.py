@@ -19,19 +19,19 @@ pytestmark = pytest.mark.matrix
 
 
 @pytest.mark.slow
-def test_healthy_load(stage: Stage) -> None:
+def test_a_pipeline_under_steady_load_is_reported_as_healthy(stage: Stage) -> None:
     with stage.consumer(Manner.CONFIRMS_COMMITS):
         stage.expect("healthy", stage.insert, steady=10)
 
 
 @on_one_major
-def test_nothing_to_do(stage: Stage) -> None:
+def test_a_pipeline_without_writes_is_reported_as_idle(stage: Stage) -> None:
     with stage.consumer():
         stage.expect("idle")
 
 
 @on_one_major
-def test_names_that_need_quotes(stage: Stage) -> None:
+def test_watch_supports_table_and_publication_names_that_need_quoting(stage: Stage) -> None:
     odd = 'Größe "x" 出'
     stage.admin.execute(sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(odd)))
     stage.admin.execute(
@@ -48,7 +48,7 @@ def test_names_that_need_quotes(stage: Stage) -> None:
         stage.expect("healthy", stage.insert)
 
 
-def test_a_role_without_rights_sees_enough(stage: Stage) -> None:
+def test_a_role_without_privileges_can_still_detect_a_stopped_connector(stage: Stage) -> None:
     role = f"r_{stage.database.name}"
     stage.admin.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD 'x'").format(sql.Identifier(role)))
     stage.login = {"user": role, "password": "x"}
@@ -62,13 +62,13 @@ def test_a_role_without_rights_sees_enough(stage: Stage) -> None:
 
 
 @on_one_major
-def test_nobody_consumes(stage: Stage) -> None:
+def test_the_connector_is_reported_as_down_when_nothing_reads_its_slot(stage: Stage) -> None:
     verdict = stage.expect("connector_down", stage.insert)
     assert stage.names.slot in verdict.cause
 
 
 @on_one_major
-def test_somebody_else_consumes(stage: Stage) -> None:
+def test_a_slot_used_by_another_client_is_reported_as_taken(stage: Stage) -> None:
     with stage.consumer(application="pg_recvlogical"):
         verdict = stage.expect("slot_taken", stage.insert)
     assert "pg_recvlogical" in verdict.cause
@@ -77,7 +77,7 @@ def test_somebody_else_consumes(stage: Stage) -> None:
 # --- the slot and its end ----------------------------------------------------------------------
 
 
-def test_cap_passed_then_saved_then_lost(stage: Stage) -> None:
+def test_a_slot_over_the_wal_limit_can_be_saved_only_until_the_next_checkpoint(stage: Stage) -> None:
     """The window between passing the cap and the next checkpoint, how to get out of it, and its end."""
     stage.set(max_slot_wal_keep_size="4MB")
     stage.burn(60)
@@ -94,14 +94,14 @@ def test_cap_passed_then_saved_then_lost(stage: Stage) -> None:
     stage.expect("slot_lost")  # raising the cap comes too late
 
 
-def test_lost_without_ever_being_unreserved(stage: Stage) -> None:
+def test_an_invalidated_slot_is_reported_even_without_an_earlier_warning(stage: Stage) -> None:
     stage.expect("connector_down")
     stage.set(max_slot_wal_keep_size="4MB")
     stage.burn(60)
     stage.expect("slot_lost", stage.checkpoint)
 
 
-def test_lost_while_in_use(stage: Stage) -> None:
+def test_a_slot_invalidated_while_in_use_is_reported_as_lost(stage: Stage) -> None:
     stage.set(max_slot_wal_keep_size="4MB")
     with stage.consumer(Manner.NEVER_CONFIRMS):
         stage.insert()
@@ -109,7 +109,7 @@ def test_lost_while_in_use(stage: Stage) -> None:
         stage.expect("slot_lost", stage.checkpoint)
 
 
-def test_lost_by_idle_timeout(stage: Stage) -> None:
+def test_a_slot_invalidated_by_the_idle_timeout_is_reported_as_lost(stage: Stage) -> None:
     if stage.major < 18:
         pytest.skip("idle_replication_slot_timeout comes with PostgreSQL 18")
     stage.set(idle_replication_slot_timeout="1h")
@@ -122,7 +122,7 @@ def test_lost_by_idle_timeout(stage: Stage) -> None:
 
 
 @on_one_major
-def test_slot_dropped(stage: Stage) -> None:
+def test_a_dropped_slot_is_reported_as_missing(stage: Stage) -> None:
     stage.expect("connector_down")
     stage.admin.execute("SELECT pg_drop_replication_slot(%s)", (stage.names.slot,))
     verdict = stage.expect("slot_missing")
@@ -130,7 +130,7 @@ def test_slot_dropped(stage: Stage) -> None:
 
 
 @on_one_major
-def test_slot_of_the_same_name_made_anew(stage: Stage) -> None:
+def test_a_slot_recreated_with_the_same_name_is_mentioned_in_the_status_notes(stage: Stage) -> None:
     with stage.consumer():
         stage.expect("healthy", stage.insert)
     stage.admin.execute("SELECT pg_drop_replication_slot(%s)", (stage.names.slot,))
@@ -142,14 +142,14 @@ def test_slot_of_the_same_name_made_anew(stage: Stage) -> None:
 
 
 @on_one_major
-def test_no_cap(stage: Stage) -> None:
+def test_unlimited_slot_wal_retention_is_reported(stage: Stage) -> None:
     stage.set(max_slot_wal_keep_size="-1")
     with stage.consumer():
         stage.expect("wal_unbounded", stage.insert)
 
 
 @on_one_major
-def test_few_slots_left(stage: Stage) -> None:
+def test_nearly_exhausted_replication_slots_are_reported(stage: Stage) -> None:
     for number in range(8):
         stage.slot(f"{stage.names.slot}_{number}", "test_decoding" if number % 2 else "pgoutput")
     with stage.consumer():
@@ -161,14 +161,14 @@ def test_few_slots_left(stage: Stage) -> None:
 
 
 @on_one_major
-def test_publication_dropped(stage: Stage) -> None:
+def test_a_dropped_publication_is_reported_as_missing(stage: Stage) -> None:
     with stage.consumer():
         stage.expect("healthy", stage.insert)
         stage.admin.execute(sql.SQL("DROP PUBLICATION {}").format(sql.Identifier(stage.names.publication)))
         stage.expect("publication_missing", stage.insert)
 
 
-def test_table_taken_out_of_the_publication(stage: Stage) -> None:
+def test_an_outbox_removed_from_the_publication_is_reported_as_not_published(stage: Stage) -> None:
     name = sql.Identifier(stage.names.publication)
     with stage.consumer():
         stage.admin.execute(sql.SQL("ALTER PUBLICATION {} DROP TABLE outbox").format(name))
@@ -181,7 +181,7 @@ def test_table_taken_out_of_the_publication(stage: Stage) -> None:
 
 
 @on_one_major
-def test_table_renamed(stage: Stage) -> None:
+def test_a_renamed_outbox_table_is_reported_as_missing(stage: Stage) -> None:
     with stage.consumer():
         stage.execute("ALTER TABLE outbox RENAME TO outbox_old")
         stage.expect("table_missing")
@@ -191,13 +191,13 @@ def test_table_renamed(stage: Stage) -> None:
 
 
 @on_one_major
-def test_sink_down(stage: Stage) -> None:
+def test_a_connector_that_never_confirms_wal_is_reported_as_stalled(stage: Stage) -> None:
     with stage.consumer(Manner.NEVER_CONFIRMS):
         stage.expect("kafka_not_acking", stage.insert)
 
 
 @on_one_major
-def test_connector_frozen(stage: Stage) -> None:
+def test_a_replication_client_that_stops_responding_is_reported_as_frozen(stage: Stage) -> None:
     stage.set(wal_sender_timeout="0")  # or the server ends the session, on a slow machine unreachable
     with stage.consumer() as client:
         stage.expect("healthy", stage.insert)
@@ -207,7 +207,9 @@ def test_connector_frozen(stage: Stage) -> None:
 
 
 @on_one_major
-def test_wal_from_another_database(stage: Stage, new_database: Callable[[Stack], Database]) -> None:
+def test_wal_growth_from_another_database_is_reported_as_a_missing_heartbeat(
+    stage: Stage, new_database: Callable[[Stack], Database]
+) -> None:
     """Nothing is sent at all, on any version: no lag, no transaction counted."""
     with new_database(stage.server).connect() as elsewhere, stage.consumer(Manner.CONFIRMS_COMMITS):
         stage.expect("healthy", stage.insert)
@@ -216,7 +218,7 @@ def test_wal_from_another_database(stage: Stage, new_database: Callable[[Stack],
 
 
 @pytest.mark.slow
-def test_wal_from_other_tables(stage: Stage) -> None:
+def test_unrelated_table_writes_trigger_the_heartbeat_warning_on_postgres_15_and_later(stage: Stage) -> None:
     """Up to PostgreSQL 14 the consumer gets an empty transaction and goes on; from 15 it gets nothing."""
 
     def write() -> None:
@@ -234,7 +236,7 @@ def test_wal_from_other_tables(stage: Stage) -> None:
 
 
 @on_one_major
-def test_backlog_that_shrinks(stage: Stage) -> None:
+def test_a_shrinking_backlog_is_reported_as_catching_up(stage: Stage) -> None:
     stage.thresholds = replace(stage.thresholds, quiet_bytes=256 * 1024, stuck=1000.0)
     with stage.consumer(Manner.NEVER_CONFIRMS) as client:
         stage.expect("healthy", stage.insert, steady=1)
@@ -247,7 +249,7 @@ def test_backlog_that_shrinks(stage: Stage) -> None:
 
 
 @on_one_major
-def test_a_nightly_batch_is_no_alarm(stage: Stage) -> None:
+def test_a_large_batch_insert_does_not_cause_a_false_alarm(stage: Stage) -> None:
     """With the product's own thresholds: a large transaction is at most a backlog."""
     stage.thresholds = Thresholds()
     said = set()
@@ -262,7 +264,7 @@ def test_a_nightly_batch_is_no_alarm(stage: Stage) -> None:
     assert said <= {"healthy", "catching_up"}
 
 
-def test_decoding_in_a_loop(stage: Stage) -> None:
+def test_decoding_the_same_wal_repeatedly_is_reported_as_a_decode_loop(stage: Stage) -> None:
     """The session ends before the large transaction is through, and the next one begins again."""
     stage.insert(5_000)
 

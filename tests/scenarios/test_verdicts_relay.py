@@ -60,7 +60,7 @@ def oldest_event(scene: Scene) -> float | None:
     return found
 
 
-def test_the_oldest_event_is_the_oldest_that_is_not_on_kafka(scene: Scene) -> None:
+def test_oldest_event_age_includes_only_events_not_yet_in_kafka(scene: Scene) -> None:
     """Rows are kept, so the table's oldest row grows old; an outage counts from its first row."""
     with scene.load():
         scene.expect("healthy")
@@ -85,7 +85,7 @@ def publisher_of(scene: Scene) -> str:
     return str(document.status(facts, scene.look())["publisher"])
 
 
-def test_to_the_relay_and_back(scene: Scene) -> None:
+def test_switching_to_the_relay_and_back_causes_no_critical_verdict(scene: Scene) -> None:
     """No verdict is critical but those of real faults, and each fault's step ends it."""
     with scene.load():
         scene.expect("healthy")

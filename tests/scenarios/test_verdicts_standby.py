@@ -163,7 +163,9 @@ def _until_up(standby: Standby) -> None:
             time.sleep(0.2)
 
 
-def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: Acted) -> None:
+def test_a_standby_is_not_failover_ready_until_the_slot_is_synchronized(
+    standby: Standby, acted: Acted
+) -> None:
     verdict = standby.expect(NAMES, "failover_not_ready", acted)
     assert "no copy" in verdict.cause
     with standby.connect() as conn:
@@ -190,7 +192,7 @@ def test_a_standby_without_and_with_a_copy_of_the_slot(standby: Standby, acted: 
             assert ("own" in read_slots(conn)) is remains
 
 
-def test_a_standby_is_blamed_for_dead_rows_only_while_a_query_keeps_them(standby: Standby) -> None:
+def test_a_standby_is_blamed_for_blocking_vacuum_only_during_an_open_transaction(standby: Standby) -> None:
     def connect() -> psycopg.Connection[Any]:
         return psycopg.connect(standby.primary.conninfo("shop"), autocommit=True)
 
@@ -225,7 +227,7 @@ def test_a_standby_is_blamed_for_dead_rows_only_while_a_query_keeps_them(standby
         assert not is_blamed_after_more_rows()
 
 
-def test_a_slot_on_a_standby_has_wal_kept_and_time_left(
+def test_status_shows_retained_wal_and_time_left_for_a_slot_on_a_standby(
     standby: Standby, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The standby's own `safe_wal_size` and `wal_status` stand still, so the test ends by losing the slot."""
@@ -266,7 +268,7 @@ def test_a_slot_on_a_standby_has_wal_kept_and_time_left(
 
 
 @pytest.mark.slow
-def test_the_steps_for_a_connector_that_reads_a_standby_write_on_the_primary(
+def test_printed_fixes_for_a_connector_on_a_standby_run_on_the_primary(
     standby: Standby, existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     environ = standby.primary.environ
@@ -319,7 +321,9 @@ def test_the_steps_for_a_connector_that_reads_a_standby_write_on_the_primary(
         primary.execute(f"DROP TABLE tags, {heartbeat_table}".encode())
 
 
-def test_go_or_no_go_for_a_failover(standby: Standby, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failover_check_passes_only_when_the_standby_is_safe_to_promote(
+    standby: Standby, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OUTBOX_PG_ADMIN", standby.primary.conninfo("shop"))
 
     def ask(port: object = standby.port) -> Answer:

@@ -168,7 +168,7 @@ def without_kafkas_address(*, guessed_port: int) -> Iterator[None]:
         yield
 
 
-def test_a_connector_that_apply_created(installation: Installation) -> None:
+def test_a_connector_created_by_apply_causes_no_false_alarm(installation: Installation) -> None:
     existing = installation.existing
     installation.init()
     existing.run("apply")
@@ -188,7 +188,7 @@ def test_a_connector_that_apply_created(installation: Installation) -> None:
             until(lambda: watch.verdicts().get(name) == "unverified", "the verdict of the watch")
 
 
-def test_a_relay(installation: Installation) -> None:
+def test_a_working_relay_causes_no_false_alarm(installation: Installation) -> None:
     existing = installation.existing
     installation.init()
     existing.run("relay", "--init")
@@ -214,7 +214,7 @@ def running_relay() -> Iterator[None]:
             relay.terminate()
 
 
-def test_an_adopted_outbox(installation: Installation) -> None:
+def test_an_adopted_outbox_causes_no_false_alarm(installation: Installation) -> None:
     existing = installation.existing
     existing.start(DEBEZIUM_DEFAULT)
     installation.assert_no_false_alarm(existing.name, with_definition=False)
@@ -255,7 +255,7 @@ def start_example(existing: ExistingOutbox, file: str) -> None:
 
 
 @pytest.mark.parametrize("file", ["event-router.json", "inventory.json"])
-def test_an_example_that_is_only_observed(installation: Installation, file: str) -> None:
+def test_the_example_connectors_cause_no_false_alarm(installation: Installation, file: str) -> None:
     existing = installation.existing
     start_example(existing, file)
     installation.assert_no_false_alarm(existing.name, with_definition=False)
@@ -263,6 +263,6 @@ def test_an_example_that_is_only_observed(installation: Installation, file: str)
         installation.assert_true_warnings(existing.name, "--connector", existing.name)
 
 
-def test_an_outbox_of_logical_messages(installation: Installation) -> None:
+def test_an_outbox_using_logical_decoding_messages_causes_no_false_alarm(installation: Installation) -> None:
     installation.existing.start(MESSAGES)
     installation.assert_no_false_alarm(installation.existing.name, with_definition=False)

@@ -14,7 +14,7 @@ from page_screenshots import browser
 from support.pages import ROOT
 
 
-def test_install_names_a_missing_python3_venv(tmp_path: Path) -> None:
+def test_install_script_reports_a_missing_python3_venv_package(tmp_path: Path) -> None:
     (tmp_path / "scripts").mkdir()
     install = shutil.copy(ROOT / "scripts" / "install", tmp_path / "scripts")
     (tmp_path / "ensurepip.py").write_text("raise ImportError")
@@ -26,7 +26,7 @@ def test_install_names_a_missing_python3_venv(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sandbox", ["", "off"])
-def test_a_browser_shows_its_error_and_keeps_its_sandbox_unless_told(
+def test_browser_helper_reports_startup_errors_and_is_sandboxed_by_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sandbox: str
 ) -> None:
     program = tmp_path / "chromium"

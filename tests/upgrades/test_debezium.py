@@ -26,7 +26,9 @@ def old_stack() -> Iterator[Stack]:
     run(STACK, "reset")
 
 
-def test_from_3_7_to_3_8(old_stack: Stack, new_site: NewSite, tmp_path: Path) -> None:
+def test_upgrading_debezium_from_3_7_to_3_8_loses_no_events(
+    old_stack: Stack, new_site: NewSite, tmp_path: Path
+) -> None:
     shop = Deployment.of(Pipeline(new_site(old_stack, old_stack.environ["OUTBOX_CDC_PASSWORD"]), tmp_path))
     shop.set_up(relay=False)
     with shop.consuming():

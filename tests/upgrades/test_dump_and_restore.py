@@ -31,7 +31,7 @@ def write_and_claim(database: Database) -> object:
 
 
 @pytest.mark.parametrize("publisher", ["connector", "relay"])
-def test_an_old_dump_is_restored_in_place(
+def test_an_old_dump_can_be_restored_over_existing_outbox_and_inbox_tables(
     new_site: NewSite, broker: Stack, tmp_path: Path, publisher: str
 ) -> None:
     site = new_site(broker)

@@ -80,7 +80,9 @@ def finish(shop: Deployment, target: int = TARGET) -> None:
 
 
 @pytest.mark.parametrize("major", [16, 17])
-def test_a_connector_that_was_stopped_too_early(shop: Deployment, old_server: Stack, major: int) -> None:
+def test_pg_upgrade_loses_no_events_when_the_connector_was_stopped_too_early(
+    shop: Deployment, old_server: Stack, major: int
+) -> None:
     shop.set_up(relay=False)
     with shop.consuming():
         shop.write(500)
@@ -102,7 +104,9 @@ def test_a_connector_that_was_stopped_too_early(shop: Deployment, old_server: St
 
 @pytest.mark.parametrize("major", [18])
 @pytest.mark.parametrize("program", ["pg_upgrade", "pg_dumpall"])
-def test_from_18_to_19(shop: Deployment, old_server: Stack, program: str) -> None:
+def test_upgrading_postgres_from_18_to_19_loses_no_events(
+    shop: Deployment, old_server: Stack, program: str
+) -> None:
     if program == "pg_upgrade" and not is_packaged(19):
         pytest.skip("conda-forge has no pg_upgrade 19")
 
@@ -122,7 +126,7 @@ def test_from_18_to_19(shop: Deployment, old_server: Stack, program: str) -> Non
 
 
 @pytest.mark.parametrize("major", [17])
-def test_the_upgrade_is_called_off(shop: Deployment) -> None:
+def test_pipeline_recovers_when_a_postgres_upgrade_is_cancelled(shop: Deployment) -> None:
     shop.set_up(relay=False)
     with shop.consuming():
         shop.write(200)
@@ -148,7 +152,7 @@ def test_a_relay_continues_with_its_backlog(shop: Deployment, old_server: Stack)
 
 
 @pytest.mark.parametrize(("major", "shards"), [(17, 2)])
-def test_two_shards(shop: Deployment, old_server: Stack) -> None:
+def test_a_sharded_pipeline_survives_a_postgres_upgrade(shop: Deployment, old_server: Stack) -> None:
     shop.set_up(relay=False)
     shop.write(200)
     with shop.consuming():

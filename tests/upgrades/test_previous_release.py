@@ -58,7 +58,9 @@ def test_upgraded_tables_equal_new_ones(
     assert structure(fresh) - structure(site.database) == set()
 
 
-def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
+def test_connector_and_inboxes_from_the_previous_release_work_after_upgrading(
+    old: Deployment, new: Deployment
+) -> None:
     old.set_up(relay=False)
     old.write(200)
     with old.with_variables(UPGRADE_FAULTY="1").consuming():
@@ -79,7 +81,9 @@ def test_connector_and_inboxes(old: Deployment, new: Deployment) -> None:
         new.check_ledger(replayed=200)
 
 
-def test_recovery_of_a_lost_slot_after_the_upgrade(old: Deployment, new: Deployment) -> None:
+def test_a_lost_slot_can_be_recovered_after_upgrading_from_the_previous_release(
+    old: Deployment, new: Deployment
+) -> None:
     old.set_up(relay=False)
     old.write(100)
     follow(new, WITH_CONNECTOR + FOR_INBOX)
@@ -93,7 +97,7 @@ def test_recovery_of_a_lost_slot_after_the_upgrade(old: Deployment, new: Deploym
     assert (new.count(MISSING), new.count(REPEATED)) == (0, 0)
 
 
-def test_relay(old: Deployment, new: Deployment) -> None:
+def test_a_relay_from_the_previous_release_works_after_upgrading(old: Deployment, new: Deployment) -> None:
     """The previous release has removed the rows that it published, as it does by default."""
     old.pipeline.sql(TABLES)
     old.shell("outboxctl relay --init && outboxctl inbox init --durable")

@@ -29,7 +29,7 @@ CORRECTED = {"event.converting.failure.handling.mode", "message.prefix.exclude.l
         ("serial_ids", "serial.{aggregate_type}", ("event_type", "timestamp"), ""),
     ],
 )
-def test_only_what_loses_events_is_changed(
+def test_adopt_preserves_a_connector_config_except_for_settings_that_lose_events(
     existing: ExistingOutbox, case: str, topic: str, type_and_time: tuple[str, str], limit: str
 ) -> None:
     existing.sql((CASES / f"{case}.sql").read_text("utf-8"))

@@ -116,7 +116,7 @@ def test_each_change_takes_effect_once(existing: ExistingOutbox, schemas: str) -
 @pytest.mark.parametrize(
     ("mode", "price", "weight"), [(None, "B88=", {"scale": 2, "value": "B88="}), ("string", "19.99", "19.99")]
 )
-def test_numbers_and_old_rows_arrive_as_the_guide_describes(
+def test_decimals_and_before_images_in_change_events_match_the_guide(
     existing: ExistingOutbox, mode: str | None, price: str, weight: object
 ) -> None:
     properties = {"value.converter": JSON_CONVERTER, "value.converter.schemas.enable": "false"}

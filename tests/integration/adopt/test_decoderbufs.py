@@ -36,7 +36,7 @@ EXAMPLE = StockSetup(
 )
 
 
-def test_it_is_watched_and_moves_to_pgoutput(
+def test_a_decoderbufs_connector_can_be_monitored_and_migrated_to_pgoutput(
     postgres_server: Callable[[int], Stack],
     new_database: Callable[[Stack], Database],
     existing: ExistingOutbox,

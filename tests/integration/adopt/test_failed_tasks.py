@@ -51,7 +51,7 @@ def run_with_file(existing: ExistingOutbox, command: str, exits: int | None, **m
 
 @pytest.mark.needs("pgbouncer")
 @pytest.mark.parametrize(("mode", "ignored"), [("session", ""), ("transaction", ",replication")])
-def test_a_pooler_is_named_and_the_direct_address_works(
+def test_connector_behind_pgbouncer_gets_advice_to_use_the_direct_address(
     existing: ExistingOutbox, tmp_path: Path, mode: str, ignored: str
 ) -> None:
     existing.sql(f"{TABLE}; INSERT INTO orders DEFAULT VALUES")
@@ -82,12 +82,14 @@ def test_a_pooler_is_named_and_the_direct_address_works(
     ],
     ids=lambda properties: next(iter(properties)),
 )
-def test_a_missing_class_gets_a_step(existing: ExistingOutbox, properties: dict[str, str]) -> None:
+def test_a_missing_plugin_class_gives_advice_to_check_the_plugin_path(
+    existing: ExistingOutbox, properties: dict[str, str]
+) -> None:
     for command in ("validate", "register"):
         assert "plugin.path" in run_with_file(existing, command, ExitCode.FAILED, **properties)
 
 
-def test_turning_snapshots_off_needs_consent_only_until_the_snapshot_has_finished(
+def test_disabling_snapshots_is_rejected_while_the_initial_snapshot_is_running(
     existing: ExistingOutbox,
 ) -> None:
     existing.sql(f"{TABLE}; INSERT INTO orders SELECT generate_series(1, 5)")
@@ -111,7 +113,9 @@ def test_turning_snapshots_off_needs_consent_only_until_the_snapshot_has_finishe
     run_with_file(existing, "register --dry-run", ExitCode.OK, **no_data)
 
 
-def test_a_publication_that_cannot_be_filtered(existing: ExistingOutbox) -> None:
+def test_suggested_fix_repairs_a_task_that_cannot_filter_a_publication_for_all_tables(
+    existing: ExistingOutbox,
+) -> None:
     existing.sql(f"{TABLE}; CREATE PUBLICATION dbz_publication FOR ALL TABLES")
     config = existing.config(tables_connector(**{"table.include.list": "public.orders"}))
     existing.client.put_config(existing.name, config | {"publication.autocreate.mode": "filtered"})

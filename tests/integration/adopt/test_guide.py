@@ -20,7 +20,7 @@ GUIDE = Path(__file__).parents[3] / "docs" / "how-to" / "adopt.md"
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_from_a_stock_outbox_to_ours(
+def test_following_the_adoption_guide_changes_nothing_for_consumers(
     own_roles: Callable[[Stack, str], None], existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PGDATABASE", existing.database.name)

@@ -27,7 +27,7 @@ ALTER TABLE filler ALTER text SET STORAGE EXTERNAL
 """
 
 
-def test_each_printed_step_cures_its_fault(
+def test_suggested_fixes_work_for_a_connector_with_minimal_privileges(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(status, "thresholds_of", lambda watch: replace(QUICK, stuck=8.0, quiet_bytes=1 << 20))

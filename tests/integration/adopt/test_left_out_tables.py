@@ -54,7 +54,9 @@ def paste(finding: dict[str, Any] | None) -> None:
 
 
 @pytest.mark.slow
-def test_either_step_clears_the_warning_about_a_new_tenant(existing: ExistingOutbox, tmp_path: Path) -> None:
+def test_publishing_or_excluding_a_table_clears_the_unpublished_table_warning(
+    existing: ExistingOutbox, tmp_path: Path
+) -> None:
     name = existing.name
     properties = {"table.include.list": r"tenant_.*\.orders", "publication.autocreate.mode": "disabled"}
     publication = "CREATE PUBLICATION dbz_publication FOR TABLE tenant_a.orders"
@@ -85,7 +87,9 @@ def test_either_step_clears_the_warning_about_a_new_tenant(existing: ExistingOut
 
 @pytest.mark.slow
 @pytest.mark.parametrize("entry", ["tenant_.*[.]outboxevent", "tenant_b.outboxevent"])
-def test_the_outbox_of_a_new_tenant_is_reported(existing: ExistingOutbox, entry: str) -> None:
+def test_a_new_tenant_outbox_missing_from_the_publication_is_reported(
+    existing: ExistingOutbox, entry: str
+) -> None:
     publication = "CREATE PUBLICATION dbz_publication FOR TABLE outboxevent"
     existing.sql(f"{DEBEZIUM_DEFAULT.create}; {publication}")
     properties = {"table.include.list": f"public.outboxevent,{entry}"}
@@ -111,7 +115,7 @@ def test_the_outbox_of_a_new_tenant_is_reported(existing: ExistingOutbox, entry:
     ],
     ids=["a publication of a schema", "a list of schemas", "a default partition", "only partitions"],
 )
-def test_the_step_publishes_the_changed_table(
+def test_suggested_command_adds_the_missing_table_to_the_publication(
     database: Database, tables: str, publication: str, key: str, pattern: str, changed: str
 ) -> None:
     def reported() -> list[Finding]:

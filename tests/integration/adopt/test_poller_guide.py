@@ -61,7 +61,7 @@ def polling(existing: ExistingOutbox, bootstrap: str) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_from_a_poller_to_the_relay_to_debezium(
+def test_migrating_from_a_poller_to_the_relay_and_debezium_delivers_each_event_once(
     own_roles: Callable[[Stack, str], None], existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, topic = existing.database.server, f"{existing.name}.event.order"

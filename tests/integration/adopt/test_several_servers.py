@@ -37,7 +37,7 @@ def in_file(stack: Stack, key: str, value: str) -> str:
 
 
 @pytest.mark.slow
-def test_a_slot_of_the_same_name_on_another_server_is_not_seen(
+def test_status_ignores_a_slot_with_the_same_name_on_another_server(
     existing: ExistingOutbox, small_server: Callable[[int], Stack], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, database, stack = existing.name, existing.database.name, existing.database.server
@@ -77,7 +77,7 @@ def test_a_slot_of_the_same_name_on_another_server_is_not_seen(
 
 
 @pytest.mark.slow
-def test_an_address_that_means_nothing_here_is_recognized_by_the_offset(
+def test_database_behind_an_unresolvable_hostname_is_identified_by_the_stored_offset(
     existing: ExistingOutbox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = existing.name

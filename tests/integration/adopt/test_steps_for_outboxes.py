@@ -24,7 +24,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 HAS_PASSED = "SELECT FROM pg_replication_slots WHERE slot_name = %s AND confirmed_flush_lsn > %s"
 
 
-def test_adoption_keeps_signals_from_the_router_and_advances_a_quiet_slot(existing: ExistingOutbox) -> None:
+def test_adopting_a_connector_fixes_its_signal_table_failure_and_lets_its_slot_advance(
+    existing: ExistingOutbox,
+) -> None:
     existing.sql("CREATE TABLE signals (id text PRIMARY KEY, type text, data text)")
     tables = "public.outboxevent,public.signals"
     existing.start(
@@ -48,7 +50,9 @@ def test_adoption_keeps_signals_from_the_router_and_advances_a_quiet_slot(existi
     until(has_advanced, "the slot's advance", pause_seconds=3.0)
 
 
-def test_what_the_definition_cannot_say_is_kept_and_named(existing: ExistingOutbox) -> None:
+def test_adopt_keeps_a_custom_transform_and_reports_the_resulting_limitations(
+    existing: ExistingOutbox,
+) -> None:
     """Adoption cannot add a heartbeat table then, so `doctor` advises a heartbeat query."""
     stamp = {
         "transforms": "outbox,stamp",
@@ -82,7 +86,7 @@ def test_what_the_definition_cannot_say_is_kept_and_named(existing: ExistingOutb
     existing.assert_consumers_saw_no_difference()
 
 
-def test_a_gap_is_forgotten_only_with_both_its_database_and_its_topics(
+def test_recorded_data_loss_is_cleared_only_if_database_and_topics_were_both_replaced(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

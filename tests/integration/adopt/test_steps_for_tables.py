@@ -34,7 +34,7 @@ def faulty(stack: Stack, database: Database, pipeline_name: str, tmp_path: Path)
         yield connector
 
 
-def test_a_role_without_privileges(faulty: FaultyConnector) -> None:
+def test_status_explains_how_to_fix_a_connector_role_that_lacks_privileges(faulty: FaultyConnector) -> None:
     role = f"{faulty.name}_cdc"
     faulty.sql(f"CREATE ROLE {role} LOGIN REPLICATION PASSWORD 'least-privilege'")
     try:
@@ -55,7 +55,7 @@ def test_a_role_without_privileges(faulty: FaultyConnector) -> None:
         faulty.sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_topics_that_are_not_created(faulty: FaultyConnector) -> None:
+def test_status_reports_topics_that_kafka_connect_could_not_create(faulty: FaultyConnector) -> None:
     faulty.configure({"topic.creation.default.replication.factor": "3"})  # there is one broker
     status = faulty.told(f"Connect could not create topic {faulty.name}.shop.orders")
     faulty.create_topic(f"{faulty.name}.shop.orders")
@@ -70,13 +70,15 @@ def test_topics_that_are_not_created(faulty: FaultyConnector) -> None:
     faulty.is_cured()
 
 
-def test_a_producer_that_waits_for_the_topic_of_a_table(faulty: FaultyConnector) -> None:
+def test_status_advice_fixes_a_connector_that_is_waiting_for_a_missing_topic(faulty: FaultyConnector) -> None:
     faulty.configure(NO_TOPIC_CREATION)
     faulty.set_as_advised(faulty.told(f"Kafka has no topic {faulty.name}.shop.orders"))
     faulty.is_cured()
 
 
-def test_a_table_without_a_topic_blocks_a_working_connector(faulty: FaultyConnector) -> None:
+def test_status_reports_a_new_table_without_a_topic_that_blocks_the_connector(
+    faulty: FaultyConnector,
+) -> None:
     faulty.sql("CREATE TABLE shop.staff (id serial PRIMARY KEY)")
     faulty.create_topic(f"{faulty.name}.shop.orders")
     faulty.configure(NO_TOPIC_CREATION)
@@ -90,7 +92,9 @@ def test_a_table_without_a_topic_blocks_a_working_connector(faulty: FaultyConnec
     faulty.is_cured()
 
 
-def test_a_time_out_that_interrupts_the_snapshot(faulty: FaultyConnector) -> None:
+def test_status_reports_a_statement_timeout_that_keeps_restarting_the_snapshot(
+    faulty: FaultyConnector,
+) -> None:
     role = f"{faulty.name}_cdc"
     faulty.sql(f"CREATE ROLE {role} LOGIN SUPERUSER PASSWORD 'impatient'")
     try:
@@ -118,14 +122,14 @@ def test_a_time_out_that_interrupts_the_snapshot(faulty: FaultyConnector) -> Non
         faulty.sql(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-def test_a_backlog_is_reported_at_the_first_look(faulty: FaultyConnector) -> None:
+def test_status_reports_a_connector_working_through_a_backlog_as_ok(faulty: FaultyConnector) -> None:
     faulty.configure(ONE_BY_ONE)
     faulty.is_cured()
     faulty.sql("INSERT INTO shop.orders (note) SELECT '' FROM generate_series(1, 60000)")
     assert faulty.told("working through a backlog")["severity"] == "ok"
 
 
-def test_a_record_that_is_too_large(faulty: FaultyConnector) -> None:
+def test_status_reports_which_size_limit_an_oversized_record_exceeds(faulty: FaultyConnector) -> None:
     faulty.configure({})
     faulty.is_cured()
     faulty.write(LARGE_BYTES)
@@ -138,7 +142,7 @@ def test_a_record_that_is_too_large(faulty: FaultyConnector) -> None:
     faulty.is_cured()
 
 
-def test_no_free_wal_sender(faulty: FaultyConnector) -> None:
+def test_status_reports_a_connector_that_fails_because_no_wal_sender_is_free(faulty: FaultyConnector) -> None:
     with ExitStack() as senders:
         with suppress(psycopg.OperationalError):
             while True:
@@ -151,7 +155,7 @@ def test_no_free_wal_sender(faulty: FaultyConnector) -> None:
     faulty.is_cured()
 
 
-def test_an_unpublished_signal_table(faulty: FaultyConnector) -> None:
+def test_status_reports_a_signal_table_that_is_missing_from_the_publication(faulty: FaultyConnector) -> None:
     faulty.sql(f"{PUBLICATION}; CREATE TABLE signals (id text PRIMARY KEY, type text, data text)")
     faulty.configure({"signal.data.collection": "public.signals", "snapshot.mode": "no_data"})
     faulty.connector.await_streaming()
@@ -162,7 +166,9 @@ def test_an_unpublished_signal_table(faulty: FaultyConnector) -> None:
     faulty.is_cured()  # the first row is older than the slot, so only the snapshot brings it
 
 
-def test_tolerated_errors(faulty: FaultyConnector) -> None:
+def test_status_warns_that_a_connector_tolerating_all_errors_silently_drops_records(
+    faulty: FaultyConnector,
+) -> None:
     faulty.configure({"errors.tolerance": "all"})
     (note,) = (note for note in faulty.is_cured()["notes"] if "dropped silently" in note)
     faulty.write(LARGE_BYTES)

@@ -50,7 +50,9 @@ SETUPS = {"avro": MIXED_CASE_AVRO, "schema": OWN_SCHEMA, **({"default": DEBEZIUM
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS.values(), ids=list(SETUPS))
-def test_consumers_see_no_difference(existing: ExistingOutbox, setup: StockSetup) -> None:
+def test_adopting_switching_and_recovering_a_pipeline_is_invisible_to_consumers(
+    existing: ExistingOutbox, setup: StockSetup
+) -> None:
     existing.start(setup)
     with existing.writing():
         _adopt(existing)

@@ -45,7 +45,7 @@ def without_general_login(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OUTBOX_PG_ADMIN", raising=False)
 
 
-def test_a_printed_step_sends_no_password_to_a_connectors_host(
+def test_a_suggested_command_sends_no_password_to_an_untrusted_connector_host(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     environ = existing.database.server.environ
@@ -69,7 +69,7 @@ def test_a_printed_step_sends_no_password_to_a_connectors_host(
         assert host.passwords == []
 
 
-def test_a_login_for_a_server_replaces_the_connectors_own(
+def test_per_server_admin_credentials_are_used_instead_of_the_connector_credentials(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with host_of(existing).listening() as host:
@@ -94,7 +94,7 @@ SILENCES: dict[str, Callable[[str, bytes], bool]] = {
 }
 
 
-def test_silent_hosts_do_not_hide_the_other_connectors(
+def test_unresponsive_database_hosts_do_not_hide_the_status_of_other_connectors(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time_limits, "POSTGRES_FIRST_ANSWER", 3.0)
@@ -112,7 +112,9 @@ def test_silent_hosts_do_not_hide_the_other_connectors(
     assert [name for name, pipeline in verdicts.items() if pipeline["severity"] == "ok"] == []
 
 
-def test_no_command_runs_the_code_of_a_captured_tables_owner(existing: ExistingOutbox) -> None:
+def test_no_command_executes_functions_planted_by_the_owner_of_a_captured_table(
+    existing: ExistingOutbox,
+) -> None:
     existing.start(DEBEZIUM_DEFAULT, {"table.include.list": "public.outboxevent"})
     role = f"{existing.name}_owner"
     existing.sql(

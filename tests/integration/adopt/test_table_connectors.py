@@ -106,7 +106,7 @@ def first_commands() -> list[str]:
     return [of_readme, *blocks(read("how-to/watch-debezium"))[0].commands()]
 
 
-def test_the_readme_registers_a_connector(existing: ExistingOutbox) -> None:
+def test_readme_command_registers_a_working_connector(existing: ExistingOutbox) -> None:
     existing.sql(TUTORIAL)
     config = existing.config(tables_connector(**{"schema.include.list": "inventory"}))
     Path("inventory.json").write_text(json.dumps({"name": existing.name, "config": config}), "utf-8")
@@ -115,7 +115,7 @@ def test_the_readme_registers_a_connector(existing: ExistingOutbox) -> None:
     expect(existing, "unverified", meanwhile="INSERT INTO inventory.customers (name) VALUES ('new')")
 
 
-def test_verdicts(existing: ExistingOutbox) -> None:
+def test_status_diagnoses_each_state_of_a_connector_for_ordinary_tables(existing: ExistingOutbox) -> None:
     name, stack = existing.name, existing.database.server
     existing.sql(TUTORIAL)
     slowly = {
@@ -194,7 +194,7 @@ def take_a_new_snapshot(existing: ExistingOutbox, config: dict[str, str]) -> Non
     assert "events_missing" not in json.dumps(look(existing, "status"))
 
 
-def test_the_remedies_of_doctor(existing: ExistingOutbox) -> None:
+def test_fixes_suggested_by_doctor_work_for_a_connector_of_ordinary_tables(existing: ExistingOutbox) -> None:
     name = existing.name
     tables = """
     CREATE TABLE keyless (n int);
@@ -252,7 +252,7 @@ def test_the_remedies_of_doctor(existing: ExistingOutbox) -> None:
     until(lambda: existing.sql(passed, name, end), "the heartbeat advances the slot", pause_seconds=1)
 
 
-def test_what_cannot_be_seen_is_said_in_one_line(
+def test_commands_explain_what_is_missing_when_they_cannot_inspect_a_connector(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, stack = existing.name, existing.database.server

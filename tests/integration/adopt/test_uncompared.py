@@ -22,7 +22,7 @@ DROPS_EVENTS = {
 }
 
 
-def test_rows_without_records_are_reported(
+def test_status_warns_of_undelivered_rows_in_an_outbox_without_an_ordered_column(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def status_after_events() -> dict[str, Any]:
@@ -55,7 +55,9 @@ def test_rows_without_records_are_reported(
     assert existing.run("--json", "status", exits=ExitCode.CRITICAL).document()["verdict"] == "events_missing"
 
 
-def test_a_connector_that_waits_for_its_first_topic_is_reported(existing: ExistingOutbox) -> None:
+def test_status_reports_a_connector_that_is_blocked_because_its_first_topic_is_missing(
+    existing: ExistingOutbox,
+) -> None:
     """The rows are older than the first sample, so the statistics show none that waits."""
 
     def blocked() -> dict[str, Any] | None:

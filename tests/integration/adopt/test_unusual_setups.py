@@ -34,7 +34,7 @@ def read_differing_kinds(existing: ExistingOutbox) -> set[str]:
 
 
 @pytest.mark.slow
-def test_looking_needs_only_name_and_address(
+def test_read_only_commands_work_with_just_a_connector_name_and_url(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     existing.start(DEBEZIUM_DEFAULT)
@@ -59,7 +59,7 @@ def test_looking_needs_only_name_and_address(
 
 
 @pytest.mark.slow
-def test_the_steps_printed_without_a_file_can_be_pasted(existing: ExistingOutbox) -> None:
+def test_commands_suggested_by_status_work_without_a_definition_file(existing: ExistingOutbox) -> None:
     existing.start(DEBEZIUM_DEFAULT)
 
     def follow(verdict: str, *options: str) -> None:
@@ -79,7 +79,7 @@ def test_the_steps_printed_without_a_file_can_be_pasted(existing: ExistingOutbox
 
 
 @pytest.mark.slow
-def test_names_that_are_references_stay_references(existing: ExistingOutbox) -> None:
+def test_adopt_and_apply_preserve_config_provider_references(existing: ExistingOutbox) -> None:
     names = {
         "slot.name": existing.name,
         "topic.prefix": existing.name,
@@ -121,7 +121,9 @@ def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutb
 
 
 @pytest.mark.slow
-def test_the_relay_does_not_replace_a_connector_that_does_more(existing: ExistingOutbox) -> None:
+def test_switch_to_relay_is_rejected_if_the_relay_cannot_fully_replace_the_connector(
+    existing: ExistingOutbox,
+) -> None:
     existing.start(
         DEBEZIUM_DEFAULT,
         {"table.include.list": "public.outboxevent,public.heartbeat", "errors.tolerance": "all"},
@@ -174,7 +176,7 @@ def test_rows_whose_records_have_expired_are_not_published_again(existing: Exist
 
 
 @pytest.mark.slow
-def test_rows_without_a_record_become_dead_letters_and_come_back(existing: ExistingOutbox) -> None:
+def test_an_unpublishable_row_becomes_a_dead_letter_and_retry_restores_it(existing: ExistingOutbox) -> None:
     one_topic = {"transforms.outbox.route.topic.replacement": f"{existing.name}.events"}
     existing.start(DEBEZIUM_DEFAULT, one_topic)
     existing.adopt("--add-position", "--add-constraints")
@@ -202,7 +204,7 @@ def test_rows_without_a_record_become_dead_letters_and_come_back(existing: Exist
 
 
 @pytest.mark.slow
-def test_an_operator_keeps_its_connector(
+def test_apply_does_not_modify_a_connector_managed_by_a_kubernetes_operator(
     own_roles: Callable[[Stack, str], None], existing: ExistingOutbox
 ) -> None:
     """Its table belongs to the application's role, and its password is a reference."""
@@ -233,7 +235,7 @@ def test_an_operator_keeps_its_connector(
 
 
 @pytest.mark.slow
-def test_a_partitioned_outbox_of_cloudevents(existing: ExistingOutbox) -> None:
+def test_a_partitioned_outbox_with_cloudevents_can_be_consumed_and_adopted(existing: ExistingOutbox) -> None:
     """Its partitions are captured by a pattern, and Debezium's CloudEventsConverter writes the records."""
     existing.sql(
         """CREATE TABLE outbox (id uuid, aggregatetype text, aggregateid text, type text, payload jsonb,

@@ -56,7 +56,9 @@ def delete_row(outbox: ExistingOutbox, event_id: str) -> None:
     outbox.sql("DELETE FROM outboxevent WHERE id = %s", event_id)
 
 
-def test_the_alarm_ends_when_the_missing_ids_are_found(adopted: ExistingOutbox) -> None:
+def test_missing_events_alert_clears_after_the_events_are_replayed_and_audited(
+    adopted: ExistingOutbox,
+) -> None:
     kept, deleted = lose(adopted, 2)
     step = next_step(adopted, "events_missing")
     assert "outboxctl replay --id" in step["advice"]
@@ -75,7 +77,7 @@ def test_the_alarm_ends_when_the_missing_ids_are_found(adopted: ExistingOutbox) 
     assert "run outboxctl write-off" in adopted.run("audit", exits=ExitCode.WARNING).err
 
 
-def test_the_step_for_a_missing_slot_says_what_a_recovery_needs(adopted: ExistingOutbox) -> None:
+def test_missing_slot_advice_says_that_recovery_needs_a_position_column(adopted: ExistingOutbox) -> None:
     adopted.run("connectors", "stop")
     until(lambda: adopted.sql(DROP_SLOT, adopted.name), "the release of the slot", pause_seconds=0.3)
     adopted.write(3)

@@ -13,7 +13,7 @@ from support.chores import deliver, follow, on_kafka, write
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
 
-def test_each_event_is_published_once_by_one_or_the_other(own_pipeline: Pipeline) -> None:
+def test_switching_from_the_relay_to_debezium_publishes_each_event_once(own_pipeline: Pipeline) -> None:
     with_relay, to_debezium = pages.code("how-to/choose-a-publisher", "sh")
     set_up, publish = with_relay.splitlines()
 

@@ -87,7 +87,7 @@ def erases_rows(shop: Pipeline, deleted: list[str]) -> None:
     assert on_kafka(shop) == before
 
 
-def test_with_debezium(shop: Pipeline) -> None:
+def test_personal_data_erased_from_a_debezium_outbox_is_not_republished_by_recover(shop: Pipeline) -> None:
     follow(shop, "outboxctl apply")
     write_all(shop)
     with service(shop, "watch", "--heartbeat-only"):
@@ -104,7 +104,7 @@ def test_with_debezium(shop: Pipeline) -> None:
         assert on_kafka(shop).total() == before.total() + 1
 
 
-def test_with_the_relay(shop: Pipeline) -> None:
+def test_erasure_guide_removes_personal_data_from_the_relay_history_table(shop: Pipeline) -> None:
     follow(shop, "outboxctl relay --init --stripes 1")
     write_all(shop)
     follow(shop, "outboxctl relay --until-empty")
@@ -114,7 +114,7 @@ def test_with_the_relay(shop: Pipeline) -> None:
         erases_rows(shop, [f"{line} rows deleted" for line in deleted])
 
 
-def test_a_dead_letter_of_the_relay_and_the_rows_behind_it(untouched: Pipeline) -> None:
+def test_erasure_guide_removes_relay_dead_letters_and_the_rows_they_block(untouched: Pipeline) -> None:
     shop = untouched.changed(kafka={"aggregates": {"customer": {"config": {"max.message.bytes": "5000"}}}})
     follow(shop, "outboxctl relay --init --stripes 1")
     with shop.site.database.connect() as conn, conn.transaction():
@@ -135,7 +135,9 @@ def test_a_dead_letter_of_the_relay_and_the_rows_behind_it(untouched: Pipeline) 
     follow(shop, "outboxctl destroy --yes --data")
 
 
-def test_at_the_consumers(bench: Bench, hooks: Hooks, untouched: Pipeline) -> None:
+def test_erasure_guide_removes_personal_data_from_inbox_and_webhook_tables(
+    bench: Bench, hooks: Hooks, untouched: Pipeline
+) -> None:
     people = {"7": KEPT, "42": ERASED}
 
     # A consumer with a dead letter and two parked events of each person.

@@ -88,7 +88,9 @@ def working(own_pipeline: Pipeline) -> Iterator[Pipeline]:
         observer.result()
 
 
-def test_under_a_new_name_also_if_the_workers_lack_it_at_first(working: Pipeline) -> None:
+def test_password_rotation_keeps_the_old_password_until_workers_have_the_new_secret(
+    working: Pipeline,
+) -> None:
     rotated = defined(working, "second", NEW)
     too_early = rotated.run("apply")
     assert (too_early.code, "keeps its former password" in too_early.err) == (1, True), too_early.err
@@ -100,7 +102,7 @@ def test_under_a_new_name_also_if_the_workers_lack_it_at_first(working: Pipeline
     delivers_after_a_broken_connection(rotated, NEW)
 
 
-def test_an_apply_that_is_interrupted_before_the_restart_is_completed_by_the_next(
+def test_an_interrupted_password_rotation_is_completed_by_the_next_apply(
     working: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(_: object) -> None:
@@ -118,14 +120,16 @@ def test_an_apply_that_is_interrupted_before_the_restart_is_completed_by_the_nex
     delivers_after_a_broken_connection(working, NEW)
 
 
-def test_after_a_secret_manager(working: Pipeline) -> None:
+def test_connector_restart_picks_up_a_password_rotated_by_a_secret_manager(working: Pipeline) -> None:
     change_by_hand(working, NEW)
     give_workers(working, "first", NEW)
     follow(defined(working, "first", ""), "outboxctl connectors restart")
     delivers_after_a_broken_connection(working, NEW)
 
 
-def test_without_a_superuser(own_roles: Callable[[Stack, str], None], working: Pipeline) -> None:
+def test_connector_password_can_be_rotated_without_a_superuser(
+    own_roles: Callable[[Stack, str], None], working: Pipeline
+) -> None:
     database, name = working.site.database, f"{working.site.definition.pipeline}_admin"
     own_roles(database.server, name)
     with database.connect() as conn:

@@ -37,7 +37,9 @@ def left(pipeline: Pipeline) -> set[str]:
     return names | {name for name in everybody_s if definition.pipeline in name} - {pipeline.site.writer}
 
 
-def test_with_debezium_and_a_topic_that_its_first_event_has_created(own_pipeline: Pipeline) -> None:
+def test_destroy_keeps_an_auto_created_topic_that_the_pipeline_config_does_not_list(
+    own_pipeline: Pipeline,
+) -> None:
     shop, undeclared = own_pipeline, f"{own_pipeline.site.definition.pipeline}.invoice"
     execute(shop, inbox_script(webhooks=True))
     follow(shop, "outboxctl apply\noutboxctl send invoice 1 Sent {}")
@@ -54,7 +56,7 @@ def test_with_debezium_and_a_topic_that_its_first_event_has_created(own_pipeline
     until(lambda: not left(shop), "nothing is left")
 
 
-def test_with_a_relay_that_runs_at_first_and_no_connect(untouched: Pipeline) -> None:
+def test_destroy_removes_nothing_until_the_running_relay_is_stopped(untouched: Pipeline) -> None:
     shop = untouched.changed(connect={"url": "http://127.0.0.1:1"})
     destroy = DESTROY.replace("\n", " --skip connect\n")
     follow(shop, "outboxctl relay --init --stripes 1")
@@ -70,7 +72,7 @@ def test_with_a_relay_that_runs_at_first_and_no_connect(untouched: Pipeline) -> 
     until(lambda: not left(untouched), "nothing is left")
 
 
-def test_with_the_application_s_own_table(own_pipeline: Pipeline) -> None:
+def test_uninstalling_keeps_an_outbox_table_owned_by_the_application(own_pipeline: Pipeline) -> None:
     follow(own_pipeline, "outboxctl relay --init --stripes 1")
     write(own_pipeline)
     follow(

@@ -222,12 +222,16 @@ def _all_there(ward: Ward, names: list[str]) -> bool:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_connect_calls_it_fine(seen: dict[str, Seen], case: str) -> None:
+def test_kafka_connect_validation_accepts_known_broken_connector_configs(
+    seen: dict[str, Seen], case: str
+) -> None:
     assert seen[case].errors == 0
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_it_ends_as_described(seen: dict[str, Seen], case: str) -> None:
+def test_each_broken_connector_config_fails_or_misroutes_events_as_expected(
+    seen: dict[str, Seen], case: str
+) -> None:
     broken, found = CASES[case], seen[case]
     if broken.says is None:
         assert not found.status.failed
@@ -243,17 +247,19 @@ def test_it_ends_as_described(seen: dict[str, Seen], case: str) -> None:
 
 
 @pytest.mark.parametrize("case", [case for case, broken in CASES.items() if broken.code])
-def test_our_checks_find_it(seen: dict[str, Seen], case: str) -> None:
+def test_config_checks_detect_each_known_broken_connector_config(seen: dict[str, Seen], case: str) -> None:
     assert CASES[case].code in seen[case].findings
 
 
 @pytest.mark.parametrize("case", [case for case, broken in CASES.items() if not broken.slot])
-def test_a_missing_slot_is_a_verdict_before_the_start(seen: dict[str, Seen], case: str) -> None:
+def test_a_missing_slot_is_reported_before_the_connector_starts(seen: dict[str, Seen], case: str) -> None:
     """The start itself creates the slot at the end of the log, without a word."""
     assert seen[case].verdicts == {"slot_missing"}
 
 
-def test_the_sound_one_has_no_finding_and_delivers(seen: dict[str, Seen], ward: Ward) -> None:
+def test_a_correct_connector_config_passes_the_checks_and_delivers_events(
+    seen: dict[str, Seen], ward: Ward
+) -> None:
     found = seen[SOUND]
     worst = checks.worst(checks.check(found.config, debezium=ward.version, postgres_major=ward.major))
     assert (found.errors, worst) == (0, checks.Severity.OK)

@@ -53,7 +53,7 @@ def until_stopped_by(made: ConnectedPipeline, cause: str) -> str:
     raise AssertionError(said)
 
 
-def test_canaries_travel_one_after_the_other_once_the_pipeline_runs(pipeline: ConnectedPipeline) -> None:
+def test_consecutive_canary_events_arrive_with_increasing_wal_positions(pipeline: ConnectedPipeline) -> None:
     travels = [
         canary.send_and_wait(pipeline.conn, pipeline.definition, timeout_seconds=PATIENCE_SECONDS)
         for _ in range(5)
@@ -63,7 +63,7 @@ def test_canaries_travel_one_after_the_other_once_the_pipeline_runs(pipeline: Co
     assert positions == sorted(set(positions))
 
 
-def test_a_heartbeat_is_not_taken_for_a_canary(
+def test_canary_check_ignores_heartbeats_with_a_different_id(
     pipeline: ConnectedPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nor is another process's canary: only the id decides."""
@@ -79,7 +79,7 @@ def test_a_canary_leaves_no_group_behind(pipeline: ConnectedPipeline) -> None:
     assert [group.group_id for group in groups if group.group_id.startswith("outboxctl")] == []
 
 
-def test_a_canary_that_stops_says_where(pipeline: ConnectedPipeline) -> None:
+def test_a_failed_canary_check_reports_which_component_is_broken(pipeline: ConnectedPipeline) -> None:
     """One pipeline, broken further and further."""
     name, client = pipeline.definition.connect.connector, pipeline.client
 
@@ -150,7 +150,9 @@ class Control:
         return out if code == 0 else err
 
 
-def test_send_and_tail(pipeline: ConnectedPipeline, stack: Stack, database: Database, tmp_path: Path) -> None:
+def test_tail_shows_the_events_written_by_the_send_command(
+    pipeline: ConnectedPipeline, stack: Stack, database: Database, tmp_path: Path
+) -> None:
     control = Control(pipeline, stack, database, tmp_path)
     live = control.start("--json", "tail", "--max", "3", "--timeout", "60")
     assert live.stderr is not None
@@ -193,7 +195,7 @@ def test_send_and_tail(pipeline: ConnectedPipeline, stack: Stack, database: Data
     )
 
 
-def test_tail_ends_cleanly_on_ctrl_c(
+def test_tail_exits_cleanly_on_ctrl_c(
     pipeline: ConnectedPipeline, stack: Stack, database: Database, tmp_path: Path
 ) -> None:
     control = Control(pipeline, stack, database, tmp_path)

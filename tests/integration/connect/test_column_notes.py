@@ -68,7 +68,7 @@ ORDERS = (
     [{}, {"transforms": "unwrap", "transforms.unwrap.type": UNWRAP, "decimal.handling.mode": "string"}],
     ids=["defaults", "unwrapped"],
 )
-def test_the_notes_predict_the_records_and_their_settings_work(
+def test_register_predicts_which_columns_debezium_omits_or_replaces_with_defaults(
     existing: ExistingOutbox, properties: dict[str, str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -117,7 +117,7 @@ def test_the_notes_predict_the_records_and_their_settings_work(
     assert replaced_and_absent(2) == (set(), predicted(notes["unsupported_array"]))
 
 
-def test_only_captured_columns_get_a_note(database: Database) -> None:
+def test_column_type_warnings_cover_only_columns_that_the_connector_captures(database: Database) -> None:
     with database.connect() as conn:
         conn.execute(ORDERS)
 

@@ -24,7 +24,7 @@ def state_of(pipeline: Pipeline) -> str:
 
 
 @pytest.mark.slow
-def test_the_life_of_a_connector(pipeline: Pipeline) -> None:
+def test_a_connector_can_be_registered_paused_resumed_restarted_and_deleted(pipeline: Pipeline) -> None:
     name = pipeline.connector
     dry = pipeline.outboxctl("register", "--dry-run")
     assert dry.code == 0, dry.text
@@ -100,7 +100,9 @@ def test_an_update_shows_the_fields_that_change(pipeline: Pipeline) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["named", "bare"])
 @pytest.mark.core
-def test_a_plain_json_file_needs_no_definition(pipeline: Pipeline, tmp_path: Path, form: str) -> None:
+def test_a_connector_can_be_registered_from_json_without_a_definition_file(
+    pipeline: Pipeline, tmp_path: Path, form: str
+) -> None:
     dry = pipeline.outboxctl("register", "--dry-run", "--json").document
     config = {change["field"]: change["want"] for change in dry["changes"]}
     config["tasks.max"] = 1  # a number, as people write it
@@ -117,7 +119,7 @@ def test_a_plain_json_file_needs_no_definition(pipeline: Pipeline, tmp_path: Pat
     assert pipeline.outboxctl("stop", name, definition=False).code == 0
 
 
-def test_connect_refuses_with_one_line_for_each_property(pipeline: Pipeline) -> None:
+def test_connector_validation_prints_one_line_for_each_invalid_property(pipeline: Pipeline) -> None:
     text = pipeline.file.read_text()
     wrong = "connect:\n  config: {slot.name: Not-A-Slot, max.queue.size: 1, lsn.flush.mode: sometimes}\n"
     pipeline.file.write_text(text.replace("connect:\n", wrong))
@@ -152,7 +154,7 @@ def test_a_wrong_password_is_reported_and_not_shown(pipeline: Pipeline, tmp_path
 
 
 @pytest.mark.slow
-def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeline: Pipeline) -> None:
+def test_a_failed_task_shows_its_root_cause_and_can_be_restarted(pipeline: Pipeline) -> None:
     publication = pipeline.definition.postgres.publication
     pipeline.conn.execute(f'DROP PUBLICATION "{publication}"'.encode())
     refused = pipeline.outboxctl("register")
@@ -174,7 +176,7 @@ def test_a_failed_task_shows_the_line_that_matters_and_is_restarted_alone(pipeli
 
 
 @pytest.mark.slow
-def test_a_corrected_configuration_is_not_blamed_for_the_old_failure(pipeline: Pipeline) -> None:
+def test_register_does_not_report_the_old_failure_after_the_config_is_corrected(pipeline: Pipeline) -> None:
     wanted = fetch_wanted_config(
         handle.Pipeline(pipeline.conn, pipeline.definition, print, lambda: pipeline.client)
     )
@@ -187,7 +189,7 @@ def test_a_corrected_configuration_is_not_blamed_for_the_old_failure(pipeline: P
 
 
 @pytest.mark.slow
-def test_a_restart_is_refused_where_the_guard_cannot_look(pipeline: Pipeline) -> None:
+def test_connector_restart_requires_force_when_postgresql_is_unreachable(pipeline: Pipeline) -> None:
     pipeline.register()
     blind = replace(pipeline, environ={**pipeline.environ, "PGPORT": "1"})
     ran = blind.outboxctl("restart")
@@ -198,7 +200,7 @@ def test_a_restart_is_refused_where_the_guard_cannot_look(pipeline: Pipeline) ->
     assert ran.code == 0, ran.text
 
 
-def test_a_worker_on_this_machine_is_reached_without_the_proxy(
+def test_a_local_connect_worker_is_reached_without_the_http_proxy(
     stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
@@ -207,7 +209,7 @@ def test_a_worker_on_this_machine_is_reached_without_the_proxy(
     assert answer.code != ExitCode.UNREACHABLE
 
 
-def test_what_is_not_there_says_what_is(pipeline: Pipeline) -> None:
+def test_error_for_an_unknown_connector_lists_the_existing_connectors(pipeline: Pipeline) -> None:
     for verb in (
         ["status"],
         ["pause"],
@@ -223,7 +225,7 @@ def test_what_is_not_there_says_what_is(pipeline: Pipeline) -> None:
         assert "existing connectors:" in ran.err
 
 
-def test_every_command_speaks_json(pipeline: Pipeline) -> None:
+def test_connectors_subcommands_support_json_output(pipeline: Pipeline) -> None:
     pipeline.register()
     assert pipeline.outboxctl("list", "--json").document[0]["name"]
     assert pipeline.outboxctl("status", "--json").document["state"] == "RUNNING"
@@ -241,7 +243,9 @@ def test_every_command_speaks_json(pipeline: Pipeline) -> None:
     assert state_of(pipeline) == "RUNNING"
 
 
-def test_an_unreachable_connect_is_one_line_without_credentials(pipeline: Pipeline, stack: Stack) -> None:
+def test_unreachable_kafka_connect_is_reported_without_printing_credentials(
+    pipeline: Pipeline, stack: Stack
+) -> None:
     environ = dict(pipeline.environ, OUTBOX_CONNECT_URL="http://ann:hunter2@127.0.0.1:1")
     pipeline.environ = environ
     ran = pipeline.outboxctl("list", definition=False)
@@ -264,7 +268,7 @@ def test_an_unreachable_connect_is_one_line_without_credentials(pipeline: Pipeli
         ('{"name": "x", "config": {"connector.class": "x", "a": []}}', "a is not a string"),
     ],
 )
-def test_a_file_that_is_no_connector(
+def test_register_rejects_a_file_that_is_not_a_valid_connector_config(
     pipeline: Pipeline, tmp_path: Path, content: str | None, problem: str
 ) -> None:
     file = tmp_path / "connector.json"
@@ -276,7 +280,7 @@ def test_a_file_that_is_no_connector(
     assert str(file) in ran.err
 
 
-def test_a_class_that_connect_does_not_have(pipeline: Pipeline, tmp_path: Path) -> None:
+def test_register_reports_a_connector_class_that_is_not_installed(pipeline: Pipeline, tmp_path: Path) -> None:
     file = tmp_path / "connector.json"
     file.write_text('{"name": "x", "config": {"connector.class": "io.example.Nothing"}}')
     ran = pipeline.outboxctl("register", "--file", str(file))
@@ -286,7 +290,7 @@ def test_a_class_that_connect_does_not_have(pipeline: Pipeline, tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_a_connector_of_another_form_is_replaced_only_with_consent(
+def test_a_connector_update_that_changes_the_record_format_needs_confirmation(
     pipeline: Pipeline, tmp_path: Path
 ) -> None:
     """Somebody's own connector with a literal secret: kept in the file, shown nowhere."""

@@ -272,7 +272,7 @@ def _step_back(pipelines: CrashPipelines, pipeline: ProvisionedPipeline, stored:
     pipelines.client.resume(pipeline.connector)
 
 
-def test_the_restart_guard_sees_a_prepared_transaction(outcomes: dict[str, Outcome]) -> None:
+def test_restart_safety_check_detects_a_prepared_transaction(outcomes: dict[str, Outcome]) -> None:
     """No process holds it, yet its rows come when it commits; the shared stack has none of its kind."""
     pipeline = outcomes["commits while down, a row stored"].pipeline
     publication = pipeline.definition.postgres.publication
@@ -287,17 +287,21 @@ def test_the_restart_guard_sees_a_prepared_transaction(outcomes: dict[str, Outco
 
 
 @pytest.mark.parametrize("case", [*OURS, *OWN_HEARTBEAT])
-def test_nothing_is_lost(outcomes: dict[str, Outcome], case: str) -> None:
+def test_no_rows_are_lost_when_the_connect_worker_is_killed(outcomes: dict[str, Outcome], case: str) -> None:
     assert outcomes[case].lost == set()
 
 
 @pytest.mark.parametrize("case", OURS)
-def test_a_dangerous_offset_is_never_stored(outcomes: dict[str, Outcome], case: str) -> None:
+def test_the_stored_connector_offset_always_points_at_an_insert(
+    outcomes: dict[str, Outcome], case: str
+) -> None:
     assert outcomes[case].stored.message_type == "INSERT"
 
 
 @pytest.mark.parametrize("case", OURS)
-def test_what_was_stored_is_not_sent_again(outcomes: dict[str, Outcome], case: str) -> None:
+def test_delivered_events_are_not_resent_after_a_connect_worker_crash(
+    outcomes: dict[str, Outcome], case: str
+) -> None:
     outcome = outcomes[case]
     again = {event for event in outcome.found if outcome.found.count(event) > 1}
     # A refused row fails the task, not the producer: rows behind it were on their way already.
@@ -305,7 +309,9 @@ def test_what_was_stored_is_not_sent_again(outcomes: dict[str, Outcome], case: s
 
 
 @pytest.mark.parametrize("case", ["BEGIN stored", "BEGIN stored by a heartbeat"])
-def test_a_stored_begin_loses_the_rows_up_to_the_coincidence(outcomes: dict[str, Outcome], case: str) -> None:
+def test_debezium_loses_rows_when_it_resumes_from_an_offset_stored_at_begin(
+    outcomes: dict[str, Outcome], case: str
+) -> None:
     """The second case is the loss of which `doctor` warns with `heartbeat_loss`."""
     outcome = outcomes[case]
     assert outcome.stored.message_type == "BEGIN"
@@ -313,13 +319,15 @@ def test_a_stored_begin_loses_the_rows_up_to_the_coincidence(outcomes: dict[str,
     assert set(outcome.pipeline.long[:5]) <= outcome.lost <= set(outcome.pipeline.long[:6])
 
 
-def test_one_byte_back_saves_them(outcomes: dict[str, Outcome]) -> None:
+def test_moving_a_begin_offset_back_one_byte_prevents_the_loss_of_rows(outcomes: dict[str, Outcome]) -> None:
     outcome = outcomes["BEGIN stored, stepped back"]
     assert outcome.stored.message_type == "BEGIN"
     assert outcome.lost == set()
 
 
-def test_a_copy_page_without_the_trigger_is_resumed(outcomes: dict[str, Outcome]) -> None:
+def test_rows_written_with_copy_survive_a_connect_crash_even_without_the_trigger(
+    outcomes: dict[str, Outcome],
+) -> None:
     """Since Debezium 3.7.1. Before, all but its first row were lost, hence the table's trigger."""
     outcome = outcomes["COPY without the trigger"]
     assert outcome.pipeline.written[1] in outcome.found

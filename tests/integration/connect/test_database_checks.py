@@ -258,7 +258,7 @@ def new_connector(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "words"), FAULTS)
-def test_every_command_names_the_fault(
+def test_validate_register_doctor_and_status_report_each_database_misconfiguration(
     new_connector: NewConnector, server: Stack, code: str, words: str
 ) -> None:
     setup = FAULTS[code, words]
@@ -302,7 +302,9 @@ def test_every_command_names_the_fault(
 
 
 @pytest.mark.slow
-def test_a_migration_that_breaks_the_applications_writes(new_connector: NewConnector) -> None:
+def test_dropping_the_primary_key_of_a_published_table_is_reported_as_critical(
+    new_connector: NewConnector,
+) -> None:
     connector = new_connector(Setup(ORDERS))
     servers = connector.servers
     connector.register()
@@ -330,7 +332,9 @@ def test_a_migration_that_breaks_the_applications_writes(new_connector: NewConne
 
 
 @pytest.mark.slow
-def test_a_new_keyless_table_is_a_warning_with_a_lasting_cure(new_connector: NewConnector) -> None:
+def test_a_new_table_without_a_primary_key_gives_a_warning_with_a_permanent_fix(
+    new_connector: NewConnector,
+) -> None:
     connector = new_connector(Setup(ORDERS))
     servers = connector.servers
     connector.register()
@@ -365,7 +369,7 @@ def test_a_new_keyless_table_is_a_warning_with_a_lasting_cure(new_connector: New
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*WORKING, *ALSO_WORKING] if LONG else WORKING)
-def test_a_working_set_up_is_not_refused(new_connector: NewConnector, name: str) -> None:
+def test_register_accepts_database_setups_that_work(new_connector: NewConnector, name: str) -> None:
     connector = new_connector((WORKING | ALSO_WORKING)[name])
     assert not critical(connector.register())
     connector.await_row()
@@ -375,7 +379,9 @@ def test_a_working_set_up_is_not_refused(new_connector: NewConnector, name: str)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["plugin.name", "publication.name", MODE])
-def test_a_reference_hides_no_harm_to_the_application(new_connector: NewConnector, key: str) -> None:
+def test_missing_replica_identity_is_reported_even_if_the_config_uses_placeholders(
+    new_connector: NewConnector, key: str
+) -> None:
     connector = new_connector(Setup(ORDERS + TAGS, {key: "${env:PGUSER}"}))
     (finding,) = critical(connector.run("validate", exits=None))
     assert finding["cause"].startswith("there is no replica identity on public.tags")
@@ -387,7 +393,9 @@ def test_a_reference_hides_no_harm_to_the_application(new_connector: NewConnecto
 
 
 @pytest.mark.slow
-def test_row_security_that_would_empty_the_snapshot(new_connector: NewConnector) -> None:
+def test_register_rejects_row_level_security_that_would_empty_the_snapshot(
+    new_connector: NewConnector,
+) -> None:
     secured = "ALTER TABLE orders ENABLE ROW LEVEL SECURITY"
     connector = new_connector(Setup(ORDERS + READS + secured, {"snapshot.mode": "initial_only"}))
     for condition, severities in (("true", []), ("id > 0", ["warning"])):
@@ -402,7 +410,9 @@ def test_row_security_that_would_empty_the_snapshot(new_connector: NewConnector)
 
 
 @pytest.mark.slow
-def test_without_the_database_doctor_warns_of_all_tables(new_connector: NewConnector, server: Stack) -> None:
+def test_doctor_warns_of_an_all_tables_publication_even_when_postgresql_is_down(
+    new_connector: NewConnector, server: Stack
+) -> None:
     connector = new_connector(Setup(ORDERS))
     connector.register()
     until(connector.is_streaming, "streaming")
@@ -415,7 +425,9 @@ def test_without_the_database_doctor_warns_of_all_tables(new_connector: NewConne
 
 
 @pytest.mark.slow
-def test_an_update_is_refused_only_for_what_it_adds(new_connector: NewConnector) -> None:
+def test_a_connector_update_is_rejected_only_for_problems_that_it_introduces(
+    new_connector: NewConnector,
+) -> None:
     others = "CREATE TABLE a (n int); CREATE TABLE b (n int)"
     listed = {"table.include.list": "public.orders,public.a,public.b"}
     connector = new_connector(Setup(ORDERS + TAGS + PUBLISHED + others, listed))
@@ -433,7 +445,9 @@ def test_an_update_is_refused_only_for_what_it_adds(new_connector: NewConnector)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("identity", ["REPLICA IDENTITY FULL", "ADD PRIMARY KEY (twice)"])
-def test_a_generated_column_spoils_a_replica_identity(new_connector: NewConnector, identity: str) -> None:
+def test_register_rejects_a_replica_identity_with_an_unpublished_generated_column(
+    new_connector: NewConnector, identity: str
+) -> None:
     generated = "ALTER TABLE orders ADD twice int GENERATED ALWAYS AS (2 * id) STORED"
     connector = new_connector(Setup(f"{KEYLESS_ORDERS} {generated}; ALTER TABLE orders {identity}"))
     (finding,) = critical(connector.register(exits=ExitCode.REFUSED))
@@ -449,7 +463,9 @@ def test_a_generated_column_spoils_a_replica_identity(new_connector: NewConnecto
 
 
 @pytest.mark.slow
-def test_a_topic_that_nobody_creates_is_named_before_the_first_change(new_connector: NewConnector) -> None:
+def test_register_warns_if_neither_kafka_nor_connect_will_create_the_topic(
+    new_connector: NewConnector,
+) -> None:
     creation = ("topic.creation.default.partitions", "topic.creation.default.replication.factor")
     connector = new_connector(Setup(ORDERS, {**dict.fromkeys(creation), "snapshot.mode": "no_data"}))
     connector.register()
@@ -463,7 +479,7 @@ def test_a_topic_that_nobody_creates_is_named_before_the_first_change(new_connec
 
 
 @pytest.mark.slow
-def test_an_update_that_adds_a_table_without_a_topic_is_a_warning(new_connector: NewConnector) -> None:
+def test_register_warns_when_an_update_adds_a_table_without_a_topic(new_connector: NewConnector) -> None:
     connector = new_connector(Setup(ORDERS, {}))
     connector.register()
     connector.await_row()
@@ -477,7 +493,7 @@ def test_an_update_that_adds_a_table_without_a_topic_is_a_warning(new_connector:
 
 
 @pytest.mark.slow
-def test_an_unsent_snapshot_shows_without_the_address_of_kafka(
+def test_register_warns_of_an_undelivered_snapshot_even_without_a_kafka_address(
     new_connector: NewConnector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     creation = ("topic.creation.default.partitions", "topic.creation.default.replication.factor")
@@ -495,7 +511,9 @@ def test_an_unsent_snapshot_shows_without_the_address_of_kafka(
 
 
 @pytest.mark.slow
-def test_a_transformation_that_fails_on_a_tombstone_is_refused(new_connector: NewConnector) -> None:
+def test_register_rejects_a_transformation_that_would_fail_on_a_tombstone(
+    new_connector: NewConnector,
+) -> None:
     transforms = {
         "transforms": "unwrap,key",
         "transforms.unwrap.type": "io.debezium.transforms.ExtractNewRecordState",
@@ -515,14 +533,16 @@ def test_a_transformation_that_fails_on_a_tombstone_is_refused(new_connector: Ne
 
 
 @pytest.mark.slow
-def test_a_slot_of_another_database_is_named(new_connector: NewConnector) -> None:
+def test_register_rejects_a_slot_that_belongs_to_another_database(new_connector: NewConnector) -> None:
     connector, other = new_connector(Setup(ORDERS)), new_connector(Setup(ORDERS))
     other.servers.sql("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", connector.servers.name)
     assert [one["code"] for one in critical(connector.register(exits=ExitCode.REFUSED))] == ["slot_foreign"]
 
 
 @pytest.mark.slow
-def test_a_failed_task_is_explained_as_by_status_and_then_restarted(new_connector: NewConnector) -> None:
+def test_register_explains_a_failed_task_like_status_and_restarts_it_once_fixed(
+    new_connector: NewConnector,
+) -> None:
     connector = new_connector(Setup(ORDERS + REPLICATES + READS))
     failed = connector.run("register", "--accept-change", exits=ExitCode.FAILED)
     finding, status = failed["findings"][0], connector.look("status")
@@ -538,7 +558,9 @@ def test_a_failed_task_is_explained_as_by_status_and_then_restarted(new_connecto
 
 
 @pytest.mark.slow
-def test_a_misspelt_table_is_registered_with_a_warning(new_connector: NewConnector) -> None:
+def test_register_warns_about_a_misspelled_table_name_and_suggests_the_right_one(
+    new_connector: NewConnector,
+) -> None:
     connector = new_connector(Setup(ORDERS, {"table.include.list": "public.order"}))
     registered = connector.register(exits=ExitCode.WARNING)
     (finding,) = (one for one in registered["findings"] if one["code"] == "no_such_table")
@@ -550,7 +572,7 @@ def test_a_misspelt_table_is_registered_with_a_warning(new_connector: NewConnect
 
 
 @pytest.mark.slow
-def test_the_transaction_that_delays_the_slot_is_named(new_connector: NewConnector) -> None:
+def test_register_reports_the_open_transaction_that_delays_slot_creation(new_connector: NewConnector) -> None:
     connector = new_connector(Setup(ORDERS + PUBLISHED))
     with psycopg.connect(connector.servers.database.conninfo, application_name="backfill") as writer:
         writer.execute("INSERT INTO orders VALUES (-1, 0)")
@@ -561,7 +583,9 @@ def test_the_transaction_that_delays_the_slot_is_named(new_connector: NewConnect
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["converter", "transformation"])
-def test_a_heartbeat_that_would_fail_the_task_is_refused(new_connector: NewConnector, cause: str) -> None:
+def test_register_rejects_a_config_that_would_fail_on_heartbeat_records(
+    new_connector: NewConnector, cause: str
+) -> None:
     properties = {
         "converter": {"key.converter": "org.apache.kafka.connect.converters.ByteArrayConverter"},
         "transformation": {
@@ -583,7 +607,9 @@ def test_a_heartbeat_that_would_fail_the_task_is_refused(new_connector: NewConne
 
 
 @pytest.mark.slow
-def test_a_migration_that_locks_the_outbox(new_connector: NewConnector) -> None:
+def test_status_and_doctor_report_a_migration_that_locks_the_outbox_table(
+    new_connector: NewConnector,
+) -> None:
     outbox = (
         "CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text, "
         "aggregateid text, type text, payload jsonb)"
@@ -608,7 +634,9 @@ def test_a_migration_that_locks_the_outbox(new_connector: NewConnector) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["17"], indirect=True)
-def test_a_slot_that_is_older_than_its_publication(new_connector: NewConnector) -> None:
+def test_a_slot_older_than_its_publication_is_reported_with_a_working_fix(
+    new_connector: NewConnector,
+) -> None:
     connector = new_connector(Setup(ORDERS, {MODE: "disabled", "errors.max.retries": "-1"}))
     servers = connector.servers
     servers.sql("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", connector.config["slot.name"])

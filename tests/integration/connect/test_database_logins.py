@@ -42,7 +42,9 @@ def impostor(untouched: Pipeline, monkeypatch: pytest.MonkeyPatch) -> Iterator[S
             client.delete(name)
 
 
-def test_an_impostor_gets_no_password_from_any_command(untouched: Pipeline, impostor: StrangersHost) -> None:
+def test_no_command_sends_a_password_to_a_server_that_fails_tls_verification(
+    untouched: Pipeline, impostor: StrangersHost
+) -> None:
     name, url = untouched.site.definition.pipeline, untouched.site.definition.connect.url
     commands = [
         "plan",
@@ -70,7 +72,9 @@ def test_an_impostor_gets_no_password_from_any_command(untouched: Pipeline, impo
     assert "of the operator" in impostor.passwords, "without TLS settings, the trap works"
 
 
-def test_no_fallback_follows_a_failed_tls_check(untouched: Pipeline, impostor: StrangersHost) -> None:
+def test_no_fallback_connection_is_tried_after_a_failed_tls_check(
+    untouched: Pipeline, impostor: StrangersHost
+) -> None:
     before = impostor.connections
     with StrangersHost(("127.0.0.1", 1)).listening() as first:
         pipeline = untouched.changed(postgres={"admin": f"port={first.port} sslmode=require"})
@@ -81,7 +85,7 @@ def test_no_fallback_follows_a_failed_tls_check(untouched: Pipeline, impostor: S
 
 
 @pytest.mark.usefixtures("impostor")
-def test_a_skipped_check_against_a_copy_is_a_warning(untouched: Pipeline) -> None:
+def test_stop_warns_when_it_cannot_check_whether_the_database_is_a_copy(untouched: Pipeline) -> None:
     name = untouched.site.definition.pipeline
     pipeline = untouched.changed(postgres={"admin": "port=1"}, connect={"connector": name})
     answer = pipeline.run("connectors", "stop")

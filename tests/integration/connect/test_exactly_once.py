@@ -41,11 +41,13 @@ def transactional() -> Iterator[Stack]:
         (["connect-cluster-*", "connect-cluster-*"], "GROUP-shop-0"),  # for two principals
     ],
 )
-def test_the_transactional_id_that_no_acl_covers(writable: list[str], forbidden: str) -> None:
+def test_acl_check_finds_the_transactional_id_that_lacks_write_permission(
+    writable: list[str], forbidden: str
+) -> None:
     assert forbidden_id(writable, "shop") == forbidden
 
 
-def test_a_worker_without_it_is_named(untouched: Pipeline) -> None:
+def test_commands_report_a_connect_worker_without_exactly_once_support(untouched: Pipeline) -> None:
     pipeline = untouched.changed(connect={"exactly_once": True})
     for command in ("plan", "doctor", "apply"):
         answer = pipeline.run(command)
@@ -66,7 +68,9 @@ def done(pipeline: Pipeline, *arguments: str) -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.usefixtures("quick_apply")
 @pytest.mark.soak
-def test_no_record_is_repeated(transactional: Stack, new_site: NewSite, tmp_path: Path) -> None:
+def test_exactly_once_mode_writes_no_duplicates_after_kills_recovery_or_resharding(
+    transactional: Stack, new_site: NewSite, tmp_path: Path
+) -> None:
     site = new_site(
         transactional, transactional.environ["OUTBOX_CDC_PASSWORD"], connect={"exactly_once": True}
     )

@@ -52,7 +52,7 @@ def code_of(severities: list[str]) -> ExitCode:
 
 
 @pytest.mark.slow
-def test_a_missing_table_fails_a_deployment_and_advice_does_not(
+def test_an_unpublished_table_changes_the_exit_code_but_mere_advice_does_not(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

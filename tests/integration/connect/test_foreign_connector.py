@@ -172,7 +172,7 @@ def config(stack: Stack, database: Database, name: str) -> dict[str, str]:
     }
 
 
-def test_looking_at_it_ends_no_session_and_writes_nothing(foreign: Foreign) -> None:
+def test_status_and_doctor_do_not_disturb_a_connector_registered_by_someone_else(foreign: Foreign) -> None:
     status = foreign.outboxctl("--json", "status")
     found = json.loads(status.stdout)
     assert "slot_taken" not in {found["verdict"], *(finding["code"] for finding in found["findings"])}
@@ -204,7 +204,9 @@ def watch_for_a_while(foreign: Foreign, home: Path, *options: str) -> str:
     return out
 
 
-def test_a_watch_sends_it_no_message(foreign: Foreign, tmp_path: Path) -> None:
+def test_watch_writes_no_logical_messages_for_a_connector_registered_by_someone_else(
+    foreign: Foreign, tmp_path: Path
+) -> None:
     with foreign.conn.cursor() as cursor:
         cursor.execute("CREATE EXTENSION pg_walinspect")
         before = cursor.execute("SELECT pg_current_wal_insert_lsn()").fetchone()
@@ -220,7 +222,9 @@ def test_a_watch_sends_it_no_message(foreign: Foreign, tmp_path: Path) -> None:
     assert messages == (0,)
 
 
-def test_its_advice_followed_to_the_letter_leaves_every_byte(foreign: Foreign, tmp_path: Path) -> None:
+def test_following_validate_advice_does_not_change_records_of_a_third_party_connector(
+    foreign: Foreign, tmp_path: Path
+) -> None:
     live = foreign.client.config(foreign.name)
     assert live is not None
     for converter in (live["value.converter"], "org.apache.kafka.connect.storage.StringConverter"):

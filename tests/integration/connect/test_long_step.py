@@ -53,18 +53,24 @@ def _only_postgres(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("tables", [320, 700])
-def test_the_step_publishes_every_table(database: Database, tmp_path: Path, tables: int) -> None:
+def test_suggested_command_publishes_every_table_even_with_hundreds_of_tables(
+    database: Database, tmp_path: Path, tables: int
+) -> None:
     assert paste(validate(database, tmp_path, "shop", tables), tmp_path) == 0
     with database.connect() as conn:
         assert conn.execute("TABLE pg_publication_tables").rowcount == tables
 
 
-def test_a_step_that_no_shell_could_run_is_not_printed(database: Database, tmp_path: Path) -> None:
+def test_a_suggested_command_that_is_too_long_for_a_shell_is_not_printed(
+    database: Database, tmp_path: Path
+) -> None:
     printed = validate(database, tmp_path, "a" * 132_000, 1)
     assert "too long for a shell" in printed
     assert "FOR TABLE" not in printed
 
 
-def test_a_long_name_stays_inside_its_quotes(database: Database, tmp_path: Path) -> None:
+def test_a_very_long_name_in_a_suggested_command_cannot_inject_shell_code(
+    database: Database, tmp_path: Path
+) -> None:
     paste(validate(database, tmp_path, "a" * 8000 + "'; touch pasted #" * 100, 1), tmp_path)
     assert not (tmp_path / "pasted").exists()

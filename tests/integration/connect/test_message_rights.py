@@ -54,7 +54,7 @@ def changed(site: Site, **sections: object) -> Site:
     return Site(site.database, document)
 
 
-def test_apply_leaves_the_function_alone_and_doctor_reports_it(
+def test_apply_leaves_logical_message_privileges_unchanged_by_default(
     site: Site, outsider: psycopg.Connection
 ) -> None:
     with site.admin() as conn:
@@ -67,7 +67,9 @@ def test_apply_leaves_the_function_alone_and_doctor_reports_it(
     outsider.execute(EMITS[0].encode())
 
 
-def test_apply_takes_messages_from_public_if_asked_to(site: Site, outsider: psycopg.Connection) -> None:
+def test_apply_revokes_logical_message_privileges_from_public_when_configured(
+    site: Site, outsider: psycopg.Connection
+) -> None:
     site = changed(site, postgres={"restrict_messages": True})
     before = planned(site)
     assert before.state is State.DIFFERENT
@@ -82,7 +84,7 @@ def test_apply_takes_messages_from_public_if_asked_to(site: Site, outsider: psyc
     assert planned(site).state is State.PRESENT
 
 
-def test_an_administrator_who_does_not_own_the_function_is_warned_and_not_stopped(
+def test_plan_only_warns_if_the_admin_cannot_revoke_logical_message_privileges(
     site: Site, outsider: psycopg.Connection
 ) -> None:
     admin = make_conninfo(site.database.conninfo, user=outsider.info.user, password=PASSWORD)
@@ -114,7 +116,7 @@ def written(pipeline: Pipeline, count: int) -> None:
 
 
 @pytest.mark.slow
-def test_recover_gets_past_a_message_that_no_record_can_hold(
+def test_recover_skips_an_oversized_logical_message_that_fails_the_task(
     own_pipeline: Pipeline, own_roles: Callable[[Stack, str], None]
 ) -> None:
     """The connector is told to capture messages. With a bytea payload it writes their content as base64."""

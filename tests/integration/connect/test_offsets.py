@@ -49,7 +49,7 @@ def patch(pipeline: Pipeline, **offset: object) -> None:
 
 
 @pytest.mark.slow
-def test_a_position_that_skips_rows_is_refused_with_their_number(pipeline: Pipeline) -> None:
+def test_setting_an_offset_that_skips_rows_is_rejected_with_the_row_count(pipeline: Pipeline) -> None:
     before, rows, ends = stopped_with_rows(pipeline)
     harmless = pipeline.outboxctl("offsets", "set", lsn.text(before - 1), "--dry-run", "--json")
     assert (harmless.code, harmless.document["skipped"]) == (0, 0), harmless.text
@@ -67,7 +67,7 @@ def test_a_position_that_skips_rows_is_refused_with_their_number(pipeline: Pipel
 
 
 @pytest.mark.slow
-def test_a_position_on_a_row_skips_that_row_too(pipeline: Pipeline) -> None:
+def test_setting_the_offset_to_the_position_of_a_row_also_skips_that_row(pipeline: Pipeline) -> None:
     """Debezium takes the row at the stored position as delivered, and so does the count."""
     stopped_with_rows(pipeline)
     with pipeline.conn.transaction():
@@ -86,7 +86,7 @@ def test_a_position_on_a_row_skips_that_row_too(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.slow
-def test_resetting_needs_consent_and_loses_nothing_while_the_slot_is_there(pipeline: Pipeline) -> None:
+def test_offset_reset_needs_confirmation_and_loses_nothing_while_the_slot_exists(pipeline: Pipeline) -> None:
     """A script is told --yes, and without it nothing is changed whatever it writes to stdin."""
     stored, _, _ = stopped_with_rows(pipeline)
     for arguments in (("set", lsn.text(stored)), ("reset",)):
@@ -123,7 +123,7 @@ def test_offsets_of_a_running_connector_are_shown_and_not_changed(pipeline: Pipe
 
 
 @pytest.mark.slow
-def test_every_danger_of_a_start_is_named_and_refused(pipeline: Pipeline) -> None:
+def test_starting_a_connector_with_an_unsafe_offset_or_a_missing_slot_is_rejected(pipeline: Pipeline) -> None:
     """Beyond the log; older than the slot; no slot: each of these starts would skip rows or fail."""
     stopped_with_rows(pipeline)
     end = pipeline.conn.execute("SELECT pg_current_wal_lsn()::text").fetchone()
@@ -152,7 +152,7 @@ def refuses(pipeline: Pipeline, code: str, text: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_begin_offset_holds_up_every_restart_and_can_be_mended(pipeline: Pipeline) -> None:
+def test_resume_is_rejected_when_the_stored_offset_is_at_a_transaction_begin(pipeline: Pipeline) -> None:
     before, _, _ = stopped_with_rows(pipeline)
     patch(pipeline, lsn=before, lsn_proc=before, lsn_commit=before, messageType="BEGIN")
     refused = pipeline.outboxctl("resume")
@@ -166,7 +166,9 @@ def test_a_begin_offset_holds_up_every_restart_and_can_be_mended(pipeline: Pipel
     assert pipeline.outboxctl("stop").code == 0
 
 
-def test_open_transactions_that_wrote_the_outbox_are_found(new_pipeline: NewPipeline) -> None:
+def test_restart_safety_check_finds_open_transactions_that_wrote_to_the_outbox(
+    new_pipeline: NewPipeline,
+) -> None:
     pipeline, other = new_pipeline(), new_pipeline()
     publication = pipeline.definition.postgres.publication
     with psycopg.connect(pipeline.conninfo, application_name="slow writer") as writer:
@@ -186,7 +188,7 @@ def test_open_transactions_that_wrote_the_outbox_are_found(new_pipeline: NewPipe
 
 
 @pytest.mark.slow
-def test_a_refused_resume_of_a_stopped_connector_gives_a_step_that_works(pipeline: Pipeline) -> None:
+def test_commands_suggested_by_a_rejected_resume_restart_the_stopped_connector(pipeline: Pipeline) -> None:
     """The offset of a stopped connector does not move: waiting would last for ever."""
     stored, rows, _ = stopped_with_rows(pipeline)
     patch(pipeline, lsn=stored, lsn_proc=stored, lsn_commit=stored, messageType="BEGIN", txId=1)

@@ -28,7 +28,9 @@ def output_of(command: str) -> str:
     return answer.out + answer.err
 
 
-def test_register_shows_only_the_names(existing: ExistingOutbox) -> None:
+def test_register_prints_the_names_of_secret_properties_but_masks_their_values(
+    existing: ExistingOutbox,
+) -> None:
     rejected = {"notification.http.retries": f"{MARK}1"}  # Connect repeats a value that is no number
     Path("c.json").write_text(json.dumps(existing.config({"name": existing.name, **SECRETS, **rejected})))
 
@@ -39,7 +41,9 @@ def test_register_shows_only_the_names(existing: ExistingOutbox) -> None:
     assert "notification.http.retries" in output_of("connectors validate --file c.json")
 
 
-def test_the_properties_of_a_definition(untouched: Pipeline) -> None:
+def test_secret_connector_properties_in_a_definition_are_masked_in_command_output(
+    untouched: Pipeline,
+) -> None:
     pipeline = untouched.changed(connect={"config": SECRETS})
     for command in (
         "--json plan",
@@ -54,7 +58,7 @@ def test_the_properties_of_a_definition(untouched: Pipeline) -> None:
     assert MARK in pipeline.run("render", "--show-secrets").out
 
 
-def test_the_trace_of_a_failed_task(existing: ExistingOutbox) -> None:
+def test_secrets_are_masked_in_the_stack_trace_of_a_failed_task(existing: ExistingOutbox) -> None:
     existing.client.put_config(existing.name, existing.config({"producer.override.metric.reporters": MARK}))
     until(lambda: (status := existing.client.status(existing.name)) and status.failed, "its failure")
 
@@ -63,7 +67,9 @@ def test_the_trace_of_a_failed_task(existing: ExistingOutbox) -> None:
 
 
 @pytest.mark.slow
-def test_a_connector_that_is_watched_and_adopted(existing: ExistingOutbox) -> None:
+def test_status_and_adopt_do_not_reveal_the_secrets_of_an_existing_connector(
+    existing: ExistingOutbox,
+) -> None:
     existing.start(DEBEZIUM_DEFAULT, SECRETS)
     status = f"--connector {existing.name} status --evidence --interval 0.2 --wait 0"
     assert "keyfile = ***" in output_of(status)

@@ -37,7 +37,7 @@ def test_no_connector_is_changed_unless_all_can_be(existing: ExistingOutbox) -> 
     assert lines[:2] == [f"{name}: would be created" for name in names]
 
 
-def test_a_connector_may_not_unpublish_the_tables_of_another(existing: ExistingOutbox) -> None:
+def test_register_rejects_two_connectors_that_filter_the_same_publication(existing: ExistingOutbox) -> None:
     existing.sql("CREATE TABLE a (id int PRIMARY KEY)")
     existing.sql("CREATE TABLE b (id int PRIMARY KEY)")
     config = existing.config(tables_connector(**{"publication.autocreate.mode": "filtered"}))
@@ -53,7 +53,9 @@ def test_a_connector_may_not_unpublish_the_tables_of_another(existing: ExistingO
 
 
 @pytest.mark.slow
-def test_only_a_restart_publishes_a_new_table(existing: ExistingOutbox) -> None:
+def test_an_unpublished_table_is_critical_unless_the_update_restarts_the_connector(
+    existing: ExistingOutbox,
+) -> None:
     properties = tables_connector(
         **{"publication.autocreate.mode": "filtered", "table.include.list": "public.a,public.b"}
     )
@@ -66,7 +68,7 @@ def test_only_a_restart_publishes_a_new_table(existing: ExistingOutbox) -> None:
     existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.WARNING)
 
 
-def test_a_publication_that_nobody_creates_is_critical(existing: ExistingOutbox) -> None:
+def test_a_missing_publication_is_critical_when_autocreate_is_disabled(existing: ExistingOutbox) -> None:
     config = existing.config(tables_connector(**{"publication.autocreate.mode": "disabled"}))
     answer = existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.CRITICAL)
     assert "publication dbz_publication does not exist" in answer.err
@@ -77,7 +79,7 @@ def test_a_publication_that_nobody_creates_is_critical(existing: ExistingOutbox)
 
 
 @pytest.mark.core
-def test_the_outcome_and_the_blocking_problem_come_first(existing: ExistingOutbox) -> None:
+def test_register_prints_the_outcome_and_the_blocking_problem_first(existing: ExistingOutbox) -> None:
     existing.sql("CREATE TABLE keyless (n int)")
     file = save(existing.name, existing.config(tables_connector()))
 
@@ -107,7 +109,9 @@ def test_the_outcome_and_the_blocking_problem_come_first(existing: ExistingOutbo
 @pytest.mark.parametrize(
     ("option", "column"), [("table.field.event.key", "aggregate_id"), ("table.field.event.timestamp", "type")]
 )
-def test_every_command_names_the_column(existing: ExistingOutbox, option: str, column: str) -> None:
+def test_commands_report_an_event_router_option_that_refers_to_an_invalid_column(
+    existing: ExistingOutbox, option: str, column: str
+) -> None:
     properties = {"table.include.list": "public.outboxevent", f"transforms.outbox.{option}": column}
     file, named = save(existing.name, existing.config(properties)), f"column {column} ({option})"
     existing.sql(DEBEZIUM_DEFAULT.create)
@@ -129,7 +133,7 @@ def test_every_command_names_the_column(existing: ExistingOutbox, option: str, c
 
 
 @pytest.mark.slow
-def test_each_risk_has_its_own_option(
+def test_each_override_option_of_register_bypasses_only_its_own_safety_check(
     existing: ExistingOutbox, postgres_server: Callable[[int], Stack]
 ) -> None:
     properties = tables_connector(**{"slot.drop.on.stop": "true"})  # so that every restart loses rows
@@ -147,7 +151,7 @@ def test_each_risk_has_its_own_option(
 
 
 @pytest.mark.slow
-def test_a_connector_that_has_never_worked_is_corrected_without_an_option(existing: ExistingOutbox) -> None:
+def test_a_connector_that_never_worked_can_be_corrected_without_force(existing: ExistingOutbox) -> None:
     existing.sql("CREATE TABLE orders (id int PRIMARY KEY)")
     existing.sql("CREATE PUBLICATION dbz_publication FOR TABLE orders")
     config = existing.config(tables_connector(**{"offsets.storage.topic": f"{existing.name}.offsets"}))

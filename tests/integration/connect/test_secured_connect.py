@@ -100,7 +100,9 @@ def secured(stack: Stack, tmp_path: Path) -> Iterator[Secured]:
 
 
 @pytest.mark.slow
-def test_the_whole_life_of_a_pipeline_goes_through(own_pipeline: Pipeline, secured: Secured) -> None:
+def test_commands_work_with_kafka_connect_behind_tls_basic_auth_and_a_path_prefix(
+    own_pipeline: Pipeline, secured: Secured
+) -> None:
     auth = {"user": USER, "password": PASSWORD, "ca_file": secured.ca_file}
     behind = own_pipeline.changed(connect={"url": secured.url, "auth": auth})
     assert behind.run("apply", "--no-wait").code == 0
@@ -120,7 +122,7 @@ def test_the_whole_life_of_a_pipeline_goes_through(own_pipeline: Pipeline, secur
         ({"ca_file": ""}, "certificate verify failed"),
     ],
 )
-def test_without_the_right_words_it_is_one_line(
+def test_a_wrong_connect_password_or_missing_ca_gives_a_one_line_error(
     untouched: Pipeline, secured: Secured, change: dict[str, str], complaint: str
 ) -> None:
     auth = {"user": USER, "password": PASSWORD, "ca_file": secured.ca_file, **change}
@@ -133,7 +135,9 @@ def test_without_the_right_words_it_is_one_line(
     assert PASSWORD not in answer.err
 
 
-def test_another_prefix_is_told(untouched: Pipeline, secured: Secured) -> None:
+def test_a_wrong_connect_url_path_gives_advice_to_check_the_prefix(
+    untouched: Pipeline, secured: Secured
+) -> None:
     auth = {"user": USER, "password": PASSWORD, "ca_file": secured.ca_file}
     url = secured.url.removesuffix(PREFIX)
     answer = untouched.changed(connect={"url": url, "auth": auth}).run("connectors", "list")

@@ -19,7 +19,7 @@ def write(conn: psycopg.Connection, rows: int) -> None:
             outbox.add(conn, aggregate_type="order", aggregate_id="1", event_type="E", payload={"n": n})
 
 
-def test_what_a_slot_holds_is_counted_and_not_consumed(site: Site) -> None:
+def test_peeking_at_a_slot_counts_pending_rows_without_consuming_them(site: Site) -> None:
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
         slot, publication = site.definition.postgres.slot, site.definition.postgres.publication
@@ -48,7 +48,7 @@ def test_what_a_slot_holds_is_counted_and_not_consumed(site: Site) -> None:
         assert offsets.read(conn, config, lambda: None, diverged=()).confirmed == positions.confirmed
 
 
-def test_a_writer_is_found_whatever_the_major(site: Site) -> None:
+def test_open_outbox_write_transactions_are_found_on_every_postgresql_version(site: Site) -> None:
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
         publication = site.definition.postgres.publication

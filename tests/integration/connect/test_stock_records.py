@@ -50,7 +50,7 @@ def stock_config(bench: Bench) -> dict[str, str]:
     [({}, "debezium"), (EXPANDED, "debezium"), ({PLACEMENT: "type:envelope:eventType"}, ENVELOPE)],
     ids=["defaults", "expanded", "envelope"],
 )
-def test_a_row_reaches_its_handler(
+def test_consumer_handles_records_from_a_standard_debezium_event_router(
     stack: Stack, bench: Bench, changes: dict[str, str], record: RecordLayout | str
 ) -> None:
     bench.run(

@@ -98,7 +98,9 @@ def as_written(message: Message) -> tuple[object, ...]:
     )
 
 
-def test_events_in_another_form_are_found_and_not_published_again(own_pipeline: Pipeline) -> None:
+def test_republishing_is_rejected_if_the_connector_uses_a_different_record_format(
+    own_pipeline: Pipeline,
+) -> None:
     pipeline = applied(own_pipeline, OTHER_FORM)
     write(pipeline)
     found = books(pipeline)
@@ -127,7 +129,9 @@ def test_events_in_another_form_are_found_and_not_published_again(own_pipeline: 
     assert pipeline.sql("SELECT to_regclass('outbox_replay')") == [(None,)]
 
 
-def test_the_registered_connector_counts_where_the_definition_does_not_say_it(own_pipeline: Pipeline) -> None:
+def test_replay_is_rejected_if_the_live_connector_record_format_was_changed_by_hand(
+    own_pipeline: Pipeline,
+) -> None:
     """Somebody has changed the connector by hand: only Connect knows."""
     pipeline = applied(own_pipeline, {})
     write(pipeline)
@@ -148,7 +152,9 @@ def test_the_registered_connector_counts_where_the_definition_does_not_say_it(ow
     assert pipeline.run("recover", "--dry-run").code == ExitCode.OK
 
 
-def test_a_harmless_difference_changes_no_byte_and_is_not_refused(own_pipeline: Pipeline) -> None:
+def test_replay_accepts_connector_settings_that_do_not_affect_the_record_format(
+    own_pipeline: Pipeline,
+) -> None:
     pipeline = applied(own_pipeline, HARMLESS)
     write(pipeline)
     assert books(pipeline).missing == 0
@@ -164,7 +170,9 @@ def test_a_harmless_difference_changes_no_byte_and_is_not_refused(own_pipeline: 
     assert "0 events published" in done.out
 
 
-def test_a_reference_is_refused_by_its_name(own_pipeline: Pipeline) -> None:
+def test_replay_is_rejected_if_the_key_converter_is_a_config_provider_reference(
+    own_pipeline: Pipeline,
+) -> None:
     with own_pipeline.site.admin() as conn:
         changed = own_pipeline.changed(connect={"config": {"key.converter": "${file:/converters:key}"}})
         with pytest.raises(Refused, match=r"key.converter = .*only the worker can resolve its value"):

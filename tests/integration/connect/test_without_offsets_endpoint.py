@@ -27,7 +27,9 @@ def postgres(stack: Stack) -> Stack:
 
 @pytest.mark.timeout(900)
 @pytest.mark.soak
-def test_only_the_offset_is_left_out(existing: ExistingOutbox, database: Database) -> None:
+def test_commands_work_on_a_kafka_connect_version_without_the_offsets_endpoint(
+    existing: ExistingOutbox, database: Database
+) -> None:
     existing.start(DEBEZIUM_DEFAULT)
     of_connector = ("--connector", existing.name)
     status = (*of_connector, "status", "--json", "--no-history", "--interval", "0.2")

@@ -220,7 +220,7 @@ def cases(paths: tuple[str, ...]) -> list[Any]:
 
 
 @pytest.mark.parametrize(("name", "path"), cases(tuple(PATHS)))
-def test_a_second_connection_and_the_listeners_see_what_they_would_without_the_library(
+def test_handlers_and_listeners_see_the_same_state_as_in_a_plain_transaction(
     bench: Bench, name: str, path: str
 ) -> None:
     events = [Event("Sold", {"n": n}, id=uuid7(), key="one key") for n in range(EVENTS)]

@@ -78,9 +78,7 @@ def test_run_does_not_change_the_garbage_collector(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_the_consume_command_runs_handlers_with_python_s_collector_settings(
-    bench: Bench, tmp_path: Path
-) -> None:
+def test_consume_command_keeps_the_default_garbage_collector_settings(bench: Bench, tmp_path: Path) -> None:
     bench.send({}, kind="Report")
     bench.flush()
     reports = []
@@ -115,7 +113,7 @@ def test_forked_workers_log_through_a_queue_handler(
 
 
 @pytest.mark.slow
-def test_workers_log_and_stop_if_the_listener_was_writing_when_they_were_started(
+def test_forked_workers_can_log_even_if_the_log_listener_was_writing_during_the_fork(
     bench: Bench, tmp_path: Path
 ) -> None:
     code = REJECT_AND_LOG.format(queue="queue.Queue()", listen=SLOW_DISK)

@@ -18,7 +18,7 @@ INSERT = "INSERT INTO effect (event_id, consumer, key, n) VALUES (%s, 'billing',
 
 
 @pytest.mark.core
-def test_an_asynchronous_handler_works_in_the_claim_s_transaction(bench: Bench) -> None:
+def test_writes_of_a_failed_async_handler_are_rolled_back_with_the_inbox_row(bench: Bench) -> None:
     app = bench.app()
     failed: list[int] = []
 
@@ -41,7 +41,7 @@ def test_an_asynchronous_handler_works_in_the_claim_s_transaction(bench: Bench) 
     bench.applied_once()
 
 
-def test_both_kinds_of_handlers_share_one_batch_in_order(bench: Bench) -> None:
+def test_sync_async_and_batch_handlers_process_a_partition_in_order(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -67,7 +67,9 @@ def test_both_kinds_of_handlers_share_one_batch_in_order(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("ending", ["commit", "execute", "swallow"])
-def test_an_asynchronous_handler_cannot_lose_anything_either(bench: Bench, ending: str) -> None:
+def test_async_handler_that_commits_or_swallows_a_database_error_is_retried(
+    bench: Bench, ending: str
+) -> None:
     app = bench.app()
     bad = True
 
@@ -97,7 +99,7 @@ def test_an_asynchronous_handler_cannot_lose_anything_either(bench: Bench, endin
     bench.applied_once()
 
 
-def test_a_handler_that_destroys_its_connection_by_cancelling_has_failed(bench: Bench) -> None:
+def test_a_handler_that_breaks_its_connection_by_repeated_cancellation_fails_the_event(bench: Bench) -> None:
     """A cancel scope of anyio cancels again and again."""
     app = bench.app(retry=RetryStrategy(max_attempts=1))
 
@@ -114,7 +116,7 @@ def test_a_handler_that_destroys_its_connection_by_cancelling_has_failed(bench: 
     assert bench.query("SELECT error ~ 'cancelled twice' FROM inbox_dead_letter") == [(True,)]
 
 
-def test_the_loop_survives_a_lost_connection(bench: Bench) -> None:
+def test_consumer_with_an_async_handler_recovers_from_a_lost_connection(bench: Bench) -> None:
     app = bench.app(batch_size=10)
 
     @app.handler("Placed")

@@ -73,7 +73,7 @@ FORBIDDEN: Final = {
 }
 
 
-def test_an_attempt_that_interferes_with_its_transaction_leaves_nothing(bench: Bench) -> None:
+def test_asyncpg_handler_that_tampers_with_its_transaction_is_rolled_back_and_retried(bench: Bench) -> None:
     """Each handler hides the error of its first attempt. Only the second attempt may be committed."""
     bench.run("CREATE TABLE deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     attempts, callbacks = Counter[str | None](), Counter[str | None]()
@@ -100,7 +100,7 @@ def test_an_attempt_that_interferes_with_its_transaction_leaves_nothing(bench: B
     assert callbacks == dict.fromkeys(FORBIDDEN, 1)
 
 
-def test_an_event_that_another_process_claims_meanwhile_is_rolled_back(bench: Bench) -> None:
+def test_asyncpg_handler_is_rolled_back_if_another_process_handles_the_event_first(bench: Bench) -> None:
     backends = set()
 
     with opened("async asyncpg", bench.dsn, pool_size=1, max_overflow=0) as orm:
@@ -124,7 +124,7 @@ def test_an_event_that_another_process_claims_meanwhile_is_rolled_back(bench: Be
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
-def test_a_connection_that_is_cut_at_any_message_loses_and_repeats_nothing(
+def test_cutting_the_asyncpg_connection_at_any_point_does_not_lose_or_duplicate_events(
     bench: Bench, tmp_path: Path, setup: str
 ) -> None:
     """An event has one attempt, so a cut must not count as one either."""
@@ -160,7 +160,7 @@ def test_a_connection_that_is_cut_at_any_message_loses_and_repeats_nothing(
     bench.applied_once()
 
 
-def test_the_application_s_own_transactions_are_unchanged_while_a_consumer_runs(bench: Bench) -> None:
+def test_consumer_settings_do_not_leak_into_asyncpg_transactions_of_the_application(bench: Bench) -> None:
     with opened("async asyncpg", bench.dsn, pool_size=1, max_overflow=0) as orm:
         app = bench.app(dsn="", sessions=orm.sessions)
         app.handler("Placed")(write)

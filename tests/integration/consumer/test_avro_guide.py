@@ -14,7 +14,7 @@ from support import pages
 PAGE = "how-to/avro"
 
 
-def test_what_the_writer_serializes_is_decoded_once(new_relayed: NewRelayed) -> None:
+def test_avro_guide_delivers_an_event_from_the_writer_to_the_consumer_once(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(**yaml.safe_load(pages.code(PAGE, "yaml")[0]))
     names: dict[str, Any] = {}
     for block in pages.code(PAGE, "python"):

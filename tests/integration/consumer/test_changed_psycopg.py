@@ -69,7 +69,9 @@ def install_changed_psycopg(folder: Path, attribute: str) -> None:
 
 
 @pytest.mark.parametrize("attribute", RENAMED)
-def test_a_consumer_does_not_start_but_a_writer_works(bench: Bench, tmp_path: Path, attribute: str) -> None:
+def test_incompatible_psycopg_stops_a_consumer_from_starting_but_not_an_outbox_writer(
+    bench: Bench, tmp_path: Path, attribute: str
+) -> None:
     install_changed_psycopg(tmp_path, attribute)
     bench.send_many(1)
 
@@ -84,7 +86,7 @@ def test_a_consumer_does_not_start_but_a_writer_works(bench: Bench, tmp_path: Pa
 
 
 @pytest.mark.parametrize("attribute", ["_pgconn", "wait"])
-def test_asynchronous_handlers_fail_safely_even_without_the_check(
+def test_async_handlers_apply_no_event_twice_with_an_incompatible_psycopg(
     bench: Bench, tmp_path: Path, attribute: str
 ) -> None:
     """An event may become a dead letter, but otherwise it has exactly one effect."""

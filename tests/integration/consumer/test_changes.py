@@ -88,7 +88,9 @@ def name_application(monkeypatch: pytest.MonkeyPatch, module_name: str, app: Con
     monkeypatch.setitem(sys.modules, module_name, module)
 
 
-def test_rename_a_consumer(service: Service, on_app: ApplicationCommands) -> None:
+def test_renaming_a_consumer_as_documented_applies_each_event_once(
+    service: Service, on_app: ApplicationCommands
+) -> None:
     service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
 
     new_program()
@@ -99,7 +101,7 @@ def test_rename_a_consumer(service: Service, on_app: ApplicationCommands) -> Non
     service.run([invoicing], "OrderPlaced")
 
 
-def test_split_merge_and_move(
+def test_splitting_and_merging_consumers_as_documented_applies_each_event_once(
     service: Service, on_app: ApplicationCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types = ("OrderPlaced", "OrderPaid")
@@ -132,7 +134,7 @@ def test_split_merge_and_move(
 
 
 @pytest.mark.parametrize("example", ["imported", "declared", "consume"])
-def test_add_a_consumer(service: Service, example: str) -> None:
+def test_a_new_consumer_reads_old_events_unless_it_starts_at_latest(service: Service, example: str) -> None:
     service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
     imported, _, declared = (block.text for block in blocks("Add a consumer", "python"))
     (short,) = [code for code in pages.code("how-to/consume", "python") if code.startswith("mail =")]
@@ -148,7 +150,7 @@ def test_add_a_consumer(service: Service, example: str) -> None:
     assert sorted(service.bench.effects("mail")) == sorted(expected)
 
 
-def test_move_part_of_a_handler(
+def test_moving_part_of_a_handler_to_a_new_consumer_does_not_repeat_old_events(
     service: Service, on_app: ApplicationCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
@@ -166,7 +168,7 @@ def test_move_part_of_a_handler(
     assert sorted(service.bench.effects("mail")) == [3, 4, 5, 6, 7, 8]
 
 
-def test_rename_an_event_type(service: Service) -> None:
+def test_renaming_an_event_type_as_documented_applies_each_event_once(service: Service) -> None:
     service.run([service.consumer("billing", "OrderPlaced")], "OrderPlaced")
 
     both = service.load(blocks("Rename an event type", "python")[0].text, app=service.consumer("billing"))
@@ -174,7 +176,7 @@ def test_rename_an_event_type(service: Service) -> None:
     service.run([service.consumer("billing", "OrderCreated")], "OrderCreated")
 
 
-def test_rename_a_field(service: Service) -> None:
+def test_after_a_documented_field_rename_old_and_new_payloads_are_both_handled(service: Service) -> None:
     bench = service.bench
     consuming, writing = (dedent(block.text) for block in blocks("Rename a field", "python"))
     bench.run("CREATE TABLE invoice (order_id int, amount numeric)")
@@ -197,7 +199,9 @@ def test_rename_a_field(service: Service) -> None:
         assert (result.processed, result.dead) == (1, 1)
 
 
-def test_add_and_drop_a_topic(service: Service, on_app: ApplicationCommands, tmp_path: Path) -> None:
+def test_topics_can_be_added_to_and_removed_from_a_consumer_as_documented(
+    service: Service, on_app: ApplicationCommands, tmp_path: Path
+) -> None:
     bench = service.bench
     orders_only = service.consumer("billing", "OrderPlaced")
     service.run([orders_only], "OrderPlaced")

@@ -52,7 +52,9 @@ def consume(app: Consumer, records: int) -> None:
         until(lambda: counters.processed + counters.dead_letters + counters.skipped == records)
 
 
-def test_the_guide_and_then_the_deployment(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_predicts_the_outcomes_of_the_real_deployment(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     for number in range(5):
         bench.send({"reference": number}, kind="OrderPaid")
     bench.flush()
@@ -87,7 +89,9 @@ def test_the_guide_and_then_the_deployment(bench: Bench, on_app: ApplicationComm
     assert "31 dead letters would still fail (OrderPlaced)" in on_app(new(never), CHECK, 4)
 
 
-def test_it_joins_no_group_and_needs_only_to_read(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_joins_no_consumer_group_and_needs_only_read_access(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     client = {"bootstrap.servers": bench.server.kafka}
     age_topics(client, [bench.topic])
     bench.send({"total": 1}, kind="OrderPlaced")
@@ -103,7 +107,9 @@ def test_it_joins_no_group_and_needs_only_to_read(bench: Bench, on_app: Applicat
     assert f"{bench.topic}.billing" not in [group.group_id for group in groups]
 
 
-def test_only_the_last_committed_records_count(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_examines_only_the_latest_committed_records(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     app = bench.app()
     app.handler(OrderPlaced)(never)
     assert "nothing was checked" in on_app(app, CHECK, 4)
@@ -120,7 +126,9 @@ def test_only_the_last_committed_records_count(bench: Bench, on_app: Application
     assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 10
 
 
-def test_each_way_to_fail_is_named(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_reports_each_way_an_event_would_fail(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     app = bench.app(policies=Policies(unknown="dead_letter"))
     policy: Any
     for policy in ("block", "park", "dead_letter", "stop"):
@@ -145,13 +153,17 @@ def test_each_way_to_fail_is_named(bench: Bench, on_app: ApplicationCommands) ->
     assert "1: KeyError: 'absent'" in on_app(app, CHECK, 5)
 
 
-def test_a_wrong_type_header_would_stop_the_consumer(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_reports_a_mismatched_event_type_header(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     bench.send({}, headers=[("id", str(uuid.uuid4())), ("eventType", "Placed")])
     bench.flush()
     assert "RecordLayout(type='header:eventType')" in on_app(bench.applying(), CHECK, 5)
 
 
-def test_a_dead_letter_of_the_handler_is_not_said_to_pass(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_reports_dead_letters_rejected_by_a_handler_as_untested(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     def reject(conn: object, event: Event) -> None:
         raise Reject("no such customer")
 
@@ -165,7 +177,9 @@ def test_a_dead_letter_of_the_handler_is_not_said_to_pass(bench: Bench, on_app: 
     assert forecasts(on_app.document(app, CHECK)) == {("untested", "Placed"): 1, ("now_passes", "Paid"): 1}
 
 
-def test_a_discarded_event_does_not_hold_up_a_deployment(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_does_not_fail_because_of_a_discarded_event(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     bench.send({"amount": 1}, kind="OrderPlaced")
     bench.send({"total": 1}, kind="OrderPlaced")
     bench.flush()
@@ -182,7 +196,9 @@ def test_a_discarded_event_does_not_hold_up_a_deployment(bench: Bench, on_app: A
     assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 1
 
 
-def test_jobs_are_checked_with_the_handlers_of_the_workers(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_covers_the_handlers_and_dead_jobs_of_a_durable_inbox(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     kafka = {"bootstrap.servers": bench.server.kafka}
     app = DurableInbox("billing", kafka=kafka, dsn=bench.dsn, topics=[bench.topic])
     app.handler(OrderPlaced)(never)
@@ -199,7 +215,9 @@ def test_jobs_are_checked_with_the_handlers_of_the_workers(bench: Bench, on_app:
     }
 
 
-def test_what_is_missing_is_not_reported_as_fine(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_fails_if_the_inbox_topic_or_database_is_missing(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     bench.send_many(3)
     assert "outboxctl inbox init" in on_app(bench.applying(table="absent"), CHECK, 4)
     assert "no such topic: absent" in on_app(bench.applying(topics=["absent"]), CHECK, 1)
@@ -207,7 +225,9 @@ def test_what_is_missing_is_not_reported_as_fine(bench: Bench, on_app: Applicati
     on_app(bench.applying(dsn="host=127.0.0.1 port=1"), CHECK, 6)
 
 
-def test_a_forgotten_topic_is_found_without_a_definition(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_check_command_reports_a_handled_event_type_in_an_unsubscribed_topic(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     orders, refunds, foreign = (
         create_topic(bench.server, f"{bench.topic}{name}")
         for name in (".event.order", ".event.refund", "x.event.parcel")

@@ -39,7 +39,9 @@ def own(database: Database) -> Iterator[own_database.BookkeepingConnection]:
         yield opened_session
 
 
-def test_a_commit_of_our_own_that_rolls_back_is_an_error(own: own_database.BookkeepingConnection) -> None:
+def test_a_commit_that_postgresql_turns_into_a_rollback_raises_an_error(
+    own: own_database.BookkeepingConnection,
+) -> None:
     def write() -> None:
         with own.transaction() as transaction, suppress(psycopg.Error):
             transaction.execute("SELECT 1 / 0", {})
@@ -69,7 +71,7 @@ async def is_answered_with_rollback(transaction: Any) -> None:
     [(name, hides_an_error) for name in ("inserts", "awaits", *ORMS)]
     + [(name, is_answered_with_rollback) for name in ("inserts", "awaits")],
 )
-def test_an_attempt_whose_commit_would_roll_back_fails(
+def test_a_handler_attempt_fails_if_its_commit_is_turned_into_a_rollback(
     database: Database, own: own_database.BookkeepingConnection, name: str, record: Any
 ) -> None:
     with ExitStack() as stack:

@@ -53,7 +53,7 @@ def committed(bench: Bench) -> int:
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
-def test_keys_of_one_partition_wait_together_without_a_connection(bench: Bench, kind: str) -> None:
+def test_concurrent_handlers_hold_no_connection_until_their_first_statement(bench: Bench, kind: str) -> None:
     app, gate, inside, most = bench.app(concurrency=20, pool_size=1), threading.Event(), set(), [0]
 
     async def awaiting(conn: psycopg.AsyncConnection[Any], event: Event) -> None:
@@ -84,7 +84,7 @@ def test_keys_of_one_partition_wait_together_without_a_connection(bench: Bench, 
     bench.applied_in_order()
 
 
-def test_a_slow_key_holds_back_the_offset_and_little_else(bench: Bench) -> None:
+def test_a_failing_key_holds_back_the_offset_but_not_events_with_other_keys(bench: Bench) -> None:
     app, fixed = bench.app(concurrency=4, batch_size=10), threading.Event()
 
     @app.handler("Placed")
@@ -110,7 +110,7 @@ def test_a_slow_key_holds_back_the_offset_and_little_else(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("policy", ["block", "park", "dead_letter"])
-def test_failures_keep_the_order_of_each_key(bench: Bench, policy: Any) -> None:
+def test_concurrent_consumer_keeps_per_key_order_when_handlers_fail(bench: Bench, policy: Any) -> None:
     retry = RetryStrategy(max_attempts=3, wait=0.02, exponential_wait=0)
     app, calls = bench.app(concurrency=8, pool_size=2, retry=retry), Counter[int]()
 
@@ -139,7 +139,7 @@ def test_failures_keep_the_order_of_each_key(bench: Bench, policy: Any) -> None:
     bench.applied_in_order()
 
 
-def test_a_time_limit_that_ends_a_first_statement_harms_no_other_event(bench: Bench) -> None:
+def test_a_timeout_during_the_first_statement_of_a_handler_affects_no_other_event(bench: Bench) -> None:
     """The limit strikes while the handler waits for a connection, connects, begins or executes."""
     app, tried = bench.app(concurrency=8, pool_size=2), set[int]()
 
@@ -158,7 +158,7 @@ def test_a_time_limit_that_ends_a_first_statement_harms_no_other_event(bench: Be
     bench.applied_in_order()
 
 
-def test_on_failure_stop_ends_the_consumer_before_the_event(bench: Bench) -> None:
+def test_consumer_with_the_stop_policy_commits_offsets_only_up_to_the_failing_event(bench: Bench) -> None:
     app = bench.app(concurrency=4, retry=RetryStrategy(max_attempts=1))
     app.handler("Placed", on_failure="stop")(lambda conn, event: 1 / (event.data["n"] - 2))
     send(bench, "aaaa")
@@ -167,7 +167,7 @@ def test_on_failure_stop_ends_the_consumer_before_the_event(bench: Bench) -> Non
     assert (app.counters.processed, committed(bench)) == (2, 2)
 
 
-def test_the_slower_of_two_calls_for_one_event_is_rolled_back(bench: Bench) -> None:
+def test_when_two_consumers_handle_the_same_event_the_slower_one_is_rolled_back(bench: Bench) -> None:
     slow, gate, called = bench.app(concurrency=2), threading.Event(), threading.Event()
 
     @slow.handler("Placed")
@@ -187,7 +187,7 @@ def test_the_slower_of_two_calls_for_one_event_is_rolled_back(bench: Bench) -> N
 
 
 @pytest.mark.parametrize("ending", ["finished", "cancelled"])
-def test_the_handlers_of_a_revoked_partition_end_before_it_moves(
+def test_handlers_finish_or_are_cancelled_before_a_revoked_partition_is_released(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     kafka = {"partition.assignment.strategy": "range", "heartbeat.interval.ms": 100}  # revokes everything
@@ -243,7 +243,7 @@ async def begin_with(form: str, conn: psycopg.AsyncConnection[Any]) -> None:
                 await cursor.execute("SELECT")
 
 
-def test_no_first_statement_waits_for_a_busy_connection_while_the_pool_has_room(bench: Bench) -> None:
+def test_a_handler_does_not_wait_for_a_busy_connection_while_the_pool_has_room(bench: Bench) -> None:
     """Each handler keeps its connection, so that the next one finds all open ones busy."""
     forms = ["execute", "execute", "executemany", "stream", "copy", "pipeline", "claim"]
     app, gate, sessions = bench.app(concurrency=10), threading.Event(), set[int]()
@@ -285,7 +285,7 @@ def test_asynchronous_handlers_need_no_threads(bench: Bench) -> None:
     bench.applied_once()
 
 
-def test_a_batch_handler_gets_the_events_of_several_keys(bench: Bench) -> None:
+def test_concurrent_batch_handler_receives_events_with_different_keys_together(bench: Bench) -> None:
     app, sizes = bench.app(concurrency=4), list[int]()
 
     @app.batch_handler("Placed", max_size=25)

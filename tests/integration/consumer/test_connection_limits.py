@@ -45,7 +45,7 @@ def checkouts_of(engine: Any) -> list[int]:
     return counts
 
 
-def test_tasks_keep_to_pool_size_also_when_some_give_up_waiting(bench: Bench) -> None:
+def test_async_orm_handlers_stay_within_pool_size_even_when_some_time_out(bench: Bench) -> None:
     with opened("async asyncpg", bench.dsn) as orm:
         engine = orm.sessions.kw["bind"]
         counts = checkouts_of(engine)
@@ -65,7 +65,7 @@ def test_tasks_keep_to_pool_size_also_when_some_give_up_waiting(bench: Bench) ->
     bench.applied_once()
 
 
-def test_the_threads_of_jobs_keep_to_pool_size(bench: Bench) -> None:
+def test_threaded_job_handlers_stay_within_the_pool_size(bench: Bench) -> None:
     with opened("sync psycopg2", bench.dsn) as orm, bench.database.connect() as conn:
         counts = checkouts_of(orm.sessions.kw["bind"])
         durable = DurableInbox("billing", sessions=orm.sessions, concurrency=12, pool_size=3)
@@ -77,7 +77,7 @@ def test_the_threads_of_jobs_keep_to_pool_size(bench: Bench) -> None:
     assert max(counts) == 3
 
 
-def test_a_pool_size_that_django_cannot_keep_is_refused() -> None:
+def test_a_pool_size_below_the_concurrency_is_rejected_for_django() -> None:
     with pytest.raises(UsageError, match="pool_size=3 is too small for concurrency=50"):
         Consumer("billing", kafka={}, topics=["orders"], sessions=connection, concurrency=50, pool_size=3)
     with pytest.raises(UsageError, match="pool_size=10 is too small"):
@@ -94,7 +94,7 @@ def limited_role(bench: Bench) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("name", ["psycopg", *ONE_OF_EACH])
-def test_a_role_s_limit_is_no_outage_until_no_handler_has_a_connection(
+def test_consumer_uses_fewer_connections_when_its_role_reaches_the_connection_limit(
     bench: Bench, limited_role: str, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     dsn = make_conninfo(bench.dsn, user=limited_role, password="secret")

@@ -48,7 +48,9 @@ def context(conn: psycopg.Connection) -> list[tuple[str | None, str | None]]:
     return [(event.correlation_id, event.causation_id) for event in written(conn)]
 
 
-def test_written_events_inherit_unless_told_otherwise(app: Consumer, conn: psycopg.Connection) -> None:
+def test_events_written_by_a_handler_inherit_correlation_and_causation_ids_by_default(
+    app: Consumer, conn: psycopg.Connection
+) -> None:
     @app.handler("Placed")
     def placed(conn: psycopg.Connection, event: Event) -> None:
         assert (event.aggregate_type, event.aggregate_id) == ("order", "42")
@@ -68,7 +70,7 @@ def test_written_events_inherit_unless_told_otherwise(app: Consumer, conn: psyco
 
 
 @pytest.mark.parametrize("correlation_id", [None, b"", b"\xff", b"\0", b"x" * 256])
-def test_without_a_usable_correlation_id_the_cause_begins_the_chain(
+def test_event_id_is_used_as_correlation_id_when_the_header_is_missing_or_invalid(
     app: Consumer, conn: psycopg.Connection, correlation_id: bytes | None
 ) -> None:
     @app.handler("Placed")
@@ -83,7 +85,9 @@ def test_without_a_usable_correlation_id_the_cause_begins_the_chain(
     assert context(conn) == [(cause, cause)]
 
 
-def test_a_batch_has_no_single_cause(app: Consumer, conn: psycopg.Connection) -> None:
+def test_events_written_by_a_batch_handler_inherit_no_correlation_or_causation_id(
+    app: Consumer, conn: psycopg.Connection
+) -> None:
     @app.batch_handler("Placed")
     def placed(conn: psycopg.Connection, events: list[Event]) -> None:
         outbox.add(conn, {}, **INVOICE)
@@ -92,7 +96,7 @@ def test_a_batch_has_no_single_cause(app: Consumer, conn: psycopg.Connection) ->
     assert context(conn) == [(None, None)]
 
 
-def test_the_chain_goes_on_through_a_job_and_an_asynchronous_handler(
+def test_correlation_id_propagates_through_a_job_to_an_async_handler(
     app: Consumer, conn: psycopg.Connection, database: Database
 ) -> None:
     jobs, job_id = DurableInbox("mail", dsn=database.conninfo), UUID(int=5)
@@ -116,7 +120,7 @@ def test_the_chain_goes_on_through_a_job_and_an_asynchronous_handler(
     assert context(conn) == [("c", str(job_id))]
 
 
-def test_the_guide_s_handler_notices_an_event_that_comes_after_a_newer_one(
+def test_version_check_from_the_guide_ignores_an_event_that_arrives_out_of_order(
     app: Consumer, conn: psycopg.Connection
 ) -> None:
     conn.execute(pages.code(PAGE, "sql")[0].encode())
@@ -138,7 +142,7 @@ def add_tenant_with_tables_like_ours(conn: psycopg.Connection) -> None:
     conn.commit()
 
 
-def test_the_guide_s_tenant_is_passed_on_to_an_event_and_a_job(
+def test_tenant_middleware_from_the_guide_passes_the_tenant_to_new_events_and_jobs(
     app: Consumer, conn: psycopg.Connection, database: Database
 ) -> None:
     add_tenant_with_tables_like_ours(conn)
@@ -159,7 +163,7 @@ def test_the_guide_s_tenant_is_passed_on_to_an_event_and_a_job(
 
 @pytest.mark.parametrize("search_path", ["tenant_acme", "pg_catalog"])
 @pytest.mark.parametrize("runner", ["consumer", "worker"])
-def test_our_tables_are_found_whatever_search_path_a_handler_sets(
+def test_inbox_and_outbox_tables_are_found_when_a_handler_changes_the_search_path(
     bench: Bench, conn: psycopg.Connection, runner: str, search_path: str
 ) -> None:
     conn.execute(inbox_script(webhooks=True).encode())

@@ -59,7 +59,9 @@ def add_letter(bench: Bench, **event: Any) -> str:
     return str(made.id)
 
 
-def test_filters_select_exactly_the_matching_letters(bench: Bench, letters: Letters) -> None:
+def test_listing_dead_letters_with_a_filter_shows_only_the_matching_ones(
+    bench: Bench, letters: Letters
+) -> None:
     one = add_letter(bench, key="a", error="timeout of the bank")
     two = add_letter(bench, key="b", type="Paid")
     three = add_letter(bench, key="a", consumer="shipping")
@@ -73,7 +75,7 @@ def test_filters_select_exactly_the_matching_letters(bench: Bench, letters: Lett
     assert letters.ids("--since", "2999-01-01") == []
 
 
-def test_show_prints_origin_and_error(bench: Bench, letters: Letters) -> None:
+def test_showing_a_dead_letter_prints_its_source_record_and_error(bench: Bench, letters: Letters) -> None:
     add_letter(bench, key="order-1", topic="outbox.event.order", offset=7)
     text = letters("show")
     for words in ("outbox.event.order/0/7", "order-1", "Reject: never", '{"n": 1}', "event_type: Placed"):
@@ -81,7 +83,9 @@ def test_show_prints_origin_and_error(bench: Bench, letters: Letters) -> None:
     assert "Reject: never" in letters("list")
 
 
-def test_discard_asks_for_confirmation_or_needs_an_option(bench: Bench, letters: Letters) -> None:
+def test_discard_deletes_a_dead_letter_when_confirmed_but_not_in_a_dry_run(
+    bench: Bench, letters: Letters
+) -> None:
     one, two = add_letter(bench), add_letter(bench)
     assert "1 dead letter would be discarded" in letters("discard", "--id", one, "--dry-run")
     assert letters.ids() == [one, two]
@@ -92,7 +96,7 @@ def test_discard_asks_for_confirmation_or_needs_an_option(bench: Bench, letters:
     assert letters.ids() == [two]
 
 
-def test_a_retried_letter_is_handled_by_the_running_consumer(bench: Bench, letters: Letters) -> None:
+def test_a_retried_dead_letter_is_handled_by_the_running_consumer(bench: Bench, letters: Letters) -> None:
     event_id = add_letter(bench, key="k")
     bench.sent.append(uuid.UUID(event_id))
     with running(bench.applying()) as app:
@@ -103,20 +107,22 @@ def test_a_retried_letter_is_handled_by_the_running_consumer(bench: Bench, lette
     assert letters.ids() == []
 
 
-def test_refusals_are_one_line(bench: Bench, letters: Letters) -> None:
+def test_listing_dead_letters_reports_an_invalid_time_or_table_name_in_one_line(
+    bench: Bench, letters: Letters
+) -> None:
     assert "not an ISO 8601 time" in letters("list", "--since", "yesterday", code=2)
     assert "outboxctl inbox init" in letters("list", "--table", "nowhere", code=1)
     assert "percent sign" in letters("list", "--table", "100%é", code=2)
 
 
-def test_a_missing_database_is_to_be_corrected_in_the_dsn(bench: Bench) -> None:
+def test_listing_dead_letters_suggests_correcting_the_dsn_if_the_database_is_missing(bench: Bench) -> None:
     absent = from_file(bench.database.server.conninfo("absent"))
     result = run_outboxctl(["dead-letters", "list", "--dsn", absent], ())
     assert result.code == 6
     assert result.err.endswith("correct the dsn\n")
 
 
-def test_the_list_shows_an_error_up_to_its_reason(
+def test_listing_dead_letters_does_not_cut_off_the_reason_of_a_long_error(
     bench: Bench, letters: Letters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -128,7 +134,9 @@ def test_the_list_shows_an_error_up_to_its_reason(
     assert error in letters("list", "--parked")
 
 
-def test_an_application_supplies_the_database_and_the_name(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_dead_letters_commands_take_the_database_and_consumer_name_from_the_app(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     own, other = add_letter(bench), add_letter(bench, consumer="shipping")
     app = bench.applying()
 
@@ -152,7 +160,9 @@ def test_an_application_supplies_the_database_and_the_name(bench: Bench, on_app:
     assert on_app.document(app, f"{forget} billing:app")["forgotten"] == 1
 
 
-def test_options_override_the_application(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_dsn_and_table_options_override_the_settings_of_the_app(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     app = DurableInbox("billing", dsn="host=127.0.0.1 port=1", table="mail")
     on_app(app, "inbox init billing:app", 6)
     elsewhere = f"billing:app --dsn {from_file(bench.dsn)}"

@@ -196,7 +196,7 @@ PATHS: Final[dict[str, tuple[Callable[[Bench, Cases, str], Rows], Callable[[str,
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_handlers_behave_as_they_would_alone(bench: Bench, path: str) -> None:
+def test_handlers_behave_as_in_a_plain_transaction_in_every_execution_mode(bench: Bench, path: str) -> None:
     run, takes = PATHS[path]
     cases = {name: one for name, one in CASES.items() if takes(name, one)}
     assert len(cases) >= 30
@@ -259,7 +259,7 @@ ORM_PATHS: Final[dict[str, Callable[[Bench, Cases, str, Orm], Rows]]] = {
     ],
 )
 @pytest.mark.slow
-def test_handlers_behave_as_in_the_usual_transaction_of_their_orm(bench: Bench, name: str, path: str) -> None:
+def test_orm_handlers_behave_as_in_a_normal_orm_transaction(bench: Bench, name: str, path: str) -> None:
     bench.run(TABLES)
     # An application closes its pool before its event loop ends. Here, there is none to close.
     options = {"poolclass": NullPool} if path == "run_async" and name.startswith("async") else {}
@@ -294,7 +294,9 @@ def test_handlers_on_asyncpg_behave_the_same_with_a_pooler_or_a_tracer(
         for path in ("default", "jobs", "app.test")
     ],
 )
-def test_the_application_s_own_sessions_behave_as_in_a_request(bench: Bench, maker: str, path: str) -> None:
+def test_custom_session_classes_behave_in_handlers_as_in_a_web_request(
+    bench: Bench, maker: str, path: str
+) -> None:
     bench.run(TABLES)
     name, make = session_classes.MAKERS[maker]
     with opened(name, bench.dsn) as plain:

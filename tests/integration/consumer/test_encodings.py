@@ -46,7 +46,7 @@ def encoded(database: Database, request: pytest.FixtureRequest) -> Iterator[psyc
         yield conn
 
 
-def test_dead_letters_and_parked_events_are_kept_exactly(
+def test_dead_letters_and_parked_events_keep_their_bytes_in_any_database_encoding(
     broker: Stack, database: Database, encoded: psycopg.Connection[Any], pipeline_name: str
 ) -> None:
     bench = make_bench(broker, database, pipeline_name, partitions=1)
@@ -77,7 +77,9 @@ def test_dead_letters_and_parked_events_are_kept_exactly(
     assert ("Łódź" in letters[0]["error"]) == (encoded.info.parameter_status("server_encoding") == "UTF8")
 
 
-def test_a_job_s_type_and_error(database: Database, encoded: psycopg.Connection[Any]) -> None:
+def test_job_with_a_non_ascii_type_and_error_is_stored_in_any_database_encoding(
+    database: Database, encoded: psycopg.Connection[Any]
+) -> None:
     jobs = DurableInbox("billing", dsn=database.conninfo, retry=QUICK)
 
     @jobs.handler(KIND, max_attempts=2)
@@ -96,7 +98,7 @@ def test_a_job_s_type_and_error(database: Database, encoded: psycopg.Connection[
     assert (dead.event.type, dead.event.headers, dead.attempts) == (KIND, {"€": "€"}, 2)
 
 
-def test_a_webhook_s_type_and_answer(
+def test_webhook_with_a_non_ascii_type_and_response_works_in_any_database_encoding(
     database: Database, encoded: psycopg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WEBHOOK_SECRETS", SECRET)
@@ -116,7 +118,9 @@ def test_a_webhook_s_type_and_answer(
         hooks.app().publish(conn, KIND)
 
 
-def test_commands_read_text_as_text(database: Database, encoded: psycopg.Connection[Any]) -> None:
+def test_cli_connections_decode_text_even_with_sql_ascii_client_encoding(
+    database: Database, encoded: psycopg.Connection[Any]
+) -> None:
     dsn = Secret(f"{database.conninfo} client_encoding=SQL_ASCII")
     with postgres.connect(dsn, application_name="test") as conn:
         assert conn.execute("SELECT 'Größe'::text").fetchall() == [("Größe",)]

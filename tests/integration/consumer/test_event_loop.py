@@ -44,7 +44,7 @@ async def reached(condition: Callable[[], object]) -> None:
 
 
 @KINDS
-def test_handlers_run_in_the_caller_s_loop_and_leave_its_tasks_and_signals_alone(
+def test_async_handlers_run_in_the_caller_event_loop_without_taking_over_signals(
     bench: Bench, kind: str
 ) -> None:
     app, loops, left = application(bench, kind), set(), list[asyncio.Task[None]]()
@@ -98,7 +98,7 @@ async def wait_in_a_savepoint(conn: psycopg.AsyncConnection[Any], inside: asynci
 
 @KINDS
 @pytest.mark.parametrize("work", [sleep_in_a_statement, wait_in_a_copy, wait_in_a_savepoint])
-def test_a_task_left_on_the_connection_fails_its_event_and_no_other(
+def test_a_leftover_task_using_the_handler_connection_fails_only_that_event(
     bench: Bench, kind: str, work: Callable[..., Any]
 ) -> None:
     app, left = application(bench, kind, QUICK), list[asyncio.Task[None]]()
@@ -137,7 +137,9 @@ def test_a_task_left_on_the_connection_fails_its_event_and_no_other(
 
 
 @KINDS
-def test_a_handler_goes_on_after_its_statement_has_timed_out(bench: Bench, kind: str) -> None:
+def test_async_handler_can_continue_after_a_statement_times_out_in_a_savepoint(
+    bench: Bench, kind: str
+) -> None:
     app, calls = application(bench, kind), list[int]()
 
     @app.handler("Placed")
@@ -160,7 +162,9 @@ def test_a_handler_goes_on_after_its_statement_has_timed_out(bench: Bench, kind:
 
 
 @KINDS
-def test_a_cancellation_rolls_back_and_counts_no_failure(bench: Bench, kind: str) -> None:
+def test_cancelling_an_async_consumer_rolls_back_the_handler_without_counting_a_failure(
+    bench: Bench, kind: str
+) -> None:
     app, calls = application(bench, kind), list[int]()
 
     @app.handler("Placed")
@@ -187,7 +191,7 @@ def test_a_cancellation_rolls_back_and_counts_no_failure(bench: Bench, kind: str
 
 
 @KINDS
-def test_a_stop_before_the_start_is_not_lost(bench: Bench, kind: str) -> None:
+def test_calling_stop_before_run_makes_the_consumer_exit_immediately(bench: Bench, kind: str) -> None:
     app = application(bench, kind)
     app.handler("Placed")(write)
     app.stop()
@@ -201,7 +205,7 @@ def test_a_stop_before_the_start_is_not_lost(bench: Bench, kind: str) -> None:
     ]
 
 
-def test_a_consumer_that_dies_ends_the_block_with_its_error(
+def test_a_fatal_consumer_error_is_raised_from_the_running_context_manager(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = bench.app(retry=RetryStrategy(max_attempts=1))
@@ -227,7 +231,7 @@ def test_a_consumer_that_dies_ends_the_block_with_its_error(
     assert "billing has stopped and handles no more events" in caplog.text
 
 
-def test_the_example_of_the_guide(bench: Bench) -> None:
+def test_asyncio_lifespan_example_from_the_guide_handles_an_event(bench: Bench) -> None:
     async def rate(country: str) -> int:
         return 2
 

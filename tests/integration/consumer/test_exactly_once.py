@@ -23,7 +23,7 @@ def test_every_event_is_applied_once_in_order_per_key(bench: Bench) -> None:
     bench.applied_in_order()
 
 
-def test_offsets_are_committed_behind_the_effects(bench: Bench) -> None:
+def test_a_restarted_consumer_does_not_reread_events_that_it_has_handled(bench: Bench) -> None:
     """A second run finds nothing to do: every partition's offset was committed when the first left."""
     bench.send_many(500)
     with running(bench.applying()) as app:
@@ -57,7 +57,7 @@ def test_two_consumers_of_one_database_each_handle_every_event(bench: Bench) -> 
     bench.applied_once("shipping")
 
 
-def test_two_groups_of_one_consumer_share_what_was_handled(bench: Bench) -> None:
+def test_consumer_groups_with_the_same_consumer_name_share_deduplication(bench: Bench) -> None:
     """Blue and green deployments have two group ids and one name."""
     bench.send_many(100)
     with running(bench.applying()) as blue:
@@ -104,7 +104,7 @@ def test_events_sent_three_times_in_any_order_are_applied_once(bench: Bench) -> 
     bench.applied_once()
 
 
-def test_mixed_types_of_one_key_keep_their_order(bench: Bench) -> None:
+def test_event_order_is_kept_across_single_and_batch_handlers(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -172,7 +172,7 @@ def test_a_batch_handler_that_fails_is_called_with_each_event_alone(bench: Bench
     assert bench.effects() == [n for n in range(20) if n != 7]
 
 
-def test_a_rejected_event_leaves_no_effect_and_is_not_seen_again(bench: Bench) -> None:
+def test_a_rejected_event_is_rolled_back_and_its_redelivery_is_skipped(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -191,7 +191,7 @@ def test_a_rejected_event_leaves_no_effect_and_is_not_seen_again(bench: Bench) -
     assert bench.effects() == [2]
 
 
-def test_skip_marks_an_event_as_seen(bench: Bench) -> None:
+def test_an_event_skipped_by_its_handler_is_recorded_as_handled(bench: Bench) -> None:
     app = bench.app()
     seen: list[int] = []
 
@@ -210,7 +210,7 @@ def test_skip_marks_an_event_as_seen(bench: Bench) -> None:
     assert seen == [1]
 
 
-def test_skip_after_a_database_error_discards_what_was_written(bench: Bench) -> None:
+def test_skipping_an_event_after_a_database_error_rolls_back_the_handler_writes(bench: Bench) -> None:
     app = bench.app()
     bench.run("ALTER TABLE effect ADD UNIQUE (n)")
 
@@ -238,7 +238,7 @@ def test_skip_after_a_database_error_discards_what_was_written(bench: Bench) -> 
     assert bench.effects() == [1, 2, 3]
 
 
-def test_unknown_types_leave_no_row_so_that_a_later_handler_can_replay_them(bench: Bench) -> None:
+def test_events_without_a_handler_are_not_recorded_in_the_inbox(bench: Bench) -> None:
     bench.send({"n": 1}, kind="Unheard")
     bench.send({"n": 2}, headers=[])
     bench.send({"n": 3}, headers=[("id", b"x"), ("event_type", b"\xff\xfe")])
@@ -261,7 +261,7 @@ def test_records_without_an_id_or_with_a_text_id_are_handled(bench: Bench) -> No
     assert app.counters.without_id >= 2
 
 
-def test_a_payload_that_is_no_json_is_rejected_at_once(bench: Bench) -> None:
+def test_a_payload_that_is_not_json_is_rejected_without_retries(bench: Bench) -> None:
     bench.send(b"{not json")
     bench.send(b"\xff\xfe")
     bench.send({"n": 3})

@@ -72,7 +72,7 @@ def test_an_event_that_fails_too_often_becomes_a_dead_letter(bench: Bench) -> No
     assert letter["first_failed_at"] <= letter["last_failed_at"]
 
 
-def test_a_rejected_event_is_a_dead_letter_at_once_and_a_duplicate_later(bench: Bench) -> None:
+def test_a_rejected_event_becomes_a_dead_letter_once_even_if_redelivered(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -92,7 +92,7 @@ def test_a_rejected_event_is_a_dead_letter_at_once_and_a_duplicate_later(bench: 
 
 
 @pytest.mark.core
-def test_retried_letters_are_handled_in_order_and_once(bench: Bench) -> None:
+def test_retried_dead_letters_are_handled_once_and_in_order(bench: Bench) -> None:
     broken = Broken(0, 1, 2)
     for n in range(4):
         bench.send({"n": n}, key="k")
@@ -114,7 +114,7 @@ def test_retried_letters_are_handled_in_order_and_once(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_retried_letter_that_still_fails_comes_back(bench: Bench) -> None:
+def test_a_retried_dead_letter_that_still_fails_becomes_a_dead_letter_again(bench: Bench) -> None:
     broken = Broken(0)
     bench.send({"n": 0})
     bench.flush()
@@ -129,7 +129,7 @@ def test_a_retried_letter_that_still_fails_comes_back(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_parked_event_whose_handler_stops_is_not_overtaken(bench: Bench) -> None:
+def test_a_failing_parked_event_with_the_stop_policy_blocks_later_events_of_its_key(bench: Bench) -> None:
     broken, attempts = Broken(0), []
     app = failing(bench, broken, "park", retry=QUICK)
 
@@ -148,7 +148,7 @@ def test_a_parked_event_whose_handler_stops_is_not_overtaken(bench: Bench) -> No
     assert (letters(bench), bench.effects()) == ([], [0])
 
 
-def test_a_discarded_letter_is_gone_and_its_event_stays_seen(bench: Bench) -> None:
+def test_a_discarded_dead_letter_is_deleted_and_its_redelivery_is_skipped(bench: Bench) -> None:
     broken = Broken(0)
     event_id = bench.send({"n": 0})
     bench.flush()
@@ -163,7 +163,7 @@ def test_a_discarded_letter_is_gone_and_its_event_stays_seen(bench: Bench) -> No
     assert letters(bench) == []
 
 
-def test_a_parked_aggregate_waits_alone_and_keeps_its_order(bench: Bench) -> None:
+def test_parking_a_failed_event_delays_only_its_aggregate_and_keeps_the_order(bench: Bench) -> None:
     broken = Broken(2)
     for n in range(20):
         bench.send({"n": n}, partition=0, key=f"k{n % 2}")
@@ -181,7 +181,7 @@ def test_a_parked_aggregate_waits_alone_and_keeps_its_order(bench: Bench) -> Non
     bench.applied_once()
 
 
-def test_a_parked_aggregate_waits_across_a_restart(bench: Bench) -> None:
+def test_events_of_a_parked_aggregate_stay_in_order_across_a_restart(bench: Bench) -> None:
     broken = Broken(0)
     for n in range(3):
         bench.send({"n": n}, key="k")
@@ -199,7 +199,7 @@ def test_a_parked_aggregate_waits_across_a_restart(bench: Bench) -> None:
     bench.applied_once()
 
 
-def test_a_parked_event_without_attempts_left_becomes_a_dead_letter_and_the_next_one_is_handled(
+def test_a_parked_event_that_runs_out_of_attempts_becomes_a_dead_letter(
     bench: Bench,
 ) -> None:
     broken = Broken(0)
@@ -212,7 +212,7 @@ def test_a_parked_event_without_attempts_left_becomes_a_dead_letter_and_the_next
     assert letters(bench)[0]["event_id"] == bench.sent[0]
 
 
-def test_stop_ends_the_consumer_which_continues_there_when_restarted(bench: Bench) -> None:
+def test_consumer_stopped_by_a_failing_event_resumes_at_that_event_after_a_restart(bench: Bench) -> None:
     broken = Broken(1)
     for n in range(3):
         bench.send({"n": n}, partition=0)
@@ -226,7 +226,7 @@ def test_stop_ends_the_consumer_which_continues_there_when_restarted(bench: Benc
     bench.applied_once()
 
 
-def test_a_limiter_stops_the_consumer_when_everything_fails(bench: Bench) -> None:
+def test_consumer_stops_after_too_many_dead_letters_in_a_row(bench: Bench) -> None:
     broken = Broken(*range(40))
     bench.send_many(40)
     app = failing(
@@ -240,7 +240,7 @@ def test_a_limiter_stops_the_consumer_when_everything_fails(bench: Bench) -> Non
         until(lambda: heir.counters.processed == 35)
 
 
-def test_unknown_types_as_dead_letters_or_as_a_reason_to_stop(bench: Bench) -> None:
+def test_unknown_event_types_stop_the_consumer_or_become_dead_letters_as_configured(bench: Bench) -> None:
     bench.send({"n": 0}, kind="Unheard", partition=0)
     bench.send({"n": 1}, partition=0)
     bench.flush()
@@ -251,7 +251,7 @@ def test_unknown_types_as_dead_letters_or_as_a_reason_to_stop(bench: Bench) -> N
     assert letters(bench)[0]["error"] == "Reject: no handler for this event type"
 
 
-def test_a_parked_event_without_a_handler_stops_the_consumer_like_one_from_kafka(bench: Bench) -> None:
+def test_a_parked_event_without_a_handler_stops_the_consumer_under_the_fail_policy(bench: Bench) -> None:
     broken = Broken(0)
     bench.send({"n": 0}, partition=0)
     bench.flush()
@@ -269,7 +269,7 @@ def test_a_parked_event_without_a_handler_stops_the_consumer_like_one_from_kafka
     assert bench.effects() == [0]
 
 
-def test_a_handler_that_stops_the_consumer_does_so_for_a_parked_event(bench: Bench) -> None:
+def test_a_handler_can_stop_the_consumer_while_retrying_a_parked_event(bench: Bench) -> None:
     broken = Broken(0)
     bench.send({"n": 0}, partition=0)
     bench.flush()
@@ -288,7 +288,7 @@ def test_a_handler_that_stops_the_consumer_does_so_for_a_parked_event(bench: Ben
 
 
 @pytest.mark.slow
-def test_a_copy_of_a_dead_letter_goes_to_its_topic_before_the_offset_is_stored(bench: Bench) -> None:
+def test_an_event_is_retried_until_it_can_be_copied_to_the_dead_letter_topic(bench: Bench) -> None:
     topic = f"{bench.topic}.dead"
     broken = Broken(1)
     event_id = bench.send({"n": 0}, partition=2)
@@ -328,7 +328,7 @@ def test_a_copy_of_a_dead_letter_goes_to_its_topic_before_the_offset_is_stored(b
 
 
 @pytest.mark.parametrize("kind", ["handler", "batch handler"])
-def test_only_in_a_batch_the_neighbours_of_a_bad_event_run_once_more(bench: Bench, kind: str) -> None:
+def test_a_bad_event_causes_other_events_to_be_rerun_only_in_a_batch_handler(bench: Bench, kind: str) -> None:
     app = bench.app(retry=TWICE)
     calls: list[int] = []
 

@@ -71,7 +71,7 @@ def obedient(bench: Bench) -> Consumer:
 
 
 @pytest.mark.slow
-def test_every_event_has_its_own_outcome_only(bench: Bench) -> None:
+def test_randomly_misbehaving_handlers_do_not_affect_other_events(bench: Bench) -> None:
     chance = random.Random(SEED)
     failures, lasting = 0, dict[UUID, str]()
     for n in range(EVENTS):

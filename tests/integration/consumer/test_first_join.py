@@ -14,7 +14,7 @@ from support.waiting import until
 
 
 @pytest.mark.slow
-def test_a_broker_that_is_killed_during_the_subscription(bench: Bench) -> None:
+def test_consumer_joins_its_group_after_the_broker_is_killed_during_subscription(bench: Bench) -> None:
     """With librdkafka's own refresh interval, the consumer waits five minutes and `until` gives up."""
     own = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic, "log_level": 0}
     with closing(Consumer(defaults(100) | own)) as consumer:

@@ -82,7 +82,7 @@ def test_a_header_name_that_is_not_utf_8_makes_a_dead_letter(
     assert "dead letter <Event" in json_lines.text
 
 
-def test_it_is_the_same_dead_letter_when_kafka_delivers_it_again(bench: Bench) -> None:
+def test_a_redelivered_unreadable_record_does_not_create_a_second_dead_letter(bench: Bench) -> None:
     write(bench, event(1, (NOT_UTF8, b"x")))
     with running(bench.applying()) as app:
         until(lambda: app.counters.dead_letters == 1)
@@ -91,14 +91,14 @@ def test_it_is_the_same_dead_letter_when_kafka_delivers_it_again(bench: Bench) -
     assert len(letters(bench)) == 1
 
 
-def test_a_batch_of_such_records_only_is_stored(bench: Bench) -> None:
+def test_offsets_are_committed_after_a_batch_of_only_unreadable_records(bench: Bench) -> None:
     write(bench, *(event(n, (NOT_UTF8, None)) for n in range(40)), event(40))
     with running(bench.applying()) as app:
         until(lambda: app.counters.processed == 1 and app.counters.dead_letters == 40)
     assert committed(bench) == 41
 
 
-def test_its_copy_reaches_the_topic_of_dead_letters(bench: Bench) -> None:
+def test_an_unreadable_record_is_copied_to_the_dead_letter_topic(bench: Bench) -> None:
     copies = create_topic(bench.server, f"{bench.topic}.dead")
     write(bench, event(1, (NOT_UTF8, b"x")))
     with running(bench.applying(dead_letter=copies)) as app:
@@ -119,7 +119,7 @@ def first_of(bench: Bench, topic: str) -> Message:
     return message
 
 
-def test_a_retried_one_comes_back_with_its_id(bench: Bench) -> None:
+def test_a_retried_unreadable_record_becomes_a_dead_letter_with_the_same_id(bench: Bench) -> None:
     write(bench, event(1, (NOT_UTF8, b"x")))
     with running(bench.applying()) as app:
         until(lambda: app.counters.dead_letters == 1)
@@ -132,7 +132,7 @@ def test_a_retried_one_comes_back_with_its_id(bench: Bench) -> None:
     assert again["error"] == "Reject: the record has no readable event type"
 
 
-def test_one_behind_a_parked_event_of_its_key_is_parked_too(bench: Bench) -> None:
+def test_an_unreadable_record_waits_behind_a_parked_event_with_the_same_key(bench: Bench) -> None:
     """Parking keeps bytes and id as well; when its turn comes it is given up."""
     mended: list[bool] = []
     app = bench.app(retry=QUICK)
@@ -154,7 +154,7 @@ def test_one_behind_a_parked_event_of_its_key_is_parked_too(bench: Bench) -> Non
     assert letters(bench)[0]["event_id"].bytes[6:] == position_id(bench.topic, 0, 1)[6:]
 
 
-def test_a_durable_inbox_continues_behind_it(bench: Bench) -> None:
+def test_a_durable_inbox_continues_after_an_unreadable_record(bench: Bench) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         apply(conn, steps())
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
@@ -173,7 +173,7 @@ def test_a_durable_inbox_continues_behind_it(bench: Bench) -> None:
     assert letters(bench)[0]["error"] == UNREADABLE
 
 
-def test_a_retried_letter_with_a_long_key_waits_in_the_queue_of_its_key(bench: Bench) -> None:
+def test_a_retried_dead_letter_with_a_long_key_is_queued_under_that_key(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -228,7 +228,7 @@ ALSO_PARKED = (
         if LONG or on_failure == "dead_letter" or name in ALSO_PARKED
     ],
 )
-def test_a_record_of_any_content_lets_the_next_one_pass(
+def test_a_malformed_record_does_not_block_the_next_record(
     bench: Bench, traced: None, record: RawRecord, on_failure: Any
 ) -> None:
     """A handler that looks at everything and repeats what it saw in its error does not stand still at it."""
@@ -254,7 +254,9 @@ def observe(app: Consumer, on_failure: Any) -> None:
 
 
 @pytest.mark.parametrize("text", [b"\\u0000", b"\\ud800"])
-def test_a_parked_event_whose_error_postgresql_cannot_store_ends(bench: Bench, text: bytes) -> None:
+def test_a_parked_event_with_an_unstorable_error_message_becomes_a_dead_letter(
+    bench: Bench, text: bytes
+) -> None:
     app = bench.app(retry=RetryStrategy(max_attempts=3, exponential_wait=0))
 
     @app.handler("Placed", on_failure="park")
@@ -267,7 +269,9 @@ def test_a_parked_event_whose_error_postgresql_cannot_store_ends(bench: Bench, t
 
 
 @pytest.mark.parametrize(("size", "limit"), [(999_800, 2_000_000), (5000, 2000)], ids=["client", "topic"])
-def test_a_dead_letter_too_large_to_copy_lets_the_next_one_pass(bench: Bench, size: int, limit: int) -> None:
+def test_a_record_too_large_for_the_dead_letter_topic_does_not_block_the_next_record(
+    bench: Bench, size: int, limit: int
+) -> None:
     copies = NewTopic(f"{bench.topic}.dead", 1, 1, config={"max.message.bytes": str(limit)})
     admin = administrator({"bootstrap.servers": bench.server.kafka})
     admin.create_topics([copies])[copies.topic].result(PATIENCE_SECONDS)

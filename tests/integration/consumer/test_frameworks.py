@@ -32,7 +32,7 @@ def send_each_twice(bench: Bench, events: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_faststream_subscriber_that_fails_after_its_commit_repeats_nothing(bench: Bench) -> None:
+def test_faststream_subscriber_using_claim_skips_events_redelivered_after_a_failure(bench: Bench) -> None:
     broker = KafkaBroker(bench.server.kafka, logger=None)
     failures: list[UUID] = []
 
@@ -63,7 +63,7 @@ def test_a_faststream_subscriber_that_fails_after_its_commit_repeats_nothing(ben
     bench.applied_once()
 
 
-def test_an_aiokafka_loop_that_dies_before_its_offsets_repeats_nothing(bench: Bench) -> None:
+def test_aiokafka_loop_using_claim_skips_events_redelivered_after_a_crash(bench: Bench) -> None:
     async def apply(conn: psycopg.AsyncConnection[Any], records: list[ConsumerRecord]) -> None:
         ids = [UUID(dict(record.headers)["id"].decode()) for record in records]
         async with conn.transaction():
@@ -104,7 +104,7 @@ def test_an_aiokafka_loop_that_dies_before_its_offsets_repeats_nothing(bench: Be
     bench.applied_in_order()
 
 
-def test_a_flask_webhook_called_again_and_at_once_works_once(bench: Bench) -> None:
+def test_flask_webhook_using_claim_applies_concurrent_duplicate_requests_once(bench: Bench) -> None:
     app = flask.Flask("webhook")
 
     @app.post("/deliveries")

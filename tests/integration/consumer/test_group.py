@@ -95,7 +95,7 @@ def test_sigterm_finishes_the_current_transaction_and_commits_its_offsets(
 
 
 @pytest.mark.slow
-def test_a_callback_that_raises_skips_nothing(bench: Bench) -> None:
+def test_an_exception_in_a_kafka_client_callback_does_not_skip_events(bench: Bench) -> None:
     """The client drops the records it has just taken when a callback raises, so ours never do."""
     calls: list[str] = []
 
@@ -126,7 +126,7 @@ def test_a_callback_that_raises_skips_nothing(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_members_of_an_eager_group_that_join_and_leave_lose_and_repeat_nothing(bench: Bench) -> None:
+def test_eager_rebalances_do_not_lose_or_duplicate_events(bench: Bench) -> None:
     """The storm over a group has the other two protocols."""
     settings = {"group.id": f"{bench.topic}.g", "partition.assignment.strategy": "range"}
     bench.send_many(1500)
@@ -190,7 +190,7 @@ def test_records_of_an_aborted_transaction_are_not_handled(bench: Bench) -> None
     bench.applied_once()
 
 
-def test_a_member_whose_static_id_is_taken_ends_with_one_clear_line(bench: Bench) -> None:
+def test_consumer_exits_with_a_clear_error_when_its_static_member_id_is_taken(bench: Bench) -> None:
     settings = {"group.id": f"{bench.topic}.g", "group.instance.id": "one", "heartbeat.interval.ms": 300}
     bench.send_many(10)
     old, new = bench.applying(kafka=settings), bench.applying(kafka=settings)
@@ -207,7 +207,7 @@ def test_a_member_whose_static_id_is_taken_ends_with_one_clear_line(bench: Bench
 
 
 @pytest.mark.slow
-def test_a_static_member_that_died_in_a_rebalance_leaves_no_partition_unread(bench: Bench) -> None:
+def test_all_partitions_are_consumed_after_a_static_member_dies_during_a_rebalance(bench: Bench) -> None:
     """A member that gives up partitions has to start the round in which they get their next owner."""
     group = {"group.id": bench.topic, "heartbeat.interval.ms": 300}
     static = group | {"group.instance.id": "one"}
@@ -239,7 +239,7 @@ def test_a_static_member_that_died_in_a_rebalance_leaves_no_partition_unread(ben
 
 
 @pytest.mark.slow
-def test_a_handler_longer_than_the_poll_interval_costs_the_partition_but_no_event(bench: Bench) -> None:
+def test_a_handler_that_exceeds_the_max_poll_interval_loses_no_event(bench: Bench) -> None:
     app = bench.app(kafka={"max.poll.interval.ms": 2000, "session.timeout.ms": 2000})
     slept: list[int] = []
 
@@ -260,7 +260,7 @@ def test_a_handler_longer_than_the_poll_interval_costs_the_partition_but_no_even
     bench.applied_once()
 
 
-def test_a_partition_held_for_long_is_paused_and_comes_back(bench: Bench) -> None:
+def test_a_partition_blocked_by_a_failing_event_resumes_in_order_after_the_fix(bench: Bench) -> None:
     app = bench.app(batch_size=10)
     broken = True
 
@@ -282,7 +282,7 @@ def test_a_partition_held_for_long_is_paused_and_comes_back(bench: Bench) -> Non
 
 
 @pytest.mark.slow
-def test_with_the_consumer_protocol_a_member_stops_while_kafka_accepts_no_commits(bench: Bench) -> None:
+def test_consumer_on_the_new_group_protocol_pauses_while_offset_commits_are_overdue(bench: Bench) -> None:
     """The client has no session timer there: a member that is cut off would go on for ever."""
     settings = {"group.protocol": "consumer", "auto.commit.interval.ms": 2500}
     app = bench.applying(kafka=settings, timeouts=Timeouts(commit=0.5))
@@ -301,7 +301,7 @@ def test_with_the_consumer_protocol_a_member_stops_while_kafka_accepts_no_commit
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["consumer", "classic"])
-def test_a_member_ends_without_its_broker(
+def test_consumer_shuts_down_even_if_the_broker_is_unresponsive(
     bench: Bench, broker: Stack, caplog: pytest.LogCaptureFixture, protocol: str
 ) -> None:
     """An offset waits to be committed when the broker falls silent: the client would wait for it."""

@@ -34,7 +34,7 @@ INSERT_FOR_LIBPQ: Final = b"INSERT INTO effect (event_id, consumer) VALUES ($1, 
 
 
 @pytest.mark.parametrize("pool_size", [1, 3])
-def test_threads_borrow_one_connection(
+def test_threads_started_by_a_handler_share_one_connection_and_transaction(
     jobs_db: JobDatabase, monkeypatch: pytest.MonkeyPatch, pool_size: int
 ) -> None:
     request = Pool.request
@@ -92,7 +92,7 @@ def test_a_thread_that_outlasts_its_handler_commits_nothing(jobs_db: JobDatabase
 
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize(("concurrency", "pool_size"), [(1, 1), (6, 2)])
-def test_a_first_write_through_libpq_is_in_the_transaction(
+def test_a_handler_write_through_raw_libpq_is_part_of_the_event_transaction(
     bench: Bench, asynchronous: bool, concurrency: int, pool_size: int
 ) -> None:
     app = bench.app(concurrency=concurrency, pool_size=pool_size)
@@ -115,7 +115,7 @@ def test_a_first_write_through_libpq_is_in_the_transaction(
 
 
 @pytest.mark.parametrize("unnoticed", [False, True])
-def test_a_job_is_done_together_with_what_it_wrote_through_libpq(
+def test_a_job_commits_atomically_with_writes_made_through_raw_libpq(
     jobs_db: JobDatabase, unnoticed: bool
 ) -> None:
     """`conn.info.pgconn` does not begin our transaction, so only the server knows that there is one."""
@@ -133,7 +133,7 @@ def test_a_job_is_done_together_with_what_it_wrote_through_libpq(
     jobs_db.assert_applied_once_in_order()
 
 
-def test_looking_at_the_connection_begins_nothing(jobs_db: JobDatabase) -> None:
+def test_inspecting_the_handler_connection_does_not_start_a_transaction(jobs_db: JobDatabase) -> None:
     durable, statuses = new_inbox(jobs_db.dsn), []
 
     @durable.handler("Work")
@@ -197,7 +197,7 @@ LAST_STATEMENTS: Final[dict[str, Callable[[Any, Event], Any]]] = {
 
 
 @pytest.mark.parametrize("last", LAST_STATEMENTS)
-def test_the_idle_time_out_runs_after_a_pipeline(bench: Bench, last: str) -> None:
+def test_idle_transaction_timeout_still_applies_after_psycopg_pipeline_mode(bench: Bench, last: str) -> None:
     app, ended = bench.app(timeouts=Timeouts(idle=0.2)), threading.Event()
 
     def freeze(session: int) -> None:
@@ -224,7 +224,7 @@ def test_the_idle_time_out_runs_after_a_pipeline(bench: Bench, last: str) -> Non
     assert bench.query("SELECT event_id FROM effect") == [(bench.sent[0],)]
 
 
-def test_other_tasks_do_not_join_the_pipeline_of_executemany(jobs_db: JobDatabase) -> None:
+def test_concurrent_executemany_and_execute_calls_return_correct_row_counts(jobs_db: JobDatabase) -> None:
     durable, counts = new_inbox(jobs_db.dsn), list[int]()
 
     @durable.handler("Work")
@@ -291,7 +291,7 @@ def test_each_statement_of_a_handler_has_one_span(
 
 
 @pytest.mark.parametrize("spans", [True], indirect=True)
-def test_leases_are_renewed_with_the_commenter(
+def test_worker_leases_are_renewed_with_the_opentelemetry_sql_commenter_enabled(
     jobs_db: JobDatabase, spans: InMemorySpanExporter, caplog: pytest.LogCaptureFixture
 ) -> None:
     lease = "SELECT alive_until FROM inbox_worker"
@@ -303,7 +303,9 @@ def test_leases_are_renewed_with_the_commenter(
 
 
 @pytest.mark.parametrize("spans", [True], indirect=True)
-def test_the_commands_keep_their_checking_cursor(jobs_db: JobDatabase, spans: InMemorySpanExporter) -> None:
+def test_opentelemetry_does_not_replace_the_cursor_class_of_cli_connections(
+    jobs_db: JobDatabase, spans: InMemorySpanExporter
+) -> None:
     with GuardedConnection.connect(jobs_db.dsn, autocommit=True) as conn:
         assert type(conn.cursor()).__module__ == GuardedConnection.__module__
         assert conn.execute(b"SELECT 1").fetchone() == (1,)

@@ -104,7 +104,9 @@ CHANGES: Final = {
         for name in CHANGES
     ],
 )
-def test_no_change_repeats_or_skips_an_event(shop: Shop, name: str, ahead: int) -> None:
+def test_moving_handlers_between_consumers_does_not_repeat_or_skip_events(
+    shop: Shop, name: str, ahead: int
+) -> None:
     change = CHANGES[name]
     shop.send(failing=bool(change.commands))
     shop.run(*change.before)
@@ -131,7 +133,9 @@ def test_no_change_repeats_or_skips_an_event(shop: Shop, name: str, ahead: int) 
         "move handlers between consumers that have a type in common",
     ],
 )
-def test_a_rollback_needs_the_reverse_command(shop: Shop, name: str, together: bool) -> None:
+def test_rolling_back_a_handler_move_requires_moving_the_inbox_records_back(
+    shop: Shop, name: str, together: bool
+) -> None:
     change = CHANGES[name]
     taker, giver = change.before
     before, after = (change.before, change.after) if together else ((), ())
@@ -155,7 +159,7 @@ def test_a_rollback_needs_the_reverse_command(shop: Shop, name: str, together: b
 
 
 @pytest.mark.slow
-def test_a_move_is_undone_before_the_new_code_has_started(shop: Shop) -> None:
+def test_a_handler_move_can_be_undone_before_the_new_code_is_deployed(shop: Shop) -> None:
     change = CHANGES["move a handler"]
     shop.run(*change.before)
     shop.take_over(change.after[0], change.after)
@@ -165,7 +169,7 @@ def test_a_move_is_undone_before_the_new_code_has_started(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_a_consumer_starts_without_a_handler_that_it_has_passed_on(shop: Shop) -> None:
+def test_a_consumer_starts_after_its_handler_has_moved_to_another_consumer(shop: Shop) -> None:
     wider, refunds = Code("billing", "Placed Refunded"), Code("refunds", "Refunded")
     shop.run(wider)
     for taker in (refunds, wider, refunds):
@@ -174,7 +178,7 @@ def test_a_consumer_starts_without_a_handler_that_it_has_passed_on(shop: Shop) -
 
 
 @pytest.mark.slow
-def test_a_declaration_covers_only_its_own_handler(shop: Shop) -> None:
+def test_allowing_a_shared_event_type_for_one_handler_does_not_affect_other_handlers(shop: Shop) -> None:
     mail = Code("mail", "Placed:mail Shipped", {"Placed": ["billing"]})
     billing = Code("billing", "Placed", {"Placed": ["mail"]})
     shop.run(mail)
@@ -188,7 +192,7 @@ def test_a_declaration_covers_only_its_own_handler(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_another_consumer_must_be_imported_and_have_another_function(shop: Shop) -> None:
+def test_a_second_consumer_of_an_event_type_is_rejected_if_it_could_be_a_renamed_one(shop: Shop) -> None:
     shop.run(BILLING)
 
     def message(code: Code, *program: Code) -> list[str]:
@@ -212,7 +216,7 @@ def test_another_consumer_must_be_imported_and_have_another_function(shop: Shop)
 
 
 @pytest.mark.slow
-def test_a_retired_consumer_needs_a_declaration(shop: Shop) -> None:
+def test_new_consumer_must_opt_in_to_handle_the_event_type_of_a_retired_consumer(shop: Shop) -> None:
     shop.run(BILLING)
     retired = set(shop.effects())
     shop.rejection(MAIL)
@@ -221,7 +225,9 @@ def test_a_retired_consumer_needs_a_declaration(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_old_events_are_announced_to_a_new_consumer(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_new_consumer_reports_how_many_old_events_it_will_handle(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "outbox_consumers")
     shop.run(BILLING)
 
@@ -236,7 +242,7 @@ def test_old_events_are_announced_to_a_new_consumer(shop: Shop, caplog: pytest.L
 
 
 @pytest.mark.slow
-def test_a_split_takes_over_only_the_handlers_that_were_moved(shop: Shop) -> None:
+def test_splitting_a_consumer_transfers_only_the_moved_handlers(shop: Shop) -> None:
     shop.run(BILLING, Code("payments", "Paid Shipped"))
     before_the_start = shop.expected([Code("billing", "Paid:billing")])
     shop.run(Code("payments", "Paid Shipped"))
@@ -250,7 +256,7 @@ def test_a_split_takes_over_only_the_handlers_that_were_moved(shop: Shop) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("when", ["in the same release", "later"])
-def test_other_handlers_of_the_receiver_get_the_old_events(shop: Shop, when: str) -> None:
+def test_moving_a_handler_does_not_hide_old_events_from_other_handlers(shop: Shop, when: str) -> None:
     giver = Code("payments", "Paid Received")
     shop.run(BILLING, Code("payments", "Paid Shipped Received"))
 
@@ -264,7 +270,9 @@ def test_other_handlers_of_the_receiver_get_the_old_events(shop: Shop, when: str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("receiver", ["existing", "new", "renamed"])
-def test_a_move_does_not_give_old_events_to_a_new_handler(shop: Shop, receiver: str) -> None:
+def test_a_handler_move_is_rejected_if_a_new_handler_would_receive_old_events(
+    shop: Shop, receiver: str
+) -> None:
     others = [Code("shipping", "Received")] if receiver == "new" else []
     shop.run(Code("shipping", "Shipped Received" if others else "Shipped"))
     shop.send()
@@ -284,7 +292,7 @@ def test_a_move_does_not_give_old_events_to_a_new_handler(shop: Shop, receiver: 
 
 
 @pytest.mark.slow
-def test_the_ids_of_a_removed_handler_do_not_hide_events_from_a_move(shop: Shop) -> None:
+def test_inbox_rows_of_a_removed_handler_do_not_make_a_moved_handler_skip_events(shop: Shop) -> None:
     mail = Code("mail", "Placed:mail Received")
     shop.run(Code("billing", "Placed Paid"), mail)
     shop.run(Code("billing", "Placed Paid"))
@@ -297,7 +305,7 @@ def test_the_ids_of_a_removed_handler_do_not_hide_events_from_a_move(shop: Shop)
 
 
 @pytest.mark.slow
-def test_a_move_does_not_apply_events_from_before_the_start(shop: Shop) -> None:
+def test_a_handler_move_does_not_apply_events_from_before_the_start_offset(shop: Shop) -> None:
     mail = Code("mail", "Paid:mail", start="latest")
     shop.run(Code("billing", "Placed Shipped"))
     before_the_start = shop.expected([mail])
@@ -345,7 +353,7 @@ def test_a_move_that_would_apply_old_events_is_rejected(shop: Shop, late: str, c
 
 
 @pytest.mark.slow
-def test_a_merge_does_not_apply_events_from_before_the_other_start(shop: Shop) -> None:
+def test_merging_consumers_does_not_apply_events_from_before_their_start_offsets(shop: Shop) -> None:
     mail, merged = Code("mail", "Paid", start="latest"), Code("billing", "Placed Paid")
     shop.run(BILLING)
     shop.send()
@@ -359,7 +367,7 @@ def test_a_merge_does_not_apply_events_from_before_the_other_start(shop: Shop) -
 
 
 @pytest.mark.slow
-def test_two_effects_of_one_type_are_merged_only_when_level(shop: Shop) -> None:
+def test_consumers_of_the_same_event_type_can_be_merged_only_when_both_are_caught_up(shop: Shop) -> None:
     mail = Code("mail", "Placed:mail Received", {"Placed": ["billing"], "Received": ["billing"]})
     merged = Code("billing", "Placed Placed:mail Received")
     shop.run(BILLING, mail)
@@ -376,7 +384,7 @@ def test_two_effects_of_one_type_are_merged_only_when_level(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_a_merge_keeps_events_that_the_other_name_once_applied_for_another_effect(shop: Shop) -> None:
+def test_a_merge_keeps_pending_events_even_if_a_since_removed_handler_had_applied_them(shop: Shop) -> None:
     mail = Code("mail", "Placed:mail Received")
     shop.run(mail)
     shop.failing.update(event_id for event_id, _ in shop.sent)
@@ -392,7 +400,7 @@ def test_a_merge_keeps_events_that_the_other_name_once_applied_for_another_effec
 
 
 @pytest.mark.slow
-def test_a_merge_does_not_go_back_in_a_topic_that_the_other_name_has_dropped(shop: Shop) -> None:
+def test_merging_consumers_does_not_reread_a_topic_that_was_unsubscribed_earlier(shop: Shop) -> None:
     mail, payments = Code("mail", "Shipped", start="latest"), Code("payments", "Received")
     shop.run(Code("payments", "Paid Received"))
     shop.run(payments)
@@ -410,7 +418,7 @@ def test_a_merge_does_not_go_back_in_a_topic_that_the_other_name_has_dropped(sho
 
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["back", "merge"])
-def test_a_handler_that_moves_twice(shop: Shop, then: str) -> None:
+def test_moving_a_handler_twice_applies_each_event_once(shop: Shop, then: str) -> None:
     first, third = Code("billing", "Placed Shipped"), Code("ledger", "Received Shipped")
     shop.run(first, PAYMENTS, Code("ledger", "Received"))
     for taker in (Code("payments", "Paid Shipped"), third):
@@ -423,7 +431,7 @@ def test_a_handler_that_moves_twice(shop: Shop, then: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_type_is_no_obstacle_in_a_topic_where_it_does_not_occur(shop: Shop) -> None:
+def test_consumers_may_handle_the_same_event_type_if_it_comes_from_different_topics(shop: Shop) -> None:
     """After the move, payments no longer has a handler for Paid from the topic of payments."""
     taker, payments = Code("billing", "Placed Paid"), Code("payments", "Received")
     shop.run(BILLING, Code("payments", "Paid Received"))
@@ -435,7 +443,7 @@ def test_a_type_is_no_obstacle_in_a_topic_where_it_does_not_occur(shop: Shop) ->
 
 
 @pytest.mark.slow
-def test_types_that_the_other_consumer_applied_are_no_longer_unknown(shop: Shop) -> None:
+def test_merging_consumers_clears_unknown_event_types_that_either_one_handled(shop: Shop) -> None:
     shop.run(BILLING, PAYMENTS)
     shop.bench.run(
         "UPDATE inbox_group SET unknown_types = jsonb_build_object("

@@ -35,7 +35,7 @@ def get(port: int, path: str) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
+def test_a_running_consumer_serves_health_and_metrics_over_http(bench: Bench) -> None:
     app = bench.applying()
     bench.send_many(50)
     with open_health_port(app._monitored(), "127.0.0.1", 0) as port:
@@ -60,7 +60,7 @@ def test_health_and_metrics_of_a_running_consumer(bench: Bench) -> None:
             pass
 
 
-def test_a_handler_that_does_not_come_back_makes_the_consumer_unhealthy(bench: Bench) -> None:
+def test_a_hanging_handler_makes_the_consumer_unhealthy(bench: Bench) -> None:
     app = bench.app(kafka={"max.poll.interval.ms": 2000, "session.timeout.ms": 2000})
     go_on = threading.Event()
 
@@ -79,7 +79,7 @@ def test_a_handler_that_does_not_come_back_makes_the_consumer_unhealthy(bench: B
     bench.applied_once()
 
 
-def test_health_shows_held_records_and_a_lost_database(bench: Bench) -> None:
+def test_consumer_health_reports_blocked_records_and_a_lost_database_connection(bench: Bench) -> None:
     app = bench.app()
     broken = True
 
@@ -106,7 +106,9 @@ def test_health_shows_held_records_and_a_lost_database(bench: Bench) -> None:
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_workers_share_the_partitions_and_one_that_is_killed_comes_back(bench: Bench, tmp_path: Path) -> None:
+def test_a_killed_consumer_worker_process_is_restarted_without_losing_events(
+    bench: Bench, tmp_path: Path
+) -> None:
     environ = bench.environ
     command = [
         str(Path(sys.executable).parent / "outboxctl"),
@@ -148,7 +150,7 @@ def test_workers_share_the_partitions_and_one_that_is_killed_comes_back(bench: B
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_workers_that_cannot_start_end_their_parent_with_the_reason(bench: Bench) -> None:
+def test_consume_exits_with_the_error_when_its_workers_cannot_start(bench: Bench) -> None:
     environ = bench.environ
     bench.run("DROP TABLE inbox")
     command = [

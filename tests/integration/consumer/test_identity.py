@@ -44,7 +44,7 @@ def handled(app: Consumer) -> int:
     return counters.processed + counters.duplicates + counters.dead_letters
 
 
-def test_two_outboxes_with_the_same_numbers_are_two_sources(bench: Bench, other: str) -> None:
+def test_equal_numeric_ids_from_different_topics_are_not_duplicates(bench: Bench, other: str) -> None:
     send(bench, bench.topic, [b"1", b"2", b"3"])
     send(bench, other, [b"1", b"2", b"3"], first=11)
     with running(bench.applying(topics=[bench.topic, other])) as app:
@@ -53,14 +53,14 @@ def test_two_outboxes_with_the_same_numbers_are_two_sources(bench: Bench, other:
     assert sorted(bench.effects()) == [1, 2, 3, 11, 12, 13]
 
 
-def test_a_number_that_comes_again_from_its_source_is_a_duplicate(bench: Bench, other: str) -> None:
+def test_a_repeated_numeric_id_in_the_same_topic_is_a_duplicate(bench: Bench, other: str) -> None:
     send(bench, bench.topic, [b"1", b"2", b"1", b"2"])
     with running(bench.applying(topics=[bench.topic, other])) as app:
         until(lambda: handled(app) == 4)
     assert sorted(bench.effects()) == [1, 2]
 
 
-def test_topics_of_one_source_share_a_scope(bench: Bench, other: str) -> None:
+def test_topics_with_the_same_id_scope_are_deduplicated_together(bench: Bench, other: str) -> None:
     """An event that is written again to another topic of the same outbox is the same event."""
     send(bench, bench.topic, [b"1", b"2"])
     send(bench, other, [b"2", b"3"], first=2)
@@ -70,7 +70,7 @@ def test_topics_of_one_source_share_a_scope(bench: Bench, other: str) -> None:
     assert sorted(bench.effects()) == [1, 2, 3]
 
 
-def test_two_sources_of_a_durable_inbox_are_told_apart(bench: Bench, other: str) -> None:
+def test_durable_inbox_keeps_equal_numeric_ids_from_different_topics_apart(bench: Bench, other: str) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         apply(conn, steps())
     kafka = {"bootstrap.servers": bench.server.kafka}
@@ -91,7 +91,9 @@ def test_two_sources_of_a_durable_inbox_are_told_apart(bench: Bench, other: str)
     assert (bench.topic, UUID(bytes=scoped_id(bench.topic, b"1"))) in jobs
 
 
-def test_numbers_that_start_again_are_noticed(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_consumer_warns_when_numeric_event_ids_restart_from_a_lower_value(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
     send(bench, bench.topic, [b"7", b"8", b"9", b"1", b"2", b"10"])
     with caplog.at_level(logging.WARNING), running(bench.applying()) as app:
         until(lambda: handled(app) == 6)
@@ -101,7 +103,9 @@ def test_numbers_that_start_again_are_noticed(bench: Bench, caplog: pytest.LogCa
     assert "id_scope" in line
 
 
-def test_redelivered_numbers_have_not_started_again(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_redelivered_numeric_ids_are_not_reported_as_an_id_reset(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
     """A batch that fails is read again; its numbers are no lower than before."""
     app = bench.app()
 
@@ -117,7 +121,7 @@ def test_redelivered_numbers_have_not_started_again(bench: Bench, caplog: pytest
 
 
 @pytest.mark.parametrize("text", [b"", None, b" ", NIL, NIL.replace(b"-", b""), b"null", b"NULL"])
-def test_an_id_that_identifies_nothing_is_no_id(
+def test_empty_null_or_nil_event_ids_are_treated_as_missing(
     bench: Bench, caplog: pytest.LogCaptureFixture, text: bytes | None
 ) -> None:
     send(bench, bench.topic, [text, text, text])
@@ -155,7 +159,9 @@ def test_a_retried_dead_letter_keeps_its_id(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("text", [b"17", None])
-def test_a_dead_letter_sent_again_from_its_topic_keeps_its_id(bench: Bench, text: bytes | None) -> None:
+def test_a_record_replayed_from_the_dead_letter_topic_keeps_its_event_id(
+    bench: Bench, text: bytes | None
+) -> None:
     letters = create_topic(bench.server, f"{bench.topic}.dead")
     app = bench.app(dead_letter=letters)
 
@@ -172,7 +178,7 @@ def test_a_dead_letter_sent_again_from_its_topic_keeps_its_id(bench: Bench, text
     assert (replayed.counters.duplicates, bench.effects()) == (1, [])
 
 
-def test_claim_knows_scopes(bench: Bench) -> None:
+def test_claim_deduplicates_ids_separately_for_each_scope(bench: Bench) -> None:
     with bench.database.connect() as conn:
         conn.autocommit = False
         assert claim(conn, "billing", ["1", "2"]) == {"1", "2"}
@@ -182,7 +188,7 @@ def test_claim_knows_scopes(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("nothing", ["", " ", "null", NIL.decode(), UUID(int=0)])
-def test_claim_refuses_an_id_that_identifies_nothing(bench: Bench, nothing: Any) -> None:
+def test_claim_rejects_empty_null_or_nil_event_ids(bench: Bench, nothing: Any) -> None:
     with (
         bench.database.connect() as conn,
         conn.transaction(),

@@ -42,7 +42,7 @@ def inbox(database: Database) -> Database:
 
 
 @pytest.mark.core
-def test_a_plain_loop_handles_each_event_once(inbox: Database) -> None:
+def test_a_custom_loop_using_claim_handles_each_event_once(inbox: Database) -> None:
     deliveries = [uuid7() for _ in range(100)]
     deliveries += random.Random(1).sample(deliveries, 60)
     handled: list[UUID] = []
@@ -54,7 +54,7 @@ def test_a_plain_loop_handles_each_event_once(inbox: Database) -> None:
     assert handled == deliveries[:100]
 
 
-def test_a_webhook_claims_the_sender_s_own_text_id(inbox: Database) -> None:
+def test_claim_deduplicates_webhook_deliveries_by_their_text_id(inbox: Database) -> None:
     def webhook(request: dict[str, str]) -> str:
         with psycopg.connect(inbox.conninfo) as conn:
             if not claim(conn, "webhook", [request["delivery"]]):
@@ -65,7 +65,7 @@ def test_a_webhook_claims_the_sender_s_own_text_id(inbox: Database) -> None:
     assert webhook({"delivery": "evt_18"}) == "done"
 
 
-def test_a_batch_returns_each_fresh_id_once(inbox: Database) -> None:
+def test_claim_returns_only_the_ids_not_seen_before(inbox: Database) -> None:
     ids = [uuid4() for _ in range(5)]
     with inbox.connect() as conn, conn.transaction():
         assert claim(conn, "billing", ids[:2]) == set(ids[:2])
@@ -85,7 +85,7 @@ def test_a_rolled_back_claim_can_be_claimed_again(inbox: Database) -> None:
 
 
 @pytest.mark.core
-def test_a_concurrent_claim_waits_for_the_outcome(inbox: Database) -> None:
+def test_a_concurrent_claim_of_the_same_id_waits_for_the_first_transaction(inbox: Database) -> None:
     """The unique index is the lock: commit makes the other one a duplicate, rollback makes it the owner."""
     for outcome, expected in (("commit", 0), ("rollback", 1)):
         event_id = uuid7()
@@ -130,7 +130,7 @@ def test_overlapping_batches_in_any_order_never_deadlock(inbox: Database) -> Non
     assert sum(fresh) <= 15 * 200
 
 
-def test_the_connection_may_have_factories_of_its_own(inbox: Database) -> None:
+def test_claim_works_with_custom_row_and_cursor_factories(inbox: Database) -> None:
     event_id = uuid7()
     with psycopg.connect(
         inbox.conninfo, row_factory=dict_row, cursor_factory=psycopg.ClientCursor[Any]
@@ -138,13 +138,13 @@ def test_the_connection_may_have_factories_of_its_own(inbox: Database) -> None:
         assert claim(conn, "billing", [event_id]) == {event_id}
 
 
-def test_a_claim_inside_a_pipeline_works(inbox: Database) -> None:
+def test_claim_works_in_psycopg_pipeline_mode(inbox: Database) -> None:
     event_id = uuid7()
     with psycopg.connect(inbox.conninfo) as conn, conn.pipeline():
         assert claim(conn, "billing", [event_id]) == {event_id}
 
 
-def test_an_asynchronous_claim_does_the_same(inbox: Database) -> None:
+def test_async_claim_returns_an_event_id_only_the_first_time(inbox: Database) -> None:
     event_id = uuid7()
 
     async def twice() -> list[int]:
@@ -154,12 +154,12 @@ def test_an_asynchronous_claim_does_the_same(inbox: Database) -> None:
     assert asyncio.run(twice()) == [1, 0]
 
 
-def test_outside_a_transaction_it_is_refused(inbox: Database) -> None:
+def test_claim_outside_a_transaction_is_rejected(inbox: Database) -> None:
     with inbox.connect() as conn, pytest.raises(UsageError, match="outside a transaction"):
         claim(conn, "billing", [uuid7()])
 
 
-def test_without_an_inbox_it_names_the_remedy(database: Database) -> None:
+def test_claim_without_an_inbox_table_suggests_running_inbox_init(database: Database) -> None:
     with (
         psycopg.connect(database.conninfo) as conn,
         pytest.raises(InboxUnusable, match="outboxctl inbox init"),
@@ -168,7 +168,9 @@ def test_without_an_inbox_it_names_the_remedy(database: Database) -> None:
 
 
 @pytest.mark.parametrize("scope", ["", "orders"])
-def test_every_form_of_an_id_is_the_same_event(database: Database, scope: str) -> None:
+def test_claim_treats_uuid_string_and_bytes_forms_of_an_id_as_the_same_event(
+    database: Database, scope: str
+) -> None:
     one = uuid7()
     forms: list[Any] = [one, str(one), str(one).encode(), one.hex, str(one).upper()]
     with database.connect() as conn, conn.transaction():
@@ -194,7 +196,7 @@ def test_every_form_of_an_id_is_the_same_event(database: Database, scope: str) -
                 claim(conn, "billing", wrong, scope=scope)
 
 
-def test_a_put_that_raises_leaves_no_claim(database: Database) -> None:
+def test_a_failed_bulk_job_insert_does_not_mark_its_job_ids_as_seen(database: Database) -> None:
     jobs, ids = DurableInbox("billing"), [uuid7(), uuid7()]
     with database.connect() as conn, conn.transaction():
         schema.apply(conn, schema.steps() + durable.steps())
@@ -203,7 +205,7 @@ def test_a_put_that_raises_leaves_no_claim(database: Database) -> None:
         assert [jobs.put(conn, "Placed", id=one) for one in ids] == [True, True]
 
 
-def test_an_inbox_in_another_schema(database: Database) -> None:
+def test_claim_works_with_an_inbox_in_a_schema_that_needs_quoting(database: Database) -> None:
     event_id = uuid7()
     with database.connect() as conn:
         conn.execute('CREATE SCHEMA "Odd one"')
@@ -215,7 +217,9 @@ def test_an_inbox_in_another_schema(database: Database) -> None:
 
 
 @pytest.mark.matrix
-def test_the_inbox_works_on_every_server(new_database: NewDatabase, server: Stack) -> None:
+def test_inbox_setup_and_claim_work_on_every_postgresql_version(
+    new_database: NewDatabase, server: Stack
+) -> None:
     with new_database(server).connect() as conn:
         for _ in range(2):
             schema.apply(conn, schema.steps(roles=["postgres"]))
@@ -226,7 +230,9 @@ def test_the_inbox_works_on_every_server(new_database: NewDatabase, server: Stac
 
 
 @pytest.mark.matrix
-def test_every_statement_is_understood_by_every_server(new_database: NewDatabase, server: Stack) -> None:
+def test_inbox_sql_statements_are_valid_on_every_postgresql_version(
+    new_database: NewDatabase, server: Stack
+) -> None:
     with new_database(server).connect() as conn:
         schema.apply(conn, schema.steps(daily_from=date(2026, 1, 1)))
         refused = {name: reason for name in NAMES if (reason := refusal(conn, name))}

@@ -104,7 +104,7 @@ def prune(conn: psycopg.Connection[Any], consumer: str, before: datetime, sample
 
 @pytest.mark.matrix
 @on_majors("kind", list(IDS))
-def test_pruning_reads_little_of_an_inbox_whose_space_is_reused(
+def test_inbox_pruning_reads_few_blocks_even_when_table_space_is_reused(
     site: Site, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """Two consumers keep their ids for different times. Ranges and sample are scaled down with the table."""
@@ -139,7 +139,9 @@ def test_pruning_reads_little_of_an_inbox_whose_space_is_reused(
         assert number(conn, "SELECT count(*) FROM inbox") == rows - 1200
 
 
-def test_a_consumer_reads_little_of_a_large_inbox(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consumer_startup_and_maintenance_read_few_blocks_of_a_large_inbox(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This includes its start. A consumer without old ids cannot stop its search at the first one."""
     monkeypatch.setattr(maintenance, "FIRST_RUN_SECONDS", 0.0)
     monkeypatch.setattr(maintenance, "MIN_SAMPLE_BLOCKS", 100)
@@ -162,7 +164,7 @@ def test_a_consumer_reads_little_of_a_large_inbox(bench: Bench, monkeypatch: pyt
     assert blocks[0] < table / 2
 
 
-def test_status_estimates_what_is_finished_and_counts_the_rest(
+def test_inbox_status_estimates_finished_events_but_counts_the_others_exactly(
     database: Database, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with database.connect() as conn:
@@ -203,7 +205,7 @@ def test_status_estimates_what_is_finished_and_counts_the_rest(
 
 @pytest.mark.matrix
 @on_majors("daily", [False, True])
-def test_a_large_inbox_gets_the_index_from_init_and_not_from_a_migration(
+def test_index_on_a_large_inbox_is_built_by_inbox_init_and_not_by_the_migration(
     site: Site, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, daily: bool
 ) -> None:
     database = site.database
@@ -240,7 +242,7 @@ def test_a_large_inbox_gets_the_index_from_init_and_not_from_a_migration(
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("daily", [False, True])
-def test_the_cached_plan_of_a_lookup_stays_good_when_empty_tables_grow(site: Site, daily: bool) -> None:
+def test_cached_inbox_lookup_plan_stays_efficient_when_empty_tables_grow(site: Site, daily: bool) -> None:
     inbox, events = Inbox("billing", "inbox"), [Event("Placed", id=uuid7()), Event("Placed", id=uuid7())]
     blocks = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'inbox%%'"
     settings = "SELECT name, setting FROM pg_settings WHERE name ~ '^(enable_|jit$|plan_cache_mode)'"

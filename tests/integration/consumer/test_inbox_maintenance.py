@@ -77,7 +77,7 @@ def days(bench: Bench) -> set[int]:
 
 
 @pytest.mark.slow
-def test_several_processes_drop_the_expired_days_and_create_the_coming_ones(
+def test_concurrent_consumers_drop_expired_inbox_partitions_and_create_future_ones(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     age_inbox(bench, "billing", "ledger", daily=True)
@@ -90,7 +90,7 @@ def test_several_processes_drop_the_expired_days_and_create_the_coming_ones(
 
 
 @pytest.mark.parametrize(("restricted", "daily"), [(False, True), (True, False)])
-def test_a_role_that_does_not_own_the_inbox_deletes_its_rows(
+def test_a_role_that_does_not_own_the_inbox_can_still_prune_expired_ids(
     bench: Bench, role: str, restricted: bool, daily: bool
 ) -> None:
     age_inbox(bench, "billing", "ledger", daily=daily)
@@ -109,7 +109,7 @@ def test_a_role_that_does_not_own_the_inbox_deletes_its_rows(
 
 
 @pytest.mark.parametrize("daily", [False, True])
-def test_the_records_of_discarded_webhooks_expire_with_the_ids(bench: Bench, daily: bool) -> None:
+def test_inbox_rows_of_discarded_webhooks_expire_like_other_event_ids(bench: Bench, daily: bool) -> None:
     age_inbox(bench, "billing", "ledger", webhook_tables.CONSUMER, daily=daily)
     with bench.database.connect() as conn:
         schema.apply(conn, [*job_tables.steps(), *webhook_tables.steps()])
@@ -122,7 +122,7 @@ def test_the_records_of_discarded_webhooks_expire_with_the_ids(bench: Bench, dai
     assert ages(bench, "ledger") == list(AGES)
 
 
-def test_an_open_transaction_on_the_inbox_holds_up_neither_the_deletion_nor_the_handlers(
+def test_an_open_transaction_on_the_inbox_blocks_neither_pruning_nor_handlers(
     bench: Bench,
 ) -> None:
     age_inbox(bench, daily=True)
@@ -142,7 +142,7 @@ def test_an_open_transaction_on_the_inbox_holds_up_neither_the_deletion_nor_the_
 
 
 @pytest.mark.parametrize(("id_retention", "kept"), [(30 * DAY, [20, 10, 0]), (2 * DAY, [10, 0])])
-def test_keep_ids_lengthens_the_window_and_never_shortens_it(
+def test_id_retention_can_extend_but_never_shorten_how_long_ids_are_kept(
     bench: Bench, id_retention: timedelta, kept: list[int]
 ) -> None:
     age_inbox(bench)
@@ -151,7 +151,7 @@ def test_keep_ids_lengthens_the_window_and_never_shortens_it(
     assert ages(bench) == kept
 
 
-def test_an_id_without_a_time_is_kept_for_as_long_as_its_latest_copy(bench: Bench) -> None:
+def test_receiving_a_duplicate_extends_the_retention_of_a_random_event_id(bench: Bench) -> None:
     age_inbox(bench)
     republished = bench.send({"n": 1}, id=uuid4())
     bench.query("INSERT INTO inbox VALUES (%s, 'billing', %s) RETURNING 1", republished, NOW - 20 * DAY)
@@ -163,7 +163,7 @@ def test_an_id_without_a_time_is_kept_for_as_long_as_its_latest_copy(bench: Benc
     assert bench.query("SELECT count(*) FROM inbox WHERE event_id = %s", republished) == [(1,)]
 
 
-def test_a_topic_that_another_process_of_the_same_name_reads_counts_too(bench: Bench) -> None:
+def test_id_retention_covers_all_topics_read_under_the_same_consumer_name(bench: Bench) -> None:
     archive = f"{bench.topic}.archive"
     admin = administrator({"bootstrap.servers": bench.server.kafka})
     longer = NewTopic(archive, 1, 1, config={"retention.ms": str(20 * 86_400_000)})
@@ -177,7 +177,7 @@ def test_a_topic_that_another_process_of_the_same_name_reads_counts_too(bench: B
     assert ages(bench) == [20, 10, 0]
 
 
-def test_nothing_is_forgotten_while_kafka_has_a_record_beyond_its_retention(
+def test_inbox_is_not_pruned_while_kafka_still_has_records_past_their_retention(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     age_inbox(bench)
@@ -192,7 +192,7 @@ def test_nothing_is_forgotten_while_kafka_has_a_record_beyond_its_retention(
     assert ages(bench) == list(AGES)
 
 
-def test_nothing_is_forgotten_if_the_consumer_has_read_from_another_cluster(
+def test_inbox_is_not_pruned_if_the_consumer_has_read_from_another_kafka_cluster(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     age_inbox(bench)
@@ -204,7 +204,7 @@ def test_nothing_is_forgotten_if_the_consumer_has_read_from_another_cluster(
         until(lambda: ages(bench) == [10, 0])
 
 
-def test_the_workers_of_a_job_queue_forget_ids_only_if_asked_to(bench: Bench) -> None:
+def test_job_workers_prune_event_ids_only_if_id_retention_is_set(bench: Bench) -> None:
     age_inbox(bench, "billing", "mail")
     with bench.database.connect() as conn:
         schema.apply(conn, job_tables.steps())
@@ -224,6 +224,6 @@ def test_the_workers_of_a_job_queue_forget_ids_only_if_asked_to(bench: Bench) ->
 
 
 @pytest.mark.parametrize("id_retention", [30, "30 days", timedelta(0), timedelta.max])
-def test_a_wrong_keep_ids_is_refused(id_retention: Any) -> None:
+def test_an_invalid_id_retention_is_rejected(id_retention: Any) -> None:
     with pytest.raises(UsageError, match="id_retention="):
         DurableInbox("billing", id_retention=id_retention)

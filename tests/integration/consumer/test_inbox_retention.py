@@ -49,7 +49,7 @@ def outboxctl(capsys: pytest.CaptureFixture[str], *arguments: str, code: int = 0
     return captured.out + captured.err if code == 0 else captured.err
 
 
-def test_setting_up_again_does_not_hide_the_inbox_behind_an_empty_one(
+def test_inbox_init_does_not_shadow_the_existing_inbox_with_one_in_another_schema(
     database: Database, capsys: pytest.CaptureFixture[str]
 ) -> None:
     init = ("inbox", "init", "--dsn", from_file(database.conninfo))
@@ -99,7 +99,7 @@ def forget_an_old_id(bench: Bench) -> None:
         assert expire(conn) == 1
 
 
-def test_ids_fall_into_the_partition_of_their_day_and_stay_unique(bench: Bench) -> None:
+def test_partitioned_inbox_stores_ids_by_day_and_still_detects_duplicates(bench: Bench) -> None:
     partition_inbox(bench)
     today, random = uuid7(), uuid4()
     with psycopg.connect(bench.dsn) as conn:
@@ -110,7 +110,7 @@ def test_ids_fall_into_the_partition_of_their_day_and_stay_unique(bench: Bench) 
         assert claim(conn, "billing", [today, random]) == set()
 
 
-def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliver(
+def test_inbox_maintain_creates_future_partitions_and_drops_expired_ones(
     bench: Bench, app_module: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     partition_inbox(bench)
@@ -141,7 +141,7 @@ def test_maintenance_creates_future_days_and_drops_those_that_no_topic_can_deliv
 
 
 @pytest.mark.parametrize("printed", [False, True])
-def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
+def test_rerunning_inbox_init_keeps_the_ids_in_the_default_partition(
     database: Database, capsys: pytest.CaptureFixture[str], printed: bool
 ) -> None:
     """The ids of days without a partition are in the default partition, where they block its creation."""
@@ -162,7 +162,7 @@ def test_setting_up_again_after_days_without_maintenance_keeps_the_ids(
         assert conn.execute("SELECT event_id FROM inbox_default").fetchall() == [(handled[1],)]
 
 
-def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(bench: Bench) -> None:
+def test_events_are_treated_as_expired_once_pruned_from_the_default_inbox_partition(bench: Bench) -> None:
     """That is where the ids of days without a partition go. An id from the future makes nothing stale."""
     partition_inbox(bench)
     old, later, future = id_of(NOW - 20 * DAY), id_of(NOW - 19 * DAY), id_of(NOW + 400 * DAY)
@@ -177,7 +177,7 @@ def test_events_are_stale_once_their_ids_are_pruned_from_the_default_partition(b
 
 
 @pytest.mark.parametrize("rows", [3, retention.MOST_MOVED + 1])
-def test_maintenance_forgets_only_the_ids_of_its_own_consumer(database: Database, rows: int) -> None:
+def test_inbox_maintenance_prunes_only_the_ids_of_the_given_consumer(database: Database, rows: int) -> None:
     ids = [uuid4(), *(id_of(NOW - 20 * DAY) for _ in range(rows))]
     with database.connect() as conn:
         schema.apply(conn, schema.steps(daily_from=(NOW - 20 * DAY).date()))
@@ -196,7 +196,7 @@ def test_maintenance_forgets_only_the_ids_of_its_own_consumer(database: Database
         assert (NOW - 20 * DAY).date() not in [p.day for p in retention.read_partitions(conn, "inbox")]
 
 
-def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(
+def test_an_id_committed_while_its_inbox_partition_is_being_dropped_is_kept(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As if the claim began just after the maintenance had looked for open transactions.
@@ -214,7 +214,7 @@ def test_a_claim_that_commits_while_its_day_is_being_dropped_is_kept(
         assert claim(busy, "billing", ids) == set()
 
 
-def test_a_running_consumer_knows_at_once_what_was_forgotten(bench: Bench) -> None:
+def test_an_event_redelivered_after_its_id_was_pruned_becomes_a_dead_letter(bench: Bench) -> None:
     old = bench.send({"n": 1}, id=id_of(NOW - 20 * DAY))
     bench.flush()
     with running(bench.applying(id_retention="forever")) as app, bench.database.connect() as conn:
@@ -244,7 +244,7 @@ def test_the_id_of_a_dead_letter_does_not_expire(bench: Bench) -> None:
     assert bench.query("SELECT event_id FROM inbox WHERE received_at > now() - interval '1 day'") == [(dead,)]
 
 
-def test_claim_has_the_consumer_s_policies_for_a_stale_id(database: Database) -> None:
+def test_claim_rejects_skips_or_accepts_expired_event_ids_as_configured(database: Database) -> None:
     old, new = id_of(NOW - 30 * DAY), uuid7()
     with database.connect() as conn:
         schema.apply(conn, schema.steps(daily_from=(NOW - 20 * DAY).date()))
@@ -258,7 +258,7 @@ def test_claim_has_the_consumer_s_policies_for_a_stale_id(database: Database) ->
             assert claim(conn, "ledger", old) == {old}
 
 
-def test_a_window_shorter_than_the_topic_s_retention_is_refused(
+def test_an_inbox_retention_shorter_than_the_topic_retention_is_rejected(
     bench: Bench, app_module: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     set_retention(bench, 5 * 86_400_000)
@@ -272,7 +272,7 @@ def test_a_window_shorter_than_the_topic_s_retention_is_refused(
 @pytest.mark.parametrize(
     ("stale", "concurrency"), [("dead_letter", 1), ("process", 1), ("skip", 1), ("dead_letter", 4)]
 )
-def test_events_from_before_the_window_go_where_the_consumer_wants_them(
+def test_events_older_than_the_inbox_retention_are_handled_as_configured(
     bench: Bench, stale: Any, concurrency: int
 ) -> None:
     forget_an_old_id(bench)
@@ -297,7 +297,7 @@ def send_stale_events(bench: Bench) -> None:
     bench.flush()
 
 
-def test_a_stale_event_is_counted_once(bench: Bench) -> None:
+def test_an_event_older_than_the_inbox_retention_is_counted_once_despite_retries(bench: Bench) -> None:
     send_stale_events(bench)
     app = bench.app(policies=Policies(stale="skip"))
     app.handler("Placed")(lambda conn, event: 1 / (event.attempt - 1))
@@ -306,7 +306,7 @@ def test_a_stale_event_is_counted_once(bench: Bench) -> None:
     assert (app.counters.stale, app.counters.duplicates, app.counters.rejected) == (1, 2, 0)
 
 
-def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason(
+def test_inbox_forget_allows_reprocessing_and_records_the_reason(
     bench: Bench, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with psycopg.connect(bench.dsn) as conn:  # these ids contain no time, so no time range selects them
@@ -340,7 +340,7 @@ def test_forgetting_on_purpose_lets_events_be_handled_again_and_keeps_the_reason
     assert "wrong rate" in bench.query("SELECT detail FROM inbox_journal")[0][0]
 
 
-def test_forgetting_without_a_selection_forgets_nothing(bench: Bench) -> None:
+def test_inbox_forget_with_an_empty_id_list_deletes_nothing(bench: Bench) -> None:
     event_id = uuid7()
     with psycopg.connect(bench.dsn) as conn:
         claim(conn, "billing", [event_id])
@@ -348,7 +348,7 @@ def test_forgetting_without_a_selection_forgets_nothing(bench: Bench) -> None:
     assert bench.query("SELECT event_id FROM inbox") == [(event_id,)]
 
 
-def test_status_shows_consumers_partitions_and_window(
+def test_inbox_status_shows_consumers_partitions_and_expired_ids(
     bench: Bench, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert "PARTITION" not in outboxctl(capsys, "inbox", "status", "--dsn", from_file(bench.dsn))
@@ -365,7 +365,9 @@ def test_status_shows_consumers_partitions_and_window(
     assert "expired: nothing yet" in text
 
 
-def test_init_says_created_only_once(database: Database, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inbox_init_reports_objects_as_created_only_on_the_first_run(
+    database: Database, capsys: pytest.CaptureFixture[str]
+) -> None:
     with database.connect() as conn:
         conn.execute("CREATE SCHEMA mail")
     init = ("inbox", "init", "--durable", "--table", "mail.inbox", "--grant", "postgres")
@@ -374,7 +376,7 @@ def test_init_says_created_only_once(database: Database, capsys: pytest.CaptureF
 
 
 @pytest.mark.parametrize("by_migration", [False, True])
-def test_missing_columns_are_named_and_added(
+def test_missing_inbox_columns_are_reported_and_added_by_an_upgrade(
     database: Database, capsys: pytest.CaptureFixture[str], by_migration: bool
 ) -> None:
     dsn = ("--dsn", from_file(database.conninfo))
@@ -405,7 +407,7 @@ def test_missing_columns_are_named_and_added(
     outboxctl(capsys, "inbox", "status", *dsn)
 
 
-def test_commands_name_the_database_that_they_read(
+def test_inbox_commands_print_which_database_they_use(
     database: Database, capsys: pytest.CaptureFixture[str]
 ) -> None:
     dsn, named = ("--dsn", from_file(database.conninfo)), f"database {database.name} at 127.0.0.1:"
@@ -415,7 +417,7 @@ def test_commands_name_the_database_that_they_read(
     assert f"dead letters of inbox in {named}" in outboxctl(capsys, "dead-letters", "list", *dsn)
 
 
-def test_a_plain_inbox_gets_partitions_as_the_refusal_says(
+def test_an_unpartitioned_inbox_can_be_partitioned_as_the_error_message_describes(
     database: Database, capsys: pytest.CaptureFixture[str]
 ) -> None:
     init = ("inbox", "init", "--dsn", from_file(database.conninfo))
@@ -439,7 +441,9 @@ def test_a_plain_inbox_gets_partitions_as_the_refusal_says(
             assert claim(conn, "billing", handled) == set()
 
 
-def test_maintenance_gives_way_to_a_busy_inbox(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbox_maintenance_gives_up_when_another_transaction_locks_the_table(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     partition_inbox(bench)
     monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0)
     todo = retention.RetentionPlan(((NOW + 30 * DAY).date(),), (), NOW, ())

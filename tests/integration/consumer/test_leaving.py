@@ -22,7 +22,7 @@ def fetch_nothing(member: GroupMember, limit: int, poll_seconds: float) -> list[
     return []
 
 
-def test_a_member_whose_assignment_arrives_after_its_last_poll(
+def test_stopping_a_consumer_during_a_rebalance_does_not_hang(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Closing such a client can freeze the process, and with these settings it does so most often."""

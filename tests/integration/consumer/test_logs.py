@@ -30,7 +30,7 @@ def placed(conn, event):
 """
 
 
-def test_every_line_about_an_event_carries_its_id_aggregate_and_attempt(
+def test_event_log_lines_include_the_event_id_aggregate_and_attempt(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = bench.app()
@@ -67,7 +67,7 @@ def test_every_line_about_an_event_carries_its_id_aggregate_and_attempt(
     }
 
 
-def test_the_command_logs_lines_of_json(bench: Bench, tmp_path: Path) -> None:
+def test_consume_writes_json_log_lines_when_the_log_format_is_json(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "json_app.py").write_text(APP)
     event_id = bench.send({"n": 1}, key="order-1")
     bench.flush()
@@ -94,7 +94,7 @@ def test_the_command_logs_lines_of_json(bench: Bench, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_outage_of_kafka_takes_a_few_lines(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_kafka_outage_produces_only_a_few_log_lines(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "outbox_consumers")
     bench.send_many(1)
     with running(bench.applying()) as app:

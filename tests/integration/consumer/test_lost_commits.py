@@ -51,7 +51,7 @@ def as_billing_app(app: Consumer, monkeypatch: pytest.MonkeyPatch) -> Consumer:
 
 
 @pytest.mark.slow
-def test_a_failover_to_a_server_that_lags(
+def test_consumer_detects_commits_lost_in_a_failover_and_logs_a_working_fix(
     bench: Bench, on_app: ApplicationCommands, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The lost records are older than those before them, as when a partition was behind."""
@@ -79,7 +79,7 @@ def test_a_failover_to_a_server_that_lags(
             promoted.applied_in_order()
 
 
-def test_a_restore_that_leaves_the_connection_open(
+def test_consumer_detects_a_database_restore_even_if_its_connection_stays_open(
     bench: Bench, on_app: ApplicationCommands, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As behind a pooler. The restored inbox has none of the commits of this process."""
@@ -108,7 +108,7 @@ def test_a_restore_that_leaves_the_connection_open(
     bench.applied_once()
 
 
-def test_an_inbox_that_vanishes_gets_the_advice_about_restores(bench: Bench) -> None:
+def test_error_for_a_vanished_inbox_table_suggests_rewinding_after_a_restore(bench: Bench) -> None:
     app = bench.app()
     app.handler("Placed")(lambda conn, event: bench.run("DROP TABLE inbox"))
     send(bench, range(1))
@@ -116,7 +116,7 @@ def test_an_inbox_that_vanishes_gets_the_advice_about_restores(bench: Bench) -> 
         app.run()
 
 
-def test_a_reconnect_after_ids_were_deleted_on_purpose_is_no_loss(
+def test_reconnecting_after_deliberate_id_deletion_is_not_reported_as_data_loss(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(recent_commits, "LOOK_SECONDS", 0.0)

@@ -51,7 +51,7 @@ def fill(conn: psycopg.Connection, count: int, text: str = "x", times: int = 1) 
 
 
 @pytest.mark.parametrize("command", ["list", "show"])
-def test_the_pages_hold_everything_once(
+def test_paging_through_dead_letters_returns_each_one_exactly_once(
     conn: psycopg.Connection, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
     fill(conn, 125)
@@ -67,7 +67,7 @@ def test_the_pages_hold_everything_once(
     assert capsys.readouterr().out == "250 dead letters discarded\n"
 
 
-def test_no_command_holds_all_payloads(conn: psycopg.Connection) -> None:
+def test_dead_letters_commands_do_not_load_all_payloads_into_memory(conn: psycopg.Connection) -> None:
     fill(conn, 15, times=1_000_000)
     run("dead-letters", "--help")  # imports the command
     for command, megabytes in ((("list",), 1), (("show", "--json"), 10), (("retry",), 1)):

@@ -80,7 +80,7 @@ kinds = pytest.mark.parametrize(
 
 
 @kinds
-def test_a_consumer_shows_each_outcome_after_the_commit_and_none_can_be_swallowed(
+def test_consumer_middleware_sees_each_outcome_after_commit_and_cannot_swallow_errors(
     bench: Bench, handler: Any, asynchronous: bool
 ) -> None:
     app = bench.app()
@@ -100,7 +100,9 @@ def test_a_consumer_shows_each_outcome_after_the_commit_and_none_can_be_swallowe
 
 
 @kinds
-def test_so_does_a_durable_inbox(jobs_db: JobDatabase, handler: Any, asynchronous: bool) -> None:
+def test_durable_inbox_middleware_sees_each_outcome_and_cannot_swallow_errors(
+    jobs_db: JobDatabase, handler: Any, asynchronous: bool
+) -> None:
     durable = new_inbox(jobs_db.dsn)
     seen: dict[int, object] = {}
     durable.middleware(swallowing(jobs_db, seen, asynchronous=asynchronous))
@@ -127,7 +129,7 @@ def try_out(database: JobDatabase, app: Consumer, *events: Event) -> tuple[Resul
 
 
 @kinds
-def test_so_does_a_test_where_a_duplicate_is_no_attempt(
+def test_middleware_runs_in_the_test_helper_but_not_for_duplicate_events(
     jobs_db: JobDatabase, handler: Any, asynchronous: bool
 ) -> None:
     app = unconnected()
@@ -180,7 +182,7 @@ def retrying(attempt: Attempt) -> Iterator[None]:
         (retrying, 4, "failed", []),
     ],
 )
-def test_what_a_middleware_can_change(
+def test_middleware_can_skip_reject_or_fail_an_event(
     jobs_db: JobDatabase, middleware: Any, n: int, outcome: str, effects: list[int]
 ) -> None:
     app = unconnected()
@@ -193,7 +195,7 @@ def test_what_a_middleware_can_change(
     assert (result.dead, result.failed) == (outcome == "rejected", outcome == "failed")
 
 
-def test_an_outage_does_not_become_a_dead_letter(jobs_db: JobDatabase) -> None:
+def test_middleware_cannot_turn_a_database_outage_into_a_dead_letter(jobs_db: JobDatabase) -> None:
     app = unconnected()
     app.middleware(raising(after=Reject()))
     app.middleware(raising(before=NoConnection("the server is away")))
@@ -201,7 +203,7 @@ def test_an_outage_does_not_become_a_dead_letter(jobs_db: JobDatabase) -> None:
     assert [type(error) for error in try_out(jobs_db, app, placed(1))[0].errors] == [NoConnection]
 
 
-def test_a_cancellation_before_yield_is_no_failure(bench: Bench) -> None:
+def test_cancellation_inside_a_middleware_is_not_recorded_as_a_failure(bench: Bench) -> None:
     app, waiting = bench.app(), threading.Event()
     seen: dict[int, object] = {}
     app.handler("Placed", on_failure="park")(handle_async)
@@ -226,7 +228,7 @@ def test_a_cancellation_before_yield_is_no_failure(bench: Bench) -> None:
     assert bench.query("SELECT FROM inbox") == []
 
 
-def test_a_middleware_for_one_event_gets_a_batch_one_by_one(bench: Bench) -> None:
+def test_per_event_middleware_sees_each_event_of_a_batch_handler(bench: Bench) -> None:
     app = bench.app()
     seen: list[int] = []
 
@@ -247,7 +249,7 @@ def test_a_middleware_for_one_event_gets_a_batch_one_by_one(bench: Bench) -> Non
     assert sorted(seen) == list(range(20))
 
 
-def test_what_cannot_work_is_refused_when_it_is_registered() -> None:
+def test_an_invalid_middleware_is_rejected_at_registration() -> None:
     async def asynchronous(attempt: Attempt) -> AsyncIterator[None]:
         yield
 
@@ -264,7 +266,7 @@ def test_what_cannot_work_is_refused_when_it_is_registered() -> None:
             second(second_function)
 
 
-def test_atomic_around_yield_is_refused(jobs_db: JobDatabase) -> None:
+def test_middleware_that_wraps_the_handler_in_django_atomic_is_rejected(jobs_db: JobDatabase) -> None:
     with opened("django", jobs_db.dsn) as orm:
         durable = new_inbox(jobs_db.dsn, sessions=orm.sessions)
         durable.handler("Work", max_attempts=1)(lambda conn, event: None)
@@ -279,7 +281,9 @@ def test_atomic_around_yield_is_refused(jobs_db: JobDatabase) -> None:
     assert "remove the atomic()" in jobs_db.query("SELECT error FROM inbox_job")[0][0]
 
 
-def test_the_first_example(jobs_db: JobDatabase, capsys: pytest.CaptureFixture[str]) -> None:
+def test_first_example_of_the_middleware_guide_prints_a_failed_attempt(
+    jobs_db: JobDatabase, capsys: pytest.CaptureFixture[str]
+) -> None:
     app = unconnected()
     app.handler("Placed")(handle)
     pages.example(PAGE, "Middleware: Sentry, logs and tenants", app=app, time=time)
@@ -316,7 +320,9 @@ class Placed:
     n: int
 
 
-def test_sentry_gets_each_failure_once_with_its_event(jobs_db: JobDatabase, sentry: KeptEvents) -> None:
+def test_sentry_middleware_reports_each_failure_once_with_the_event_id(
+    jobs_db: JobDatabase, sentry: KeptEvents
+) -> None:
     durable = new_inbox(jobs_db.dsn, concurrency=4)
     pages.example(PAGE, "Report failures to Sentry", app=durable)
     durable.handler("Work", max_attempts=1)(handle_async)
@@ -335,7 +341,7 @@ def test_sentry_gets_each_failure_once_with_its_event(jobs_db: JobDatabase, sent
     assert errors[str(jobs_db.job_ids[4])]["stacktrace"]["frames"][-1]["function"] == "handle_async"
 
 
-def test_structlog_names_the_event_of_each_handler(jobs_db: JobDatabase) -> None:
+def test_structlog_middleware_adds_the_right_event_id_in_concurrent_handlers(jobs_db: JobDatabase) -> None:
     durable, lines = new_inbox(jobs_db.dsn, concurrency=10), structlog.testing.LogCapture()
     log = structlog.wrap_logger(None, [structlog.contextvars.merge_contextvars, lines])
     pages.example(PAGE, "Name the event in every line of structlog", app=durable)
@@ -353,7 +359,9 @@ def test_structlog_names_the_event_of_each_handler(jobs_db: JobDatabase) -> None
 
 
 @pytest.mark.parametrize("name", ["plain", "plain async", *ONE_OF_EACH])
-def test_each_event_is_written_to_its_tenant_s_schema(jobs_db: JobDatabase, name: str) -> None:
+def test_tenant_middleware_writes_each_event_to_the_schema_of_its_tenant(
+    jobs_db: JobDatabase, name: str
+) -> None:
     insert = "INSERT INTO effect (n) VALUES (1)"
     for schema in ("tenant_acme", "tenant_globex"):
         jobs_db.run(f"CREATE SCHEMA {schema}; CREATE TABLE {schema}.effect (n int)")

@@ -75,7 +75,9 @@ def expire(bench: Bench, admin: AdminClient, below: int) -> None:
 
 
 @pytest.mark.parametrize("kafka", PROTOCOLS)
-def test_start_applies_once(bench: Bench, admin: AdminClient, kafka: dict[str, str]) -> None:
+def test_consumer_starting_at_latest_reads_partitions_added_later_from_the_beginning(
+    bench: Bench, admin: AdminClient, kafka: dict[str, str]
+) -> None:
     send(bench, range(100, 103))
     with running(bench.applying(start="latest", kafka=kafka)):
         until(lambda: committed(bench) == [3, 0])
@@ -89,7 +91,7 @@ def test_start_applies_once(bench: Bench, admin: AdminClient, kafka: dict[str, s
 
 
 @pytest.mark.parametrize("kafka", PROTOCOLS)
-def test_a_topic_recreated_under_a_consumer_is_read_from_its_beginning(
+def test_a_topic_recreated_while_a_consumer_runs_is_read_from_the_beginning(
     bench: Bench, admin: AdminClient, caplog: pytest.LogCaptureFixture, kafka: dict[str, str]
 ) -> None:
     send(bench, range(5), ids=False)
@@ -103,7 +105,7 @@ def test_a_topic_recreated_under_a_consumer_is_read_from_its_beginning(
 
 
 @pytest.mark.slow
-def test_a_group_whose_offsets_kafka_has_lost_is_not_new(
+def test_consumer_starting_at_latest_skips_nothing_after_kafka_loses_its_offsets(
     bench: Bench, admin: AdminClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     with running(bench.applying(start="latest")):
@@ -120,7 +122,9 @@ def test_a_group_whose_offsets_kafka_has_lost_is_not_new(
         bench.applying(start="latest").run()
 
 
-def test_expired_records_stop_the_consumer_until_it_may_continue(bench: Bench, admin: AdminClient) -> None:
+def test_expired_unread_records_stop_the_consumer_unless_the_policy_is_continue(
+    bench: Bench, admin: AdminClient
+) -> None:
     send(bench, range(4))
     expire(bench, admin, 1)  # before the group's time
     consume(bench, 3)
@@ -137,7 +141,9 @@ def test_expired_records_stop_the_consumer_until_it_may_continue(bench: Bench, a
     assert metrics["outbox_consumer_expired_total"] == 4
 
 
-def test_every_reader_stops_at_expired_records(bench: Bench, admin: AdminClient) -> None:
+def test_durable_inbox_and_webhook_receivers_stop_when_unread_records_have_expired(
+    bench: Bench, admin: AdminClient
+) -> None:
     send(bench, range(1))
     consume(bench, 0)
     send(bench, range(1, 3))
@@ -156,7 +162,9 @@ def test_every_reader_stops_at_expired_records(bench: Bench, admin: AdminClient)
 
 
 @pytest.mark.slow
-def test_records_that_expire_behind_a_failing_event(bench: Bench, admin: AdminClient) -> None:
+def test_records_that_expire_while_a_partition_is_blocked_are_counted(
+    bench: Bench, admin: AdminClient
+) -> None:
     """Those that the consumer holds are handled, and all others are counted."""
     app, broken = bench.app(policies=Policies(expired="continue"), batch_size=2), [True]
 
@@ -176,7 +184,7 @@ def test_records_that_expire_behind_a_failing_event(bench: Bench, admin: AdminCl
 
 
 @pytest.mark.slow
-def test_an_offset_beyond_the_end_starts_the_partition_again(bench: Bench) -> None:
+def test_a_committed_offset_past_the_end_restarts_the_partition_from_the_beginning(bench: Bench) -> None:
     send(bench, range(3))
     settings = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
     with closing(KafkaConsumer(settings)) as client:
@@ -185,7 +193,7 @@ def test_an_offset_beyond_the_end_starts_the_partition_again(bench: Bench) -> No
     assert (bench.effects(), committed(bench)[0]) == ([0, 1, 2], 3)
 
 
-def test_a_start_that_cannot_be_recorded_stops_the_consumer(bench: Bench) -> None:
+def test_consumer_stops_if_it_cannot_record_the_start_offsets_of_a_new_topic(bench: Bench) -> None:
     app = bench.applying(topics=[f"^{bench.topic}"])
     with ThreadPoolExecutor() as threads:
         run = threads.submit(app.run)
@@ -199,7 +207,7 @@ def test_a_start_that_cannot_be_recorded_stops_the_consumer(bench: Bench) -> Non
             app.stop()
 
 
-def test_the_offset_passes_markers_and_aborted_records_but_no_failing_event(bench: Bench) -> None:
+def test_committed_offset_advances_past_aborted_records_but_not_past_a_failing_event(bench: Bench) -> None:
     app, broken = bench.app(), [True]
 
     @app.handler("Placed")
@@ -225,7 +233,7 @@ def test_the_offset_passes_markers_and_aborted_records_but_no_failing_event(benc
     assert app.counters.processed == 2
 
 
-def test_unknown_values_are_refused() -> None:
+def test_invalid_values_for_the_start_and_expired_options_are_rejected() -> None:
     wrong: Any = "end"
     with pytest.raises(UsageError, match="start='end' is not valid"):
         Consumer("billing", kafka={"bootstrap.servers": "x"}, topics=["orders"], start=wrong)

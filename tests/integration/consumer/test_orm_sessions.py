@@ -72,7 +72,9 @@ def working(bench: Bench, durable: DurableInbox) -> Iterator[None]:
         worker.join(PATIENCE_SECONDS)
 
 
-def test_lost_connections_deadlocks_and_retries_repeat_no_effect(bench: Bench, orm: Orm) -> None:
+def test_orm_handlers_apply_each_event_once_despite_lost_connections_and_deadlocks(
+    bench: Bench, orm: Orm
+) -> None:
     """One attempt is all that an event has, so neither of the first two may count as one."""
     app = app_of(bench, orm.sessions)
     faults = [END_ME] * 3 + ["DO $$ BEGIN RAISE deadlock_detected; END $$"] * 2
@@ -104,7 +106,7 @@ def test_lost_connections_deadlocks_and_retries_repeat_no_effect(bench: Bench, o
 
 
 @pytest.mark.slow
-def test_a_handler_that_idles_too_long_fails_instead_of_looking_like_an_outage(
+def test_idle_transaction_timeout_in_an_orm_handler_is_a_failure_and_not_an_outage(
     bench: Bench, orm: Orm
 ) -> None:
     app = app_of(bench, orm.sessions, timeouts=Timeouts(idle=3))
@@ -123,7 +125,7 @@ def test_a_handler_that_idles_too_long_fails_instead_of_looking_like_an_outage(
 
 
 @pytest.mark.parametrize("name", ["async asyncpg", "async psycopg"])
-def test_a_cancellation_at_any_step_leaves_the_pool_clean(bench: Bench, name: str) -> None:
+def test_cancelling_an_async_orm_flush_leaves_the_pooled_connection_usable(bench: Bench, name: str) -> None:
     """A connection whose BEGIN was cancelled would turn the next event's commit into that of a savepoint."""
     bench.run(TABLES)
     with opened(name, bench.dsn, pool_size=1, max_overflow=0) as orm:
@@ -173,7 +175,7 @@ def test_callbacks_run_once_after_the_real_commit(bench: Bench, orm: Orm) -> Non
 
 
 @pytest.mark.slow
-def test_the_statement_of_an_overdue_job_is_cancelled(bench: Bench, orm: Orm) -> None:
+def test_the_running_statement_of_a_job_is_cancelled_when_the_job_times_out(bench: Bench, orm: Orm) -> None:
     durable, ended = DurableInbox("jobs", sessions=orm.sessions, retry=ONCE, lease=3600), threading.Event()
     sleeping = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
 
@@ -218,7 +220,7 @@ def test_the_transaction_of_a_worker_without_a_lease_is_terminated(bench: Bench,
     assert (calls, outcomes(bench)) == ([1, 1], [0])
 
 
-def test_a_session_leaves_no_setting_behind_and_is_useless_afterwards(bench: Bench) -> None:
+def test_handler_session_leaks_no_settings_and_is_unusable_after_the_handler_returns(bench: Bench) -> None:
     bench.run(TABLES)
     engine = create_engine("postgresql+psycopg://", connect_args=conninfo_to_dict(bench.dsn), pool_size=1)
     app, kept = app_of(bench, sessionmaker(engine)), list[Session]()
@@ -246,7 +248,7 @@ def test_a_session_leaves_no_setting_behind_and_is_useless_afterwards(bench: Ben
 
 @pytest.mark.parametrize("emptied_by", ["after_rollback", "after_transaction_end"])
 @pytest.mark.parametrize("steps", ["a C", "a C b", "a C b R c", "a C a C R", "a R b C c R"])
-def test_a_queue_for_after_the_commit_is_worked_off_as_in_a_plain_session(
+def test_after_commit_listeners_flush_queued_work_as_in_a_plain_sqlalchemy_session(
     database: Database, emptied_by: str, steps: str
 ) -> None:
     """A letter queues something, C commits and R rolls back."""
@@ -279,7 +281,7 @@ def test_a_queue_for_after_the_commit_is_worked_off_as_in_a_plain_session(
 
 
 @pytest.mark.parametrize("writes_again", [False, True])
-def test_after_commit_finds_what_before_commit_has_noted_or_the_log_warns(
+def test_a_warning_is_logged_when_before_commit_listeners_have_to_run_twice(
     database: Database, caplog: pytest.LogCaptureFixture, writes_again: bool
 ) -> None:
     noted: dict[str, int] = {}
@@ -306,7 +308,7 @@ def test_after_commit_finds_what_before_commit_has_noted_or_the_log_warns(
     assert caplog.text.count("before_commit listeners run twice") == writes_again
 
 
-def test_the_hooks_of_a_session_s_end_are_called_as_in_a_request(database: Database) -> None:
+def test_session_commit_and_close_hooks_fire_in_handlers_as_in_a_web_request(database: Database) -> None:
     heard: list[str] = []
 
     class Closing(Session):
@@ -337,7 +339,7 @@ def test_the_hooks_of_a_session_s_end_are_called_as_in_a_request(database: Datab
     assert heard.index("after_commit") < heard.index("deleted_to_detached") < heard.index("close")
 
 
-def test_sessions_that_would_work_outside_the_transaction_are_refused(bench: Bench) -> None:
+def test_session_classes_that_bypass_the_handler_transaction_are_rejected(bench: Bench) -> None:
     class Eager(Session):
         def __init__(self, **options: Any) -> None:
             super().__init__(**options)
@@ -380,7 +382,7 @@ def test_a_lost_connection_to_a_replica_is_replaced(bench: Bench, sessions: obje
     assert app.counters.processed == 1
 
 
-def test_a_handler_that_commits_a_second_session_is_told(
+def test_a_handler_that_commits_a_second_session_logs_a_warning(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.run(TABLES)
@@ -399,7 +401,9 @@ def test_a_handler_that_commits_a_second_session_is_told(
     assert f"{bench.topic} writes to or commits a separate session" in caplog.text
 
 
-def test_a_write_from_a_handler_s_own_thread_is_told(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_django_write_from_a_thread_started_by_a_handler_logs_a_warning(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
     def write(event: Event) -> None:
         django_handlers.write(event)
         connection.close()
@@ -412,7 +416,7 @@ def test_a_write_from_a_handler_s_own_thread_is_told(bench: Bench, caplog: pytes
     assert f"wrote through Django while the handler of {bench.topic} was running" in caplog.text
 
 
-def test_a_plain_consumer_says_that_django_writes_elsewhere(
+def test_a_psycopg_handler_that_writes_through_django_logs_a_warning(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.run(TABLES)
@@ -428,7 +432,9 @@ def test_a_plain_consumer_says_that_django_writes_elsewhere(
 
 
 @pytest.mark.parametrize(("name", "heading"), [("sync psycopg", "SQLAlchemy"), ("django", "Django")])
-def test_the_guide(bench: Bench, name: str, heading: str) -> None:
+def test_sqlalchemy_and_django_examples_from_the_orm_guide_handle_an_event(
+    bench: Bench, name: str, heading: str
+) -> None:
     class Invoice:
         def __new__(cls, order_id: str, total: int) -> Any:
             return sqlalchemy_handlers.Outcome(handler=order_id, n=total)
@@ -470,7 +476,7 @@ def refusal(bench: Bench, sessions: object, **settings: Any) -> str:
 
 
 @pytest.mark.slow
-def test_sessions_that_cannot_hold_a_claim_are_refused_at_the_start(
+def test_unsuitable_orm_session_configurations_are_rejected_at_startup(
     bench: Bench, new_database: Callable[[Stack], Database]
 ) -> None:
     other = new_database(bench.server).conninfo
@@ -499,7 +505,7 @@ def test_sessions_that_cannot_hold_a_claim_are_refused_at_the_start(
     assert "hunter2" not in refusal(bench, wrong) + refusal(bench, wrong, dsn=bench.dsn)
 
 
-def test_django_s_query_log_is_emptied_for_each_event_but_not_in_a_test(bench: Bench) -> None:
+def test_django_query_log_is_cleared_for_each_event_except_in_tests(bench: Bench) -> None:
     logged = []
 
     def placed(held: Any, event: Event) -> None:
@@ -517,7 +523,7 @@ def test_django_s_query_log_is_emptied_for_each_event_but_not_in_a_test(bench: B
     assert logged == [1, 1, 1, 1, 2]
 
 
-def test_a_handler_of_the_wrong_kind_is_refused_when_it_is_registered(bench: Bench) -> None:
+def test_a_sync_or_async_mismatch_between_handler_and_session_is_rejected(bench: Bench) -> None:
     awaited = sqlalchemy_handlers.awaiting(print)
     pairs: list[tuple[object, Any, str]] = [
         (sessionmaker(), awaited, "is asynchronous, but its session is not"),
@@ -530,7 +536,7 @@ def test_a_handler_of_the_wrong_kind_is_refused_when_it_is_registered(bench: Ben
                 app.handler("Placed")(handler)
 
 
-def test_mistakes_in_a_test_are_named(bench: Bench) -> None:
+def test_misusing_the_consumer_test_helper_gives_a_clear_error(bench: Bench) -> None:
     bench.run(TABLES)
     given = [Event("Placed", {"n": 1})]
     with opened("sync psycopg", bench.dsn) as orm:
@@ -553,7 +559,7 @@ def test_mistakes_in_a_test_are_named(bench: Bench) -> None:
             assert (app.test(given).processed, django_handlers.Outcome.objects.count()) == (1, 1)
 
 
-def test_a_new_engine_at_the_address_of_an_old_one_shows_its_connect_args() -> None:
+def test_dsn_includes_the_connect_args_of_an_engine_created_after_another_was_freed() -> None:
     """SQLAlchemy remembers listeners by the id() of their target, for as long as the dialect lives."""
     dialects = []
     for _ in range(200):

@@ -56,7 +56,9 @@ MANAGE = "from django.core.management import execute_from_command_line; execute_
 
 
 @pytest.mark.parametrize(("kind", "ports"), [("DurableInbox", 2), ("Consumer", 1)])
-def test_on_macos_one_worker_runs_without_a_fork(bench: Bench, tmp_path: Path, kind: str, ports: int) -> None:
+def test_consume_runs_a_single_worker_without_forking_on_macos(
+    bench: Bench, tmp_path: Path, kind: str, ports: int
+) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         schema.apply(conn, steps())
     (tmp_path / "billing.py").write_text(APPLICATION.replace("KIND", kind))
@@ -96,7 +98,7 @@ def run_on_windows(program: str, *arguments: str, **environ: str) -> subprocess.
     )
 
 
-def test_on_windows_a_django_project_migrates_writes_claims_and_tests(database: Database) -> None:
+def test_django_project_can_migrate_write_events_and_test_handlers_on_windows(database: Database) -> None:
     done = run_on_windows(DJANGO_PROJECT, database.name, **database.server.environ)
     assert (done.returncode, done.stdout) == (0, "[1, 0]\n1\n"), done.stderr
 
@@ -106,7 +108,9 @@ def test_on_windows_a_django_project_migrates_writes_claims_and_tests(database: 
     [(OUTBOXCTL, ["status"]), (MANAGE, ["outboxctl", "relay"]), (MANAGE, ["consume", "--skip-checks"])],
     ids=["outboxctl", "manage.py outboxctl", "manage.py consume"],
 )
-def test_on_windows_the_rest_names_wsl_in_one_line(program: str, arguments: list[str]) -> None:
+def test_unsupported_commands_on_windows_suggest_wsl_in_a_one_line_error(
+    program: str, arguments: list[str]
+) -> None:
     done = run_on_windows(program, *arguments)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
     assert "WSL" in done.stderr

@@ -21,7 +21,7 @@ ENDS = (
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-def test_the_consumer_waits_for_a_server_that_became_a_standby(
+def test_consumer_waits_and_resumes_when_the_database_is_temporarily_read_only(
     bench: Bench, concurrency: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also by a consumer that suspects its next events, since a process of it has died."""
@@ -41,7 +41,7 @@ def test_the_consumer_waits_for_a_server_that_became_a_standby(
     bench.applied_once()
 
 
-def test_a_stop_ends_a_long_batch_between_two_handlers(bench: Bench) -> None:
+def test_stopping_a_consumer_does_not_wait_for_the_rest_of_a_long_batch(bench: Bench) -> None:
     """What was done stays, the rest is left to Kafka: nobody waits for the end of the batch."""
     app = bench.app()
 
@@ -64,7 +64,7 @@ def test_a_stop_ends_a_long_batch_between_two_handlers(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_stop_ends_the_work_on_parked_events(bench: Bench) -> None:
+def test_stopping_a_consumer_does_not_wait_for_all_parked_events(bench: Bench) -> None:
     app, mended = bench.app(), threading.Event()
 
     @app.handler("Placed", on_failure="park")

@@ -69,12 +69,12 @@ def killed_afterwards(program: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_the_readme_has_the_loop_of_the_guide() -> None:
+def test_readme_shows_the_same_confluent_kafka_loop_as_the_guide() -> None:
     assert example_under("With confluent-kafka") in (pages.ROOT / "README.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("client", ["confluent-kafka", "aiokafka", "FastStream"])
-def test_each_event_is_applied_once_despite_a_failure_and_kills(
+def test_custom_consumer_loops_from_the_guide_apply_each_event_once_despite_kills(
     bench: Bench, tmp_path: Path, client: str
 ) -> None:
     program = tmp_path / "billing.py"
@@ -110,7 +110,7 @@ def test_each_event_is_applied_once_despite_a_failure_and_kills(
 
 
 @pytest.mark.parametrize("with_kafka", [True, False])
-def test_the_command_of_the_guide_removes_old_ids(
+def test_cleanup_command_from_the_custom_loop_guide_removes_old_inbox_ids(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_kafka: bool
 ) -> None:
     module = on_bench(example_under("Remove old ids"), bench)
@@ -128,7 +128,7 @@ def test_the_command_of_the_guide_removes_old_ids(
     assert bench.query("SELECT extract(day FROM now() - received_at) FROM inbox") == [(10,)]
 
 
-def test_claim_async_is_no_condition_without_await_but_can_be_a_task(bench: Bench) -> None:
+def test_async_claim_raises_if_not_awaited_but_works_as_an_asyncio_task(bench: Bench) -> None:
     async def claim_in_each_way() -> None:
         event_id = uuid4()
         async with await psycopg.AsyncConnection.connect(bench.dsn) as conn:

@@ -64,7 +64,7 @@ def routed(key: str, route: Route | None = None) -> Event:
 
 
 @pytest.mark.core
-def test_an_event_that_fails_at_commit_is_not_overtaken(bench: Bench) -> None:
+def test_a_parked_event_that_fails_at_commit_still_blocks_later_events_of_its_key(bench: Bench) -> None:
     bench.run(
         "CREATE TABLE parent (n int PRIMARY KEY); INSERT INTO parent VALUES (2), (3);"
         "ALTER TABLE effect ADD FOREIGN KEY (n) REFERENCES parent DEFERRABLE INITIALLY DEFERRED"
@@ -79,7 +79,7 @@ def test_an_event_that_fails_at_commit_is_not_overtaken(bench: Bench) -> None:
     assert bench.effects() == [1, 2, 3]
 
 
-def test_retried_events_go_first_and_keep_their_order_when_they_die_again(bench: Bench) -> None:
+def test_retried_dead_letters_run_in_order_before_parked_events_of_the_same_key(bench: Bench) -> None:
     faults = {1: Reject("no"), 2: Reject("no"), 3: LookupError()}
     with running(parking(bench, faults, retry=RetryStrategy(wait=3600, exponential_wait=0))) as app:
         send(bench, 1, 2, 3, 4)
@@ -94,7 +94,7 @@ def test_retried_events_go_first_and_keep_their_order_when_they_die_again(bench:
     assert bench.effects() == [1, 2, 3, 4]
 
 
-def test_attempts_that_never_end_make_a_dead_letter_and_free_the_key(bench: Bench) -> None:
+def test_a_parked_event_that_keeps_crashing_the_process_becomes_a_dead_letter(bench: Bench) -> None:
     """A crash leaves an attempt that was committed by `take` and has no end. The model kills for real."""
     with bench.database.connect() as conn:
         for number in 1, 2:
@@ -111,7 +111,7 @@ def test_attempts_that_never_end_make_a_dead_letter_and_free_the_key(bench: Benc
     assert "crashed 3 times" in letter["error"]
 
 
-def test_a_retried_event_waits_without_a_transaction_and_is_not_taken_twice(bench: Bench) -> None:
+def test_a_parked_event_with_a_slow_handler_is_handled_only_once(bench: Bench) -> None:
     """There is room for a second attempt of a parked event, and the handler outlasts the idle time-out."""
     app, calls = bench.app(concurrency=4, timeouts=Timeouts(idle=1)), []
 
@@ -131,7 +131,7 @@ def test_a_retried_event_waits_without_a_transaction_and_is_not_taken_twice(benc
     assert calls == bench.effects() == [1, 2]
 
 
-def test_a_taken_event_is_free_again_when_its_session_ends(database: Database) -> None:
+def test_a_parked_event_is_released_when_the_session_handling_it_disconnects(database: Database) -> None:
     with database.connect() as conn:
         schema.apply(conn, schema.steps())
         PARKED.park(OwnStatements(conn), routed("k"))
@@ -143,7 +143,7 @@ def test_a_taken_event_is_free_again_when_its_session_ends(database: Database) -
     assert taken.crashes == 1
 
 
-def test_a_lost_connection_is_no_crash(bench: Bench) -> None:
+def test_a_lost_connection_during_a_parked_event_is_not_counted_as_a_crash(bench: Bench) -> None:
     app, seen = bench.app(), []
 
     @app.handler("Placed")
@@ -162,7 +162,7 @@ def test_a_lost_connection_is_no_crash(bench: Bench) -> None:
 @pytest.mark.parametrize(
     "fault", [psycopg.OperationalError("of another connection"), QueryCanceled()], ids=repr
 )
-def test_an_error_that_only_looks_temporary_does_not_block_other_keys(bench: Bench, fault: Exception) -> None:
+def test_an_error_that_only_looks_transient_does_not_block_other_keys(bench: Bench, fault: Exception) -> None:
     for number in 1, 2:
         bench.send({"n": number}, key=str(number), partition=0)
     bench.flush()
@@ -195,7 +195,7 @@ def test_a_handler_that_outlasts_the_idle_timeout_fails(
     assert bench.query("SELECT attempts FROM inbox_dead_letter WHERE event_id = %s", bench.sent[0]) == [(2,)]
 
 
-def test_events_that_are_parked_or_dead_are_not_forgotten(bench: Bench) -> None:
+def test_inbox_forget_keeps_the_ids_of_parked_events_and_dead_letters(bench: Bench) -> None:
     with running(parking(bench, {2: Reject("no"), 3: LookupError()})) as app:
         send(bench, 1, 2, 3, 4)
         until(lambda: app.counters.parked == 2)
@@ -204,7 +204,7 @@ def test_events_that_are_parked_or_dead_are_not_forgotten(bench: Bench) -> None:
     assert {one for (one,) in bench.query("SELECT event_id FROM inbox")} == set(bench.sent[1:])
 
 
-def test_the_commands_of_the_guide(
+def test_parked_events_can_be_listed_and_discarded_as_the_guide_describes(
     bench: Bench, capsys: pytest.CaptureFixture[str], on_app: ApplicationCommands
 ) -> None:
     def printed(command: str, code: int = 0) -> Any:
@@ -233,7 +233,7 @@ def test_the_commands_of_the_guide(
     assert bench.effects() == [2, 3]
 
 
-def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Database) -> None:
+def test_a_parked_event_blocks_only_unexpired_events_with_the_same_key(database: Database) -> None:
     with database.connect() as conn:
         schema.apply(conn, schema.steps())
         DurableInbox("billing").put(conn, "Placed", allow_autocommit=True)
@@ -248,7 +248,7 @@ def test_only_current_events_of_the_key_wait_and_jobs_are_separate(database: Dat
 @pytest.mark.slow
 @pytest.mark.matrix
 @pytest.mark.parametrize("analyzed", [False, True])
-def test_the_work_for_one_event_does_not_grow_with_a_queue(
+def test_handling_a_parked_event_reads_few_rows_even_with_a_long_queue(
     new_database: Callable[[Stack], Database], server: Stack, analyzed: bool
 ) -> None:
     rows_read = (
@@ -277,7 +277,7 @@ def test_the_work_for_one_event_does_not_grow_with_a_queue(
     assert after - before < 100
 
 
-def test_parked_events_show_in_the_health_and_outlive_a_dropped_connection(bench: Bench) -> None:
+def test_parked_events_appear_in_health_and_survive_a_dropped_connection(bench: Bench) -> None:
     app = bench.app()
     reports: list[Any] = []
 

@@ -17,7 +17,7 @@ def send(bench: Bench, topic: str, number: int) -> None:
     bench.flush()
 
 
-def test_a_topic_that_appears_later_is_read_within_seconds(bench: Bench) -> None:
+def test_a_new_topic_matching_the_subscription_pattern_is_read_within_a_minute(bench: Bench) -> None:
     send(bench, bench.topic, 1)
     with running(bench.applying(topics=[f"^{re.escape(bench.topic)}.*"])) as app:
         until(lambda: app.counters.processed == 1)
@@ -29,7 +29,7 @@ def test_a_topic_that_appears_later_is_read_within_seconds(bench: Bench) -> None
     assert sorted(bench.effects()) == [1, 2]
 
 
-def test_a_pattern_that_matches_nothing_yet_finds_its_first_topic(
+def test_a_subscription_pattern_with_no_matches_picks_up_its_first_topic_later(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     with running(bench.applying(topics=[f"^{bench.topic}[.]"])) as app:

@@ -37,7 +37,7 @@ def _more_batches(apps: list[Consumer], before: int) -> bool:
 
 
 @pytest.mark.slow
-def test_members_that_share_two_server_connections_lose_and_repeat_nothing(bench: Bench, pooled: str) -> None:
+def test_consumers_behind_pgbouncer_do_not_lose_or_duplicate_events(bench: Bench, pooled: str) -> None:
     settings = {"group.id": f"{bench.topic}.g"}
     apps = [bench.applying(dsn=pooled, pooler=True, batch_size=20, kafka=settings) for _ in range(3)]
     bench.send_many(600)
@@ -64,7 +64,9 @@ def test_members_that_share_two_server_connections_lose_and_repeat_nothing(bench
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-def test_settings_of_a_transaction_end_with_it(bench: Bench, concurrency: int, pooled: str) -> None:
+def test_consumer_transaction_settings_do_not_leak_through_pgbouncer(
+    bench: Bench, concurrency: int, pooled: str
+) -> None:
     app = bench.app(
         dsn=pooled, pooler=True, timeouts=Timeouts(lock=7, idle=8), concurrency=concurrency, pool_size=2
     )
@@ -91,7 +93,7 @@ def test_settings_of_a_transaction_end_with_it(bench: Bench, concurrency: int, p
             assert conn.execute("SELECT count(*) FROM pg_prepared_statements").fetchone() == (0,)
 
 
-def test_a_consumer_that_was_not_told_of_the_pooler_refuses_it(bench: Bench, pooled: str) -> None:
+def test_consumer_rejects_pgbouncer_unless_the_pooler_option_is_set(bench: Bench, pooled: str) -> None:
     app = bench.applying(dsn=pooled)
     before = left_in(pooled)
     for _ in range(3):
@@ -100,7 +102,7 @@ def test_a_consumer_that_was_not_told_of_the_pooler_refuses_it(bench: Bench, poo
     assert left_in(pooled) == before
 
 
-def test_a_durable_inbox_refuses_a_pooler(jobs_db: JobDatabase, tmp_path: Path) -> None:
+def test_durable_inbox_rejects_a_connection_through_pgbouncer(jobs_db: JobDatabase, tmp_path: Path) -> None:
     with pgbouncer(jobs_db.dsn, tmp_path) as dsn:
         durable = new_inbox(dsn)
         durable.handler("Work")(write_job_effect)

@@ -72,7 +72,7 @@ def test_an_event_that_crashes_the_process_becomes_a_dead_letter(
     assert bench.query("SELECT * FROM inbox_member") == []
 
 
-def test_regular_ends_and_running_members_are_no_crashes(bench: Bench) -> None:
+def test_cleanly_stopped_and_still_running_consumers_are_not_treated_as_crashed(bench: Bench) -> None:
     bench.send_many(30)
     with running(bench.applying()) as app:
         until(lambda: app.counters.processed == 30)

@@ -123,7 +123,7 @@ def settings_with(obstacle: str, bench: Bench, obstacles: ExitStack, cleanup: Ex
 
 @pytest.mark.slow
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_a_consumer_reports_whatever_stops_it(
+def test_a_stalled_consumer_is_reported_whatever_blocks_its_handler(
     bench: Bench, caplog: pytest.LogCaptureFixture, obstacle: str
 ) -> None:
     cleared = threading.Event()
@@ -155,7 +155,7 @@ def test_a_consumer_reports_whatever_stops_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["thread", "middleware", "blocked event loop", "lock"])
-def test_a_worker_reports_whatever_stops_it(
+def test_a_stalled_job_worker_is_reported_whatever_blocks_its_handler(
     bench: Bench, caplog: pytest.LogCaptureFixture, obstacle: str
 ) -> None:
     cleared = threading.Event()
@@ -177,7 +177,9 @@ def test_a_worker_reports_whatever_stops_it(
 
 
 @pytest.mark.slow
-def test_webhooks_report_a_locked_table(hooks: Hooks, caplog: pytest.LogCaptureFixture) -> None:
+def test_webhook_worker_reports_a_stall_while_the_job_table_is_locked(
+    hooks: Hooks, caplog: pytest.LogCaptureFixture
+) -> None:
     hooks.add()
     with hooks.working(replace(POLICY, timeout=1, connect_timeout=1), timeouts=LIMITS) as app:
         with psycopg.connect(hooks.dsn) as other:
@@ -188,7 +190,7 @@ def test_webhooks_report_a_locked_table(hooks: Hooks, caplog: pytest.LogCaptureF
 
 
 @pytest.mark.slow
-def test_slow_handlers_with_a_backlog_and_an_idle_topic_stay_healthy(
+def test_slow_handlers_and_idle_topics_are_not_reported_as_stalls(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = bench.app(timeouts=Timeouts(handler=5))
@@ -208,7 +210,7 @@ def test_slow_handlers_with_a_backlog_and_an_idle_topic_stay_healthy(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_a_silent_connection_is_replaced_and_a_long_statement_is_not(
+def test_an_unresponsive_connection_is_replaced_but_a_slow_statement_is_not_interrupted(
     bench: Bench, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, asynchronous: bool
 ) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_SECONDS", 1.0)
@@ -238,7 +240,7 @@ def test_a_silent_connection_is_replaced_and_a_long_statement_is_not(
     bench.applied_once()
 
 
-def test_a_connection_that_goes_silent_before_the_commit_of_a_batch_is_replaced(
+def test_a_connection_that_hangs_before_a_batch_commit_is_replaced(
     bench: Bench, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_SECONDS", 1.0)
@@ -259,7 +261,7 @@ def test_a_connection_that_goes_silent_before_the_commit_of_a_batch_is_replaced(
     bench.applied_once()
 
 
-def test_a_handler_may_pause_in_a_pipeline(
+def test_a_pause_in_psycopg_pipeline_mode_is_not_mistaken_for_a_dead_connection(
     bench: Bench, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_SECONDS", 1.0)
@@ -280,7 +282,7 @@ def test_a_handler_may_pause_in_a_pipeline(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["sync psycopg", "sync psycopg2"])
-def test_the_time_limit_cancels_the_statement_of_an_orm(bench: Bench, name: str) -> None:
+def test_handler_timeout_cancels_a_running_sqlalchemy_statement(bench: Bench, name: str) -> None:
     sleeping = (
         "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
     )
@@ -313,7 +315,7 @@ app.run()
 
 
 @pytest.mark.slow
-def test_sigterm_ends_a_process_whose_handler_hangs(bench: Bench) -> None:
+def test_sigterm_terminates_a_consumer_with_a_hanging_handler(bench: Bench) -> None:
     bench.send_many(1)
     command = [sys.executable, "-c", HANGING]
     with subprocess.Popen(command, env=os.environ | bench.environ, stdout=subprocess.PIPE) as process:

@@ -18,7 +18,7 @@ from support.waiting import PATIENCE_SECONDS, until
 
 
 @pytest.mark.core
-def test_the_twenty_lines_run_as_written(bench: Bench, tmp_path: Path) -> None:
+def test_consumer_example_from_the_guide_runs_as_written(bench: Bench, tmp_path: Path) -> None:
     code = pages.code("how-to/consume", "python")[0]
     assert sum(1 for line in code.splitlines() if line.strip() and not line.startswith("#")) <= 20
     (tmp_path / "billing.py").write_text(code.replace('"shop.event.order"', f'"{bench.topic}"'))
@@ -47,7 +47,7 @@ def test_the_twenty_lines_run_as_written(bench: Bench, tmp_path: Path) -> None:
     assert bench.query("SELECT order_id, total FROM invoice ORDER BY 1") == [("o0", 5), ("o1", 7)]
 
 
-def test_the_table_in_the_text_is_the_one_that_is_made(bench: Bench) -> None:
+def test_documented_inbox_table_definition_matches_the_real_table(bench: Bench) -> None:
     columns = (
         "SELECT column_name, data_type, is_nullable, column_default, collation_name"
         " FROM information_schema.columns WHERE table_name = %s ORDER BY ordinal_position"
@@ -59,7 +59,7 @@ def test_the_table_in_the_text_is_the_one_that_is_made(bench: Bench) -> None:
         assert conn.execute(columns.encode(), ("inbox",)).fetchall() == made
 
 
-def test_start_without_kafka(bench: Bench, tmp_path: Path) -> None:
+def test_guide_for_starting_without_kafka_runs_a_job_as_written(bench: Bench, tmp_path: Path) -> None:
     page = "how-to/start-without-kafka"
     jobs, application = (
         code.replace('"dbname=shop"', repr(bench.dsn)) for code in pages.code(page, "python")

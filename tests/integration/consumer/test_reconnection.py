@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("instance_id", [None, "one"])
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
-def test_a_consumer_replaces_clients_that_have_forgotten_the_brokers(
+def test_consumer_recreates_kafka_clients_that_have_lost_the_broker_list(
     bench: Bench, protocol: str, instance_id: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox_consumers.loop.topic_listing.CONNECTION_TIME_LIMIT", FORGETFUL_CLIENT)
@@ -44,7 +44,7 @@ def test_a_consumer_replaces_clients_that_have_forgotten_the_brokers(
     bench.applied_once()
 
 
-def test_an_idle_consumer_with_long_fetches_keeps_its_client(
+def test_long_fetch_waits_do_not_make_an_idle_consumer_recreate_its_kafka_client(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its other requests wait behind a fetch, which must not be mistaken for a missing connection."""
@@ -56,7 +56,7 @@ def test_an_idle_consumer_with_long_fetches_keeps_its_client(
     assert "new client" not in caplog.text
 
 
-def test_dead_letters_are_copied_again_after_the_producer_has_forgotten_the_brokers(bench: Bench) -> None:
+def test_dead_letter_producer_recovers_after_losing_the_broker_list(bench: Bench) -> None:
     app = bench.app()
     events: list[Event] = []
 

@@ -60,7 +60,7 @@ def retry(bench: Bench, *selection: str) -> None:
     assert cli.run(["dead-letters", "retry", "--dsn", from_file(bench.dsn), *selection], Interruption()) == 0
 
 
-def test_events_keep_their_fields_and_order_when_parked_and_retried(bench: Bench) -> None:
+def test_events_in_a_custom_record_layout_keep_fields_and_order_across_retries(bench: Bench) -> None:
     app = bench.app(record=IN_VALUE)
     errors = {10: RuntimeError("later"), 30: Reject("no")}
     app.upcast("Placed", from_version=2)(lambda data: {"n": data["n"] * 10})
@@ -82,7 +82,7 @@ def test_events_keep_their_fields_and_order_when_parked_and_retried(bench: Bench
     assert effects == [("c", 40), ("a", 10), ("a", 20), ("b", 30)]
 
 
-def test_records_that_could_not_be_read_are_identified_when_retried(bench: Bench) -> None:
+def test_unreadable_records_are_deduplicated_when_retried_with_a_fixed_decoder(bench: Bench) -> None:
     send(bench, placed(1), b"#" + placed(1), b"#" + placed(2), b"#" + placed(2), b"never JSON")
     with running(bench.applying(record=IN_VALUE)) as app:
         until(lambda: app.counters.dead_letters == 4)
@@ -96,7 +96,7 @@ def test_records_that_could_not_be_read_are_identified_when_retried(bench: Bench
     assert bench.query("SELECT payload FROM inbox_dead_letter") == [(b"never JSON",)]
 
 
-def test_a_durable_inbox_reads_its_layout_and_the_jobs_that_are_put(bench: Bench) -> None:
+def test_durable_inbox_handles_custom_layout_records_and_directly_added_jobs(bench: Bench) -> None:
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
     durable = DurableInbox("billing", kafka=kafka, topics=[bench.topic], dsn=bench.dsn, record=IN_VALUE)
     rejected = {2}
@@ -122,7 +122,7 @@ def test_a_durable_inbox_reads_its_layout_and_the_jobs_that_are_put(bench: Bench
     assert bench.query("SELECT key, n FROM effect ORDER BY n") == [("a", 1), ("a", 2), ("own", 3)]
 
 
-def test_claim_takes_records_and_returns_their_new_events(database: Database) -> None:
+def test_claim_accepts_kafka_records_and_returns_only_new_events(database: Database) -> None:
     value = b'{"meta": {"id": 17, "at": 1767225600000}, "body": {"order": "42"}}'
     layout, message = documented("nested"), Message("shop.Placed", 0, 0, None, value)
     others = [ConsumerRecord(f"shop.{t}", 0, 1, 0, 0, None, value, 0, 0, 0, ()) for t in ("Placed", "Paid")]
@@ -167,7 +167,7 @@ def avro(number: int) -> bytes:
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-def test_avro_waits_for_its_registry(
+def test_avro_records_are_retried_until_the_schema_registry_is_available(
     bench: Bench, concurrency: int, registry_stub: tuple[str, threading.Event]
 ) -> None:
     url, available = registry_stub

@@ -24,19 +24,19 @@ def refusal(app: Consumer, kind: type[OutboxError]) -> str:
     return str(caught.value)
 
 
-def test_a_missing_inbox_names_the_command_that_makes_one(bench: Bench) -> None:
+def test_error_for_a_missing_inbox_table_suggests_running_inbox_init(bench: Bench) -> None:
     bench.run("DROP TABLE inbox")
     assert refusal(bench.applying(), InboxUnusable) == "there is no table inbox; run outboxctl inbox init"
 
 
-def test_an_inbox_with_another_definition(bench: Bench) -> None:
+def test_consumer_rejects_an_inbox_table_with_the_wrong_primary_key(bench: Bench) -> None:
     bench.run("DROP TABLE inbox; CREATE TABLE inbox (event_id uuid PRIMARY KEY, consumer text)")
     assert "has the primary key (event_id), but an inbox needs (event_id, consumer)" in refusal(
         bench.applying(), InboxUnusable
     )
 
 
-def test_an_inbox_without_rights(bench: Bench) -> None:
+def test_consumer_startup_lists_the_missing_privileges_on_inbox_tables(bench: Bench) -> None:
     role = f"r_{uuid.uuid4().hex[:8]}"
     bench.run(f"CREATE ROLE {role} LOGIN PASSWORD 'x'")
     try:
@@ -52,12 +52,12 @@ def test_an_inbox_without_rights(bench: Bench) -> None:
         bench.run(f"DROP ROLE {role}")
 
 
-def test_a_read_only_session(bench: Bench) -> None:
+def test_consumer_rejects_a_read_only_database_session_at_startup(bench: Bench) -> None:
     dsn = bench.dsn + " options='-c default_transaction_read_only=on'"
     assert "target_session_attrs=read-write" in refusal(bench.applying(dsn=dsn), ReadOnlyDatabase)
 
 
-def test_synchronous_commit_off_is_turned_on_for_this_session(bench: Bench) -> None:
+def test_consumer_turns_synchronous_commit_on_for_its_session(bench: Bench) -> None:
     """With it off, a crash could lose effects whose offsets are already committed."""
     seen: list[str] = []
     app = bench.app(dsn=bench.dsn + " options='-c synchronous_commit=off'")
@@ -75,44 +75,46 @@ def test_synchronous_commit_off_is_turned_on_for_this_session(bench: Bench) -> N
     assert seen == ["on", "10s", "1min"]
 
 
-def test_an_unreachable_database(bench: Bench) -> None:
+def test_unreachable_database_error_does_not_reveal_the_password(bench: Bench) -> None:
     app = bench.applying(dsn="host=127.0.0.1 port=1 dbname=x password=secret")
     text = refusal(app, Unreachable)
     assert "onnection refused" in text
     assert "secret" not in text + repr(app) + repr(app._database)
 
 
-def test_a_wrong_password(bench: Bench) -> None:
+def test_a_wrong_database_password_gives_a_one_line_startup_error(bench: Bench) -> None:
     dsn = bench.server.conninfo(bench.database.name, password="wrong")
     text = refusal(bench.applying(dsn=dsn), Unreachable)
     assert "password authentication failed" in text
     assert "\n" not in text
 
 
-def test_an_invalid_dsn() -> None:
+def test_consumer_rejects_an_invalid_dsn_at_startup() -> None:
     app = Consumer("x", kafka={"bootstrap.servers": "h:1"}, topics=["t"], dsn="not a dsn")
     app.handler("A")(lambda conn, event: None)
     assert "connection string" in refusal(app, UsageError)
 
 
-def test_an_unreachable_broker(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_broker_error_includes_the_kafka_address(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     app = bench.applying(kafka={"bootstrap.servers": "127.0.0.1:1"})
     monkeypatch.setattr("outbox_consumers.loop.group_member.OPEN_SECONDS", 0.5)
     text = refusal(app, Unreachable)
     assert text.startswith("Kafka at 127.0.0.1:1: ")
 
 
-def test_a_topic_that_is_not_there(bench: Bench) -> None:
+def test_consumer_fails_at_startup_if_a_topic_does_not_exist(bench: Bench) -> None:
     text = refusal(bench.applying(topics=[bench.topic, "no.such.topic"]), Failed)
     assert "no such topic: no.such.topic" in text
 
 
-def test_a_property_that_the_client_does_not_know(bench: Bench) -> None:
+def test_consumer_fails_at_startup_on_an_unknown_kafka_property(bench: Bench) -> None:
     text = refusal(bench.applying(kafka={"sesion.timeout": 1}), Failed)
     assert "sesion.timeout" in text
 
 
-def test_no_handlers(bench: Bench) -> None:
+def test_a_consumer_without_handlers_fails_at_startup(bench: Bench) -> None:
     assert "has no handlers" in refusal(bench.app(), UsageError)
 
 
@@ -124,7 +126,7 @@ def test_no_handlers(bench: Bench) -> None:
         ("good:app", ExitCode.UNREACHABLE, "refused"),
     ],
 )
-def test_the_command_says_what_is_wrong_in_one_line(
+def test_consume_reports_startup_errors_in_one_line_without_a_traceback(
     tmp_path: Path, reference: str, code: int, words: str
 ) -> None:
     text = """

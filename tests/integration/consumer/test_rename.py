@@ -150,7 +150,9 @@ def names_in_tables(bench: Bench) -> set[str]:
 
 
 @pytest.mark.core
-def test_a_renaming_and_the_way_back(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_consumer_can_be_renamed_and_renamed_back_without_repeating_events(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     bench.send_many(20, keys=10)
     consume(named(bench, "billing", rejects=12, parks=3), 20)
     rename = f"outboxctl {RENAME}"
@@ -182,7 +184,9 @@ def test_a_renaming_and_the_way_back(bench: Bench, on_app: ApplicationCommands) 
 
 
 @pytest.mark.slow
-def test_a_script_and_several_workers(bench: Bench, tmp_path: Path) -> None:
+def test_consume_rejects_a_renamed_consumer_and_prints_a_working_rename_command(
+    bench: Bench, tmp_path: Path
+) -> None:
     (tmp_path / "billing.py").write_text(SCRIPT)
 
     def run(name: str, line: str, code: int = 0) -> str:
@@ -214,7 +218,7 @@ def test_a_script_and_several_workers(bench: Bench, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", RENAMINGS)
-def test_no_kind_of_renaming_applies_an_event_twice(
+def test_renaming_a_consumer_along_with_its_code_applies_no_event_twice(
     bench: Bench, on_app: ApplicationCommands, tmp_path: Path, kind: str
 ) -> None:
     def deploy(name: str, package: str, replacements: dict[str, str]) -> Consumer:
@@ -259,7 +263,7 @@ def start_once(bench: Bench, app: Consumer) -> None:
         until(lambda: has_started(bench, app.name))
 
 
-def test_the_rule_needs_neither_events_nor_topics(bench: Bench) -> None:
+def test_a_consumer_rename_is_detected_even_before_any_event_or_topic_exists(bench: Bench) -> None:
     future_topics = [f"^{bench.topic}[.]later"]
     start_once(bench, bench.applying("billing"))
     start_once(bench, alone(bench, "shipping", topics=future_topics))
@@ -276,7 +280,9 @@ def test_the_rule_needs_neither_events_nor_topics(bench: Bench) -> None:
         alone(bench, "mail").run()
 
 
-def test_only_one_of_two_new_names_starts(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_of_two_new_consumers_of_an_event_type_starts_when_they_race(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     record_start = HistoryRecorder.record_start
     recording = threading.Event()
     waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
@@ -295,7 +301,9 @@ def test_only_one_of_two_new_names_starts(bench: Bench, monkeypatch: pytest.Monk
         first.result()
 
 
-def test_an_upgraded_inbox_still_notices_a_new_name(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_consumer_rename_is_detected_after_an_inbox_schema_upgrade(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     bench.send_many(3)
     consume(named(bench, "billing"), 3)
     bench.run("ALTER TABLE inbox_group DROP topics, DROP history")
@@ -307,7 +315,9 @@ def test_an_upgraded_inbox_still_notices_a_new_name(bench: Bench, on_app: Applic
     finish(bench, new)
 
 
-def test_only_the_declaration_of_the_new_handler_counts(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_only_the_new_consumer_can_declare_that_it_is_not_a_renamed_one(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     bench.send_many(2)
     consume(alone(bench, "mail", distinct_from=["billing"]), 2)
     assert "like mail" in on_app(alone(bench, "billing"), CHECK, 5)
@@ -340,7 +350,7 @@ def test_a_running_consumer_is_not_renamed(bench: Bench, on_app: ApplicationComm
     finish(bench, new)
 
 
-def test_a_process_that_a_renaming_has_overlooked_stops(
+def test_a_consumer_that_is_renamed_while_still_running_stops(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(recent_commits, "LOOK_SECONDS", 0.1)
@@ -355,7 +365,9 @@ def test_a_process_that_a_renaming_has_overlooked_stops(
         until(lambda: app.counters.processed and not app.health().alive)
 
 
-def test_a_renaming_that_dies_at_its_commit_is_repeated(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_consumer_rename_that_fails_at_commit_can_be_run_again(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     partition_inbox(bench)
     bench.send_many(6)
     consume(named(bench, "billing"), 6)
@@ -379,7 +391,9 @@ def test_a_renaming_that_dies_at_its_commit_is_repeated(bench: Bench, on_app: Ap
     assert new.counters.duplicates == 0
 
 
-def test_what_both_names_have_received_is_merged(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_renaming_onto_an_existing_consumer_merges_their_inbox_records(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     for number, key in enumerate("abcc"):
         bench.send({"n": number}, key=key)
     bench.flush()
@@ -396,7 +410,7 @@ def test_what_both_names_have_received_is_merged(bench: Bench, on_app: Applicati
     assert bench.query("SELECT FROM inbox_dead_letter UNION ALL SELECT FROM inbox_job") == []
 
 
-def test_discarded_events_and_unknown_types_stay_accounted_for(
+def test_consumer_rename_preserves_discarded_events_and_unknown_type_counts(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     discard = f"dead-letters discard --yes --dsn {from_file(bench.dsn)}"
@@ -417,7 +431,7 @@ def test_discarded_events_and_unknown_types_stay_accounted_for(
     assert bench.query("SELECT jsonb_object_keys(unknown_types) FROM inbox_group") == [("Viewed",)]
 
 
-def test_a_restricted_role_notices_and_renames(
+def test_a_role_restricted_by_row_security_can_detect_and_perform_a_consumer_rename(
     own_roles: Callable[[Stack, str], None], bench: Bench, pipeline_name: str, on_app: ApplicationCommands
 ) -> None:
     role = pipeline_name
@@ -442,7 +456,7 @@ def test_a_restricted_role_notices_and_renames(
     finish(bench, new)
 
 
-def test_patterns_and_values_that_python_rejects_stop_no_other_consumer(bench: Bench) -> None:
+def test_unparsable_metadata_of_another_consumer_does_not_prevent_startup(bench: Bench) -> None:
     for name, pattern, history in (
         ("overflow", "^a{99999999999}", "{}"),
         ("nested", "^" + "(" * 3000 + ")" * 3000, "{}"),
@@ -459,7 +473,7 @@ def test_patterns_and_values_that_python_rejects_stop_no_other_consumer(bench: B
     finish(bench, named(bench, "billing"))
 
 
-def test_forged_rows_of_another_consumer_stop_nobody(bench: Bench) -> None:
+def test_forged_metadata_rows_of_another_consumer_do_not_prevent_startup(bench: Bench) -> None:
     finish(bench, named(bench, "billing"))
     bench.query(
         "INSERT INTO inbox_group"
@@ -485,7 +499,7 @@ def from_kafka(bench: Bench, name: str) -> dict[str, Any]:
     return {"kafka": kafka, "topics": [bench.topic], "dsn": bench.dsn}
 
 
-def test_a_durable_inbox_is_known_by_its_own_handlers(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_renamed_durable_inbox_keeps_its_queued_jobs(bench: Bench, on_app: ApplicationCommands) -> None:
     old, new, mail = (
         DurableInbox(name, retry=QUICK, **from_kafka(bench, name))
         for name in ("billing", "invoicing", "mail")
@@ -508,7 +522,9 @@ def test_a_durable_inbox_is_known_by_its_own_handlers(bench: Bench, on_app: Appl
     assert sorted(bench.effects()) == [0, 1, 2, 3, 4]
 
 
-def test_renamed_webhooks_are_not_sent_again(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_renaming_a_webhook_consumer_does_not_resend_webhooks(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     with bench.database.connect() as conn:
         schema.apply(conn, durable.steps() + webhook_tables.steps("inbox", ()))
     old, new = (Webhooks(name, **from_kafka(bench, name)) for name in ("billing", "invoicing"))
@@ -527,7 +543,9 @@ def test_renamed_webhooks_are_not_sent_again(bench: Bench, on_app: ApplicationCo
     consume(new._receiver, 1)
 
 
-def test_a_name_that_only_claim_uses(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_consumer_name_used_only_with_claim_can_be_renamed(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     with psycopg.connect(bench.dsn) as conn:
         claim(conn, "billing", "1")
         conn.commit()

@@ -54,7 +54,9 @@ def consume(app: Consumer, records: int) -> None:
         until(lambda: counts.processed + counts.duplicates + counts.skipped + counts.dead_letters >= records)
 
 
-def test_the_guide(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_rewind_commands_from_the_guide_reprocess_the_expected_events(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     for number, age in enumerate((3 * HOUR, HOUR, HOUR)):
         bench.send({"n": number}, kind="OrderPlaced", partition=number % 2, at=ago(age))
         bench.send({"n": 10 + number}, kind="OrderShipped", partition=number % 2, at=ago(age))
@@ -120,7 +122,7 @@ def test_parked_events_do_not_overtake_older_ones(
     assert by_key == {"k": expected, "other": [10, 11]}
 
 
-def test_events_are_not_forgotten_while_newer_jobs_of_their_key_are_queued(
+def test_rewind_refuses_to_reprocess_events_while_newer_jobs_of_their_key_are_queued(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
@@ -138,7 +140,9 @@ def test_events_are_not_forgotten_while_newer_jobs_of_their_key_are_queued(
     assert on_app.document(app, forget)["forgotten"] == 2
 
 
-def test_a_later_copy_does_not_bring_back_an_earlier_event(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_rewind_does_not_reprocess_an_older_event_because_of_a_later_duplicate(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     earlier = bench.send({"n": 0}, at=ago(3 * HOUR))
     bench.send({"n": 0}, id=earlier)
     bench.send({"n": 1})
@@ -150,7 +154,7 @@ def test_a_later_copy_does_not_bring_back_an_earlier_event(bench: Bench, on_app:
     assert bench.effects() == [0, 1, 1]
 
 
-def test_members_are_refused_also_if_they_join_after_the_plan(
+def test_rewind_is_rejected_if_a_group_member_is_running_or_joins_after_planning(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     app = handling(bench, "Placed")
@@ -185,7 +189,9 @@ def test_no_unread_record_is_skipped(bench: Bench, on_app: ApplicationCommands, 
     bench.applied_once()
 
 
-def test_it_says_how_far_kafka_and_the_inbox_reach(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_rewind_warns_when_the_target_time_is_beyond_kafka_or_inbox_retention(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     age_topics({"bootstrap.servers": bench.server.kafka}, [bench.topic])
     old = ago(5 * DAY)
     bench.send({"n": 0}, id=id_of(old), at=old, partition=0)
@@ -211,7 +217,9 @@ def test_it_says_how_far_kafka_and_the_inbox_reach(bench: Bench, on_app: Applica
     assert bench.query("SELECT event_id FROM inbox") == [(kept,)]
 
 
-def test_mistakes_get_one_line(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_rewind_explains_an_invalid_time_event_type_topic_or_table(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     app = handling(bench, "Placed")
     assert "is in the future" in on_app(app, to(-HOUR), 2)
     assert "did you mean Placed?" in on_app(app, f"{to(HOUR)} --forget Plaecd", 2)

@@ -55,7 +55,7 @@ def login(bench: Bench, tmp_path: Path) -> Iterator[Login]:
     bench.run(f"REASSIGN OWNED BY {role} TO CURRENT_USER; DROP ROLE {role}")
 
 
-def test_a_consumer_outlives_a_rotation_and_a_failing_function(
+def test_consumer_survives_a_password_rotation_and_a_failing_dsn_function(
     bench: Bench, login: Login, caplog: pytest.LogCaptureFixture
 ) -> None:
     bench.send_many(5)
@@ -71,7 +71,7 @@ def test_a_consumer_outlives_a_rotation_and_a_failing_function(
     assert bench.query("TABLE inbox_dead_letter") == []
 
 
-def test_a_worker_and_its_receiver_outlive_a_rotation(bench: Bench, login: Login) -> None:
+def test_durable_inbox_keeps_working_across_database_password_rotations(bench: Bench, login: Login) -> None:
     with bench.database.connect() as conn:
         schema.apply(conn, durable.steps("inbox", ()))
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
@@ -92,7 +92,9 @@ def test_a_worker_and_its_receiver_outlive_a_rotation(bench: Bench, login: Login
     bench.applied_once()
 
 
-def test_commands_webhooks_and_tests_call_it(bench: Bench, login: Login, on_app: ApplicationCommands) -> None:
+def test_cli_commands_and_test_helpers_accept_a_function_as_dsn(
+    bench: Bench, login: Login, on_app: ApplicationCommands
+) -> None:
     webhooks, consumer = Webhooks("hooks", dsn=login.dsn), bench.applying(dsn=login.dsn)
     login.rotate()
     on_app(webhooks, "inbox maintain billing:app --dry-run")
@@ -102,7 +104,7 @@ def test_commands_webhooks_and_tests_call_it(bench: Bench, login: Login, on_app:
     assert "the dsn function raised FileNotFoundError" in on_app(consumer, "check billing:app", 6)
 
 
-def test_a_wrong_function_gets_one_line(bench: Bench) -> None:
+def test_an_invalid_dsn_function_gives_a_clear_error_without_the_password(bench: Bench) -> None:
     async def asynchronous() -> str:
         return ""
 

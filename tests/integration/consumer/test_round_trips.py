@@ -139,7 +139,9 @@ def work(wire: Wire, function: Any, jobs: list[Job], **settings: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", HANDLERS)
-def test_an_event(bench: Bench, wire: Wire, kind: str) -> None:
+def test_handling_an_event_takes_the_expected_number_of_round_trips(
+    bench: Bench, wire: Wire, kind: str
+) -> None:
     with ExitStack() as stack:
         function, database = handler(stack, wire, kind)
         app = bench.app(**database)
@@ -191,7 +193,7 @@ class OtherCommit(OtherBegin):
     ("connection_class", "may_use_plpgsql", "round_trips"),
     [(OwnConnection, False, 3), (OtherBegin, True, 5), (OtherCommit, True, 5), (OtherCommit, False, 6)],
 )
-def test_asyncpg_gets_the_settings_and_the_guard(
+def test_custom_asyncpg_connections_get_the_timeouts_and_cannot_commit_in_a_handler(
     site: Site, connection_class: type, may_use_plpgsql: bool, round_trips: int
 ) -> None:
     """They are sent with BEGIN if the driver allows it, or else as one DO block if the role may run one."""
@@ -235,7 +237,9 @@ def test_asyncpg_gets_the_settings_and_the_guard(
     assert wire.between(MARK) == round_trips
 
 
-def test_an_asyncpg_connection_from_before_the_start_is_replaced(bench: Bench, wire: Wire) -> None:
+def test_asyncpg_connection_opened_before_the_consumer_starts_adds_no_round_trips(
+    bench: Bench, wire: Wire
+) -> None:
     async def serve() -> None:
         async with database["sessions"]() as session:
             await session.execute(text("SELECT 'a request'"))
@@ -266,7 +270,7 @@ def test_an_idle_consumer_does_not_search_for_parked_events(bench: Bench, wire: 
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "sync psycopg"])
-def test_a_batch_of_events(bench: Bench, wire: Wire, kind: str) -> None:
+def test_a_batch_takes_as_many_round_trips_as_a_single_event(bench: Bench, wire: Wire, kind: str) -> None:
     with ExitStack() as stack:
         function, database = handler(stack, wire, kind)
         app = bench.app(**database)
@@ -285,7 +289,7 @@ def test_a_batch_of_events(bench: Bench, wire: Wire, kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
 @pytest.mark.core
-def test_a_consumer_that_keeps_up(bench: Bench, wire: Wire, kind: str) -> None:
+def test_an_event_arriving_alone_takes_one_extra_round_trip(bench: Bench, wire: Wire, kind: str) -> None:
     """Each event arrives alone, so it also needs a lookup in the inbox, on the consumer's own connection."""
     app = bench.app(dsn=wire.dsn)
     app.handler("Placed")(awaits if kind == "async def" else inserts)
@@ -300,7 +304,7 @@ def test_a_consumer_that_keeps_up(bench: Bench, wire: Wire, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", HANDLERS)
-def test_a_job_with_its_completion(wire: Wire, kind: str) -> None:
+def test_running_and_completing_a_job_takes_the_expected_number_of_round_trips(wire: Wire, kind: str) -> None:
     with ExitStack() as stack:
         function, database = handler(stack, wire, kind)
         work(wire, function, [Job("Work", key=str(number)) for number in range(EVENTS)], **database)
@@ -308,7 +312,7 @@ def test_a_job_with_its_completion(wire: Wire, kind: str) -> None:
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_a_job_that_uses_executemany(wire: Wire, asynchronous: bool) -> None:
+def test_a_job_that_uses_executemany_takes_three_round_trips(wire: Wire, asynchronous: bool) -> None:
     def blocks(conn: Any, event: Event) -> Any:
         return conn.cursor().executemany(INSERT.format("%s"), [["first"], [MARK]])
 
@@ -321,7 +325,7 @@ def test_a_job_that_uses_executemany(wire: Wire, asynchronous: bool) -> None:
 
 
 @pytest.mark.parametrize("kind", ["sync psycopg", "django"])
-def test_a_commit_hook_of_the_application_still_precedes_the_commit(
+def test_application_commit_hooks_still_run_before_the_commit(
     wire: Wire, database: Database, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """It could write in the transaction or veto it, so the COMMIT keeps a round trip of its own."""
@@ -343,19 +347,21 @@ def test_a_commit_hook_of_the_application_still_precedes_the_commit(
     assert visible == [0, 1, 2]
 
 
-def test_leasing_the_next_job_of_a_key(wire: Wire) -> None:
+def test_leasing_the_next_job_of_a_key_takes_two_round_trips(wire: Wire) -> None:
     work(wire, inserts, [Job("Work", key="one")] * EVENTS, dsn=wire.dsn)
     assert wire.between("SET state = 'leased'") == 2
 
 
-def test_leasing_and_ending_a_job_that_writes_nothing(wire: Wire) -> None:
+def test_leasing_and_completing_a_job_that_writes_nothing_takes_six_round_trips(wire: Wire) -> None:
     """Both serve many jobs at once, unless all have one key."""
     work(wire, lambda conn, event: None, [Job("Work", key="one")] * EVENTS, dsn=wire.dsn)
     assert wire.between("SET state = 'leased'") == 2 + 4
 
 
 @pytest.mark.parametrize(("keys", "round_trips"), [("abcdefghijklmnopqrst", 3), ("a" * EVENTS, 4)])
-def test_leasing_jobs_that_have_to_be_sorted(wire: Wire, keys: str, round_trips: int) -> None:
+def test_leasing_a_newly_queued_job_takes_three_or_four_round_trips(
+    wire: Wire, keys: str, round_trips: int
+) -> None:
     """A key that has a job already takes one more, to lock that job."""
     durable, queue = DurableInbox("billing", dsn=wire.dsn), JobQueue("billing", "inbox", 0)
     counts = []
@@ -381,7 +387,9 @@ def test_leasing_jobs_that_have_to_be_sorted(wire: Wire, keys: str, round_trips:
         ("AsyncSession on asyncpg", 2),
     ],
 )
-def test_calls_in_the_transaction_of_an_application(wire: Wire, kind: str, each: int) -> None:
+def test_writing_events_or_jobs_in_a_transaction_takes_the_expected_round_trips(
+    wire: Wire, kind: str, each: int
+) -> None:
     with psycopg.connect(wire.dsn) as conn:
         for statement in tables.ddl(
             loading.load(ROOT / "connectors/outbox.yaml", {}).outbox, date(2026, 1, 1)
@@ -403,7 +411,7 @@ def test_calls_in_the_transaction_of_an_application(wire: Wire, kind: str, each:
     assert statements == dict.fromkeys(calls, 1) | {"put with an id": 2}
 
 
-def test_putting_a_job_outside_a_transaction(wire: Wire) -> None:
+def test_adding_a_job_in_autocommit_mode_takes_the_expected_number_of_round_trips(wire: Wire) -> None:
     durable = DurableInbox("billing", dsn=wire.dsn)
     with psycopg.connect(wire.dsn, autocommit=True) as conn:
         assert wire.of(lambda: durable.put(conn, "Work", allow_autocommit=True)) == 1

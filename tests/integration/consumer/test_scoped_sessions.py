@@ -67,7 +67,9 @@ def consume(bench: Bench, app: Consumer) -> None:
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-def test_flask_s_session_is_the_handler_s(bench: Bench, shop: Shop, concurrency: int) -> None:
+def test_flask_sqlalchemy_session_is_the_handler_session_during_an_event(
+    bench: Bench, shop: Shop, concurrency: int
+) -> None:
     with shop.web.app_context():
         app = bench.app(dsn="", sessions=shop.db.session, concurrency=concurrency)
 
@@ -91,14 +93,14 @@ def test_flask_s_session_is_the_handler_s(bench: Bench, shop: Shop, concurrency:
     assert len(bench.query(PAID)) == 9
 
 
-def test_flask_s_session_needs_its_app(bench: Bench, shop: Shop) -> None:
+def test_flask_sqlalchemy_session_without_an_app_context_is_rejected(bench: Bench, shop: Shop) -> None:
     app = bench.app(dsn="", sessions=shop.db.session)
     app.handler("Placed")(print)
     with pytest.raises(UsageError, match="app_context"):
         app.run()
 
 
-def test_changes_in_a_session_that_is_not_the_handler_s_are_told(
+def test_writing_through_a_separate_flask_session_in_a_handler_logs_a_warning(
     bench: Bench, shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
     with shop.web.app_context():
@@ -121,7 +123,7 @@ def test_changes_in_a_session_that_is_not_the_handler_s_are_told(
 
 
 @pytest.mark.parametrize("name", ["sync psycopg2", "async asyncpg"])
-def test_a_scoped_session_stands_for_the_session_of_each_event(bench: Bench, name: str) -> None:
+def test_a_scoped_session_resolves_to_the_session_of_the_current_event(bench: Bench, name: str) -> None:
     bench.run(TABLES)
     with opened(name, bench.dsn) as orm:
         scoped: Any = (
@@ -141,7 +143,7 @@ def test_a_scoped_session_stands_for_the_session_of_each_event(bench: Bench, nam
     assert bench.query("SELECT n FROM outcome ORDER BY n") == [(n,) for n in range(10) if n != 2]
 
 
-def test_the_guide_for_flask(bench: Bench, shop: Shop) -> None:
+def test_flask_sqlalchemy_example_from_the_guide_handles_an_event(bench: Bench, shop: Shop) -> None:
     given = {"Consumer": Consumer, "kafka": {"bootstrap.servers": bench.server.kafka}, "Ticket": shop.ticket}
     app = pages.example(PAGE, "Flask-SQLAlchemy and scoped sessions", web=shop.web, db=shop.db, **given)[
         "app"
@@ -152,7 +154,7 @@ def test_the_guide_for_flask(bench: Bench, shop: Shop) -> None:
     assert bench.query(PAID) == []
 
 
-def test_the_guide_for_sqlmodel(bench: Bench) -> None:
+def test_sqlmodel_example_from_the_guide_handles_events(bench: Bench) -> None:
     add_tickets(bench)
     engine = create_engine(url_of(bench.dsn, "psycopg"))
     given = {"Consumer": Consumer, "kafka": {"bootstrap.servers": bench.server.kafka}, "Ticket": Ticket}
@@ -166,7 +168,7 @@ def test_the_guide_for_sqlmodel(bench: Bench) -> None:
     assert len(bench.query(PAID)) == 10
 
 
-def test_sqlmodel_with_asyncio(bench: Bench) -> None:
+def test_async_sqlmodel_sessions_work_in_handlers(bench: Bench) -> None:
     add_tickets(bench)
     engine = create_async_engine(url_of(bench.dsn, "asyncpg"))
     app = bench.app(dsn="", sessions=async_sessionmaker(engine, class_=AsyncSession))

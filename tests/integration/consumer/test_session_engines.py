@@ -113,7 +113,7 @@ def consume(
 
 
 @pytest.mark.parametrize("name", DRIVERS)
-def test_the_engines_of_tenants_write_in_the_event_s_transaction(bench: Bench, name: str) -> None:
+def test_writes_through_per_tenant_engines_join_the_event_transaction(bench: Bench, name: str) -> None:
     bench.run(TABLES)
     with opened(name, bench.dsn, pool_size=1, max_overflow=0) as orm:
 
@@ -130,7 +130,7 @@ def test_the_engines_of_tenants_write_in_the_event_s_transaction(bench: Bench, n
     assert invoices(bench.dsn) == {"public": [0, 2, 20, 22], "acme": [10, 12], "zenith": [30, 32]}
 
 
-def test_schemas_that_a_handler_sets_on_its_connection_are_kept(bench: Bench) -> None:
+def test_schema_mapping_set_by_a_handler_is_kept_after_it_uses_another_engine(bench: Bench) -> None:
     def placed(session: Session, event: Event) -> None:
         session.connection(execution_options={"schema_translate_map": {None: "acme"}})
         write(session, None, 1)
@@ -144,7 +144,7 @@ def test_schemas_that_a_handler_sets_on_its_connection_are_kept(bench: Bench) ->
 
 
 @pytest.mark.parametrize(("end", "in_acme"), [("commit", [1]), ("rollback", [])])
-def test_schemas_that_a_handler_sets_last_only_for_the_session_s_transaction(
+def test_schema_translate_map_set_by_a_handler_is_reset_on_commit_or_rollback(
     bench: Bench, end: str, in_acme: list[int]
 ) -> None:
     def placed(session: Session, event: Event) -> None:
@@ -237,7 +237,7 @@ def takes_another_connection_in_a_flush(session: Session, acme: Engine, zenith: 
         (takes_another_connection_in_a_flush, True),
     ],
 )
-def test_a_row_reaches_its_tenant_or_is_rejected(
+def test_a_row_is_written_to_the_right_tenant_schema_or_the_event_fails(
     bench: Bench, work: Callable[[Session, Engine, Engine], None], is_rejected: bool
 ) -> None:
     bench.run(TABLES)
@@ -289,7 +289,7 @@ def write_text(session: Session, engine: Engine) -> None:
 @pytest.mark.parametrize(
     ("first", "is_rejected"), [("nothing", False), ("a query and a commit", False), ("a query", True)]
 )
-def test_an_after_begin_listener_sees_the_tenant_or_the_event_fails(
+def test_event_fails_if_a_tenant_engine_would_bypass_an_after_begin_listener(
     bench: Bench, first: str, is_rejected: bool
 ) -> None:
     def placed(session: Session, event: Event) -> None:
@@ -319,7 +319,7 @@ def test_an_after_begin_listener_sees_the_tenant_or_the_event_fails(
         ("main", "before_cursor_execute", False),  # as a tracer has
     ],
 )
-def test_a_tenant_s_engine_cannot_write_if_a_listener_would_be_skipped(
+def test_writing_through_a_tenant_engine_fails_if_its_listeners_would_be_skipped(
     bench: Bench, owner: str, name: str, is_rejected: bool
 ) -> None:
     def listener(connection: Connection, *_: object) -> None:
@@ -338,7 +338,7 @@ def test_a_tenant_s_engine_cannot_write_if_a_listener_would_be_skipped(
 
 
 @pytest.mark.parametrize("other", ["database", "pool", "isolation level"])
-def test_a_consumer_may_only_read_on_another_engine(
+def test_a_handler_can_read_but_not_write_through_another_engine(
     bench: Bench, new_database: Callable[[Stack], Database], other: str
 ) -> None:
     bench.run(TABLES)
@@ -405,7 +405,7 @@ def read_invoices(session: Session) -> list[int]:
     return list(session.scalars(select(INVOICE.c.n)))
 
 
-def test_a_test_with_its_own_database_reads_and_writes_only_there(
+def test_handler_under_test_uses_the_test_database_and_not_the_configured_one(
     development_and_test: tuple[Orm, Orm], database: Database
 ) -> None:
     development, test = development_and_test
@@ -421,7 +421,7 @@ def test_a_test_with_its_own_database_reads_and_writes_only_there(
     assert try_handler(development.sessions, test, placed, read_invoices) == ([], [1])
 
 
-def test_sessions_that_are_not_bound_yet_use_the_test_s_connection(
+def test_unbound_sessions_use_the_test_connection_in_handler_tests(
     development_and_test: tuple[Orm, Orm],
 ) -> None:
     _, test = development_and_test
@@ -435,7 +435,7 @@ def test_sessions_that_are_not_bound_yet_use_the_test_s_connection(
     assert try_handler(sessions, test, placed, read_invoices) == ([], [1])
 
 
-def test_a_tenant_s_schemas_apply_to_the_handler_and_not_to_the_rest_of_the_test(
+def test_tenant_schemas_set_by_a_handler_do_not_leak_into_the_rest_of_the_test(
     development_and_test: tuple[Orm, Orm],
 ) -> None:
     development, test = development_and_test
@@ -456,7 +456,7 @@ def test_a_tenant_s_schemas_apply_to_the_handler_and_not_to_the_rest_of_the_test
     assert try_handler(routing(development), test, placed, read) == ([], ([1, 3], [(2,), (4,)]))
 
 
-def test_every_other_engine_is_replaced_by_the_test_s_connection(
+def test_handler_tests_redirect_every_engine_to_the_test_connection(
     development_and_test: tuple[Orm, Orm], database: Database
 ) -> None:
     development, test = development_and_test

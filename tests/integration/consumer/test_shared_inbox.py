@@ -52,7 +52,9 @@ def outboxctl(command: str, dsn: str, role: str = "") -> int:
     return cli.run([*words, "--dsn", from_file(dsn) if dsn else ""], Interruption())
 
 
-def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, database: Database) -> None:
+def test_a_restricted_role_cannot_access_inbox_rows_of_another_consumer(
+    role: str, database: Database
+) -> None:
     assert OWN_ROWS in GUIDE
     assert outboxctl("inbox init --partition daily", database.conninfo) == 0
     for _ in range(2):
@@ -81,7 +83,7 @@ def test_a_restricted_role_reaches_no_row_of_another_consumer(role: str, databas
                 conn.execute(attack.encode())
 
 
-def test_a_restricted_role_does_all_of_its_own_work(role: str, bench: Bench) -> None:
+def test_a_role_restricted_to_one_consumer_can_run_it_and_manage_its_events(role: str, bench: Bench) -> None:
     assert outboxctl(OWN_ROWS, bench.dsn, role) == 0
     bench.run(f"GRANT INSERT ON effect TO {role}")
     dsn = login(bench.database, role)
@@ -107,7 +109,9 @@ def test_a_restricted_role_does_all_of_its_own_work(role: str, bench: Bench) -> 
         until(lambda: app.counters.processed == 1)
 
 
-def test_the_journal_cannot_be_changed_and_other_tables_are_closed(role: str, database: Database) -> None:
+def test_a_consumer_role_cannot_modify_the_inbox_journal_or_read_another_inbox(
+    role: str, database: Database
+) -> None:
     assert OWN_TABLES in GUIDE
     for command in "inbox init", OWN_TABLES:
         assert outboxctl(command, database.conninfo, role) == 0
@@ -124,7 +128,7 @@ def test_the_journal_cannot_be_changed_and_other_tables_are_closed(role: str, da
                 conn.execute(attack.encode())
 
 
-def test_the_printed_sql_restricts_only_the_role_that_is_named(
+def test_generated_inbox_sql_applies_row_level_security_only_to_the_given_role(
     role: str, database: Database, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert outboxctl(f"{OWN_ROWS} --consumer 100%'s --sql", "", "pg_monitor") == 0
@@ -138,7 +142,7 @@ def test_the_printed_sql_restricts_only_the_role_that_is_named(
         assert claim(conn, "mail", [uuid4()])
 
 
-def test_a_restriction_without_effect_is_refused(database: Database) -> None:
+def test_inbox_init_rejects_a_role_restriction_that_would_have_no_effect(database: Database) -> None:
     assert outboxctl("inbox init --consumer billing", database.conninfo) == 2
     assert outboxctl(OWN_ROWS, database.conninfo, database.server.environ["PGUSER"]) == 2
     with database.connect() as conn:

@@ -66,7 +66,7 @@ def skip_an_id(conn: psycopg.Connection[Any], name: str = "billing", table: str 
     assert claim(conn, name, [seen, new], table=table) == {new}
 
 
-def test_a_task_with_the_name_of_its_consumer_gets_one_warning(
+def test_calling_claim_with_the_name_of_an_existing_consumer_logs_one_warning(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     tasks: list[UUID] = []
@@ -86,7 +86,7 @@ def test_a_task_with_the_name_of_its_consumer_gets_one_warning(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_driver_warns_and_survives_a_locked_table(
+def test_every_driver_warns_about_a_shared_consumer_name_even_if_a_table_is_locked(
     inbox: Database, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     with application(kind, inbox.conninfo) as app, psycopg.connect(inbox.conninfo) as upgrade:
@@ -108,7 +108,9 @@ def test_every_driver_warns_and_survives_a_locked_table(
         assert len(upgrade.execute("TABLE inbox").fetchall()) == 2
 
 
-def test_harmless_calls_are_silent(inbox: Database, caplog: pytest.LogCaptureFixture) -> None:
+def test_harmless_duplicates_cause_no_warning_about_a_shared_consumer_name(
+    inbox: Database, caplog: pytest.LogCaptureFixture
+) -> None:
     event_id = uuid7()
     with psycopg.connect(inbox.conninfo) as conn:
         skip_an_id(conn, "own loop")
@@ -122,7 +124,7 @@ def test_harmless_calls_are_silent(inbox: Database, caplog: pytest.LogCaptureFix
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_an_unreadable_table_does_not_disturb_the_transaction(
+def test_a_failed_check_for_a_shared_consumer_name_does_not_abort_the_transaction(
     role: str, inbox: Database, caplog: pytest.LogCaptureFixture, obstacle: str
 ) -> None:
     with psycopg.connect(inbox.conninfo) as conn:
@@ -138,7 +140,9 @@ def test_an_unreadable_table_does_not_disturb_the_transaction(
     assert warnings_in(caplog) == []
 
 
-def test_a_restricted_role_is_warned(role: str, inbox: Database, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_role_under_row_level_security_is_warned_about_a_shared_consumer_name(
+    role: str, inbox: Database, caplog: pytest.LogCaptureFixture
+) -> None:
     with psycopg.connect(inbox.conninfo) as conn:
         schema.apply(conn, row_security.steps("inbox", [role], ["billing"], jobs=False))
         conn.execute(f"SET ROLE {role}; SET LOCAL lock_timeout = '7s'".encode())
@@ -147,7 +151,7 @@ def test_a_restricted_role_is_warned(role: str, inbox: Database, caplog: pytest.
     assert len(warnings_in(caplog)) == 1
 
 
-def test_a_consumer_that_starts_later_is_noticed_once_in_each_process(
+def test_sharing_a_name_with_a_consumer_that_starts_later_is_logged_once_per_process(
     database: Database, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared_name, "CHECK_INTERVAL_SECONDS", 0)
@@ -169,7 +173,7 @@ def test_a_consumer_that_starts_later_is_noticed_once_in_each_process(
         assert len(warnings_in(caplog)) == 2
 
 
-def test_a_handler_can_claim_under_another_name_but_not_under_its_own(
+def test_a_handler_can_record_its_event_in_the_inbox_only_under_another_consumer_name(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = bench.app()

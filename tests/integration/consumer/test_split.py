@@ -103,7 +103,9 @@ def writing(bench: Bench) -> Iterator[None]:
 
 
 @pytest.mark.core
-def test_failed_events_go_to_the_half_that_handles_them(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_consumer_split_moves_failed_events_to_the_consumer_that_handles_them(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     send(bench, 6)
     # The Paid with number 5 is parked only because it follows the Placed of its order.
     consume(handling(bench, "shop", *TYPES, rejects=(0, 3), parks=(4, 7)), 12)
@@ -132,7 +134,9 @@ def test_failed_events_go_to_the_half_that_handles_them(bench: Bench, on_app: Ap
     assert "like payments," in on_app(renamed, CHECK, 5), "shop no longer handles Paid"
 
 
-def test_each_half_keeps_one_topic_with_the_same_type(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_consumer_split_by_topic_assigns_dead_letters_by_their_topic(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     other = replace(bench, topic=create_topic(bench.server, f"{bench.topic}.payment"))  # shares `sent`
     for source in (bench, other):
         send(source, 2)
@@ -148,7 +152,7 @@ def test_each_half_keeps_one_topic_with_the_same_type(bench: Bench, on_app: Appl
     finish(bench, handling(bench, "shop", *TYPES), payments)
 
 
-def test_a_type_that_occurs_in_two_topics_is_protected_in_both(
+def test_after_a_split_the_new_consumer_cannot_add_a_topic_that_the_original_has_read(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     other = replace(bench, topic=create_topic(bench.server, f"{bench.topic}.payment"))
@@ -164,7 +168,7 @@ def test_a_type_that_occurs_in_two_topics_is_protected_in_both(
     )
 
 
-def test_a_new_consumer_starts_at_the_end_of_its_other_topics(
+def test_after_a_split_the_new_consumer_can_start_at_the_end_of_an_additional_topic(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     other = replace(bench, topic=create_topic(bench.server, f"{bench.topic}.payment"), sent=[])
@@ -177,7 +181,9 @@ def test_a_new_consumer_starts_at_the_end_of_its_other_topics(
     finish(bench, handling(bench, "shop", "Placed"), payments)
 
 
-def test_a_rolling_deployment_under_load(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_consumer_split_during_a_rolling_deployment_applies_each_event_once(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     """The half that keeps the name is deployed before the command is run, and passes events of the other."""
     old, shop = handling(bench, "shop", *TYPES), handling(bench, "shop", "Placed")
     payments = handling(bench, "payments", "Paid")
@@ -198,7 +204,9 @@ def test_a_rolling_deployment_under_load(bench: Bench, on_app: ApplicationComman
 
 
 @pytest.mark.parametrize("ahead", TYPES)
-def test_a_split_is_undone_while_one_half_lags(bench: Bench, on_app: ApplicationCommands, ahead: str) -> None:
+def test_a_consumer_split_can_be_undone_while_one_of_the_consumers_lags(
+    bench: Bench, on_app: ApplicationCommands, ahead: str
+) -> None:
     send(bench, 3)
     consume(handling(bench, "shop", *TYPES, rejects=(0, 1)), 6)
     on_app(handling(bench, "payments", "Paid"), SPLIT)
@@ -217,7 +225,7 @@ def test_a_split_is_undone_while_one_half_lags(bench: Bench, on_app: Application
     assert on_app.document(payments, CHECK)["name"] is None
 
 
-def test_a_renaming_and_a_split_beside_a_second_consumer_are_undone(
+def test_a_consumer_rename_followed_by_a_split_can_be_undone(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     send(bench, 2)
@@ -240,7 +248,9 @@ def test_a_renaming_and_a_split_beside_a_second_consumer_are_undone(
     finish(bench, oldest)
 
 
-def test_splitting_one_handler_needs_a_confirmation(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_a_split_requires_confirmation_if_both_consumers_handle_the_same_event_type(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     send(bench, 2)
     consume(handling(bench, "shop", *TYPES, rejects=(0,)), 4)
     shop, mail = handling(bench, "shop", *TYPES), bench.applying("mail")
@@ -273,7 +283,9 @@ def test_splits_that_would_lose_events_are_rejected(bench: Bench, on_app: Applic
     assert "has already run" in on_app(mail, SPLIT, 7)
 
 
-def test_a_process_that_a_split_has_overlooked_stops(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_running_consumer_stops_when_its_handler_is_split_off_to_another_consumer(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(recent_commits, "LOOK_SECONDS", 0.1)
     send(bench, 1)
     shop = handling(bench, "shop", *TYPES)
@@ -293,7 +305,9 @@ def test_a_process_that_a_split_has_overlooked_stops(bench: Bench, monkeypatch: 
         split_while_running()
 
 
-def test_the_jobs_of_a_durable_inbox_are_divided(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_splitting_a_durable_inbox_divides_its_jobs_by_event_type(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     def queue(name: str, *types: str) -> DurableInbox:
         kafka = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.{name}"}
         new_program()

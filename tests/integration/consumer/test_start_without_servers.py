@@ -47,7 +47,7 @@ def status_of(port: int, path: str) -> int:
 
 
 @pytest.mark.parametrize("broker_is", ["refusing", "silent"])
-def test_without_kafka_it_is_alive_but_not_ready_and_stops_at_once(
+def test_a_consumer_without_kafka_is_alive_but_not_ready_and_stops_promptly(
     bench: Bench, silent_port: int, broker_is: str
 ) -> None:
     address = f"127.0.0.1:{silent_port if broker_is == 'silent' else 9}"
@@ -71,7 +71,7 @@ def test_without_kafka_it_is_alive_but_not_ready_and_stops_at_once(
     assert bench.query("SELECT FROM inbox_member") == []  # or the next start would suspect a crash
 
 
-def test_it_begins_once_its_database_and_then_its_topic_are_there(
+def test_a_consumer_starts_once_its_database_and_topic_become_available(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(embedded, "RETRY_SECONDS", 0.2)
@@ -107,7 +107,7 @@ def test_it_begins_once_its_database_and_then_its_topic_are_there(
         (DurableInbox, "async asyncpg"),
     ],
 )
-def test_it_begins_although_its_connection_is_lost_at_any_message_of_the_start(
+def test_consumer_startup_recovers_from_a_lost_database_connection_at_any_point(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, kind: type, orm_kind: str | None
 ) -> None:
     monkeypatch.setattr(embedded, "RETRY_SECONDS", 0.02)
@@ -158,7 +158,7 @@ def test_jobs_are_handled_while_the_receiver_waits_for_kafka(bench: Bench) -> No
 
 
 @pytest.mark.parametrize("wrong", ["inbox", "password", "property"])
-def test_a_wrong_configuration_fails_the_start_even_without_kafka(
+def test_invalid_consumer_settings_fail_at_startup_even_when_kafka_is_unreachable(
     bench: Bench, wrong: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(embedded, "START_SECONDS", PATIENCE_SECONDS)
@@ -180,7 +180,7 @@ def test_a_wrong_configuration_fails_the_start_even_without_kafka(
 
 
 @pytest.mark.slow
-def test_an_outage_of_kafka_shows_in_the_health_of_a_running_consumer(bench: Bench) -> None:
+def test_a_running_consumer_reports_unhealthy_during_a_kafka_outage(bench: Bench) -> None:
     app = bench.applying()
 
     async def main() -> None:

@@ -46,7 +46,9 @@ def broker_port(bench: Bench) -> int:
     return int(bench.server.kafka.rpartition(":")[2])
 
 
-def test_an_outage_just_after_the_assignment_does_not_abort_the_process(bench: Bench, tmp_path: Path) -> None:
+def test_a_kafka_outage_right_after_partition_assignment_does_not_crash_the_consumer(
+    bench: Bench, tmp_path: Path
+) -> None:
     with network_proxy(broker_port(bench)) as proxy:
         kafka = STATIC | {"bootstrap.servers": proxy.address}
         with consumer_program(bench, tmp_path, kafka=kafka) as program:
@@ -64,7 +66,7 @@ def test_an_outage_just_after_the_assignment_does_not_abort_the_process(bench: B
     bench.applied_once()
 
 
-def test_a_late_description_of_a_group_does_not_abort_the_process(bench: Bench) -> None:
+def test_describing_a_consumer_group_during_an_outage_times_out_without_a_crash(bench: Bench) -> None:
     command = [sys.executable, "-c", DESCRIBE_DURING_AN_OUTAGE, str(broker_port(bench))]
     output = subprocess.check_output(command, cwd=ROOT / "tests", text=True, timeout=PATIENCE_SECONDS)
     assert output.split() == ["_TIMED_OUT", "0"]

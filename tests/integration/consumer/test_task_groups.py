@@ -54,7 +54,9 @@ def register(app: Consumer | DurableInbox, *, with_session: bool, **options: Any
 
 
 @pytest.mark.parametrize("kind", ["connection", "session", "job"])
-def test_exceptions_keep_their_meaning(bench: Bench, caplog: pytest.LogCaptureFixture, kind: str) -> None:
+def test_handler_exceptions_from_a_task_group_are_treated_like_unwrapped_exceptions(
+    bench: Bench, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
     with ExitStack() as stack:
         if kind == "job":
             durable, table = DurableInbox("billing", dsn=bench.dsn, retry=ONCE), "inbox_job"
@@ -78,7 +80,7 @@ def test_exceptions_keep_their_meaning(bench: Bench, caplog: pytest.LogCaptureFi
     assert "failed after its attempt" not in caplog.text
 
 
-def test_skip_does_not_drop_writes_unseen_when_it_cancels_a_statement(bench: Bench) -> None:
+def test_raising_skip_in_a_task_group_fails_the_event_if_it_cancels_a_running_query(bench: Bench) -> None:
     app = bench.app(retry=ONCE)
 
     async def skip_soon() -> None:

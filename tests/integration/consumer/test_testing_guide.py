@@ -257,7 +257,7 @@ def run_pytest(database: Database, folder: Path, modules: dict[str, str]) -> str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("runner", VIEW_TESTS)
-def test_the_fixture_runs_the_handlers_after_each_request(
+def test_the_documented_test_fixture_runs_handlers_after_each_django_request(
     database: Database, tmp_path: Path, runner: str
 ) -> None:
     migrate(database)
@@ -275,7 +275,9 @@ def test_the_fixture_runs_the_handlers_after_each_request(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("heading", PROJECTS)
-def test_the_examples_pass_and_commit_nothing(database: Database, tmp_path: Path, heading: str) -> None:
+def test_the_testing_guide_examples_pass_and_commit_nothing(
+    database: Database, tmp_path: Path, heading: str
+) -> None:
     migrate(database)
     shop, conftest = PROJECTS[heading]
     files = {"shop": COMMON + shop, "conftest": conftest, "test_shop": example_under(heading)}
@@ -299,7 +301,9 @@ def test_the_fixture_does_not_lock_an_existing_inbox(
 
 
 @pytest.mark.parametrize(("kind", "payload"), [(Payload.JSONB, {"a": [1, "ü"]}), (Payload.BYTEA, b"\0\xff")])
-def test_written_events_are_those_that_were_added(database: Database, kind: Payload, payload: object) -> None:
+def test_the_test_helper_for_written_events_returns_what_was_added_to_the_outbox(
+    database: Database, kind: Payload, payload: object
+) -> None:
     with psycopg.connect(database.conninfo) as conn, pytest.raises(UsageError, match="no table public"):
         written(conn)
     migrate(database, kind)
@@ -314,7 +318,7 @@ def test_written_events_are_those_that_were_added(database: Database, kind: Payl
         assert written(conn) == added
 
 
-def test_on_postgresql_a_memory_outbox_has_just_what_the_table_has(database: Database) -> None:
+def test_the_in_memory_test_outbox_captures_the_same_events_as_the_real_table(database: Database) -> None:
     order: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 42, "event_type": "OrderPlaced"}
     with psycopg.connect(database.conninfo) as conn, MemoryOutbox() as memory:
         conn.execute(ddl.outbox_script(DEFINITION).encode())

@@ -64,7 +64,7 @@ def test_events_run_through_the_handlers_without_kafka(
     assert bench.effects() == []  # nothing was committed
 
 
-def test_an_error_that_a_handler_catches_fails_in_a_trial_too(
+def test_the_test_helper_reports_a_swallowed_database_error_as_a_failure(
     bench: Bench, outbox_connection: psycopg.Connection[Any], outbox_event: Callable[..., Event]
 ) -> None:
     app = bench.app()
@@ -122,7 +122,9 @@ def batch(conn, events):
 
 
 @pytest.mark.slow
-def test_a_kill_after_any_step_loses_and_repeats_nothing(bench: Bench, tmp_path: Path) -> None:
+def test_killing_a_consumer_after_any_step_neither_loses_nor_duplicates_events(
+    bench: Bench, tmp_path: Path
+) -> None:
     """Single, batch, parked and dead letters, each killed after every step of the loop."""
     (tmp_path / "matrix_app.py").write_text(APP)
     rejected: set[uuid.UUID] = set()
@@ -198,7 +200,7 @@ def placed(conn, event):
 
 
 @pytest.mark.slow
-def test_a_kill_after_any_step_of_a_durable_inbox_loses_and_repeats_nothing(
+def test_killing_a_durable_inbox_after_any_step_neither_loses_nor_duplicates_jobs(
     bench: Bench, tmp_path: Path
 ) -> None:
     """The receiver is killed after each of its steps, then a worker after each of its own."""

@@ -64,13 +64,15 @@ def working(dsn: str, kind: str, statement: str, jobs: int = 1, **settings: Any)
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "sync psycopg", "async asyncpg"])
-def test_the_wait_for_the_pool_does_not_count(dsn: str, kind: str) -> None:
+def test_waiting_for_a_pooled_connection_does_not_count_toward_the_handler_timeout(
+    dsn: str, kind: str
+) -> None:
     with working(dsn, kind, "SELECT pg_sleep(0.1)", jobs=20, concurrency=20, pool_size=1):
         pass
 
 
 @pytest.mark.parametrize("kind", ["async def", "def", "async asyncpg", "django"])
-def test_a_commit_is_not_interrupted(dsn: str, kind: str) -> None:
+def test_the_handler_timeout_does_not_interrupt_a_slow_commit(dsn: str, kind: str) -> None:
     with working(dsn, kind, SLOW_COMMIT, grace=0.1) as app:
         until(lambda: app.counters.done or "the commit of" in (app.health().problem or ""))
         assert app.health().alive
@@ -78,7 +80,7 @@ def test_a_commit_is_not_interrupted(dsn: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_lock_that_outlasts_the_limit_uses_up_no_attempt(dsn: str, kind: str) -> None:
+def test_a_job_that_times_out_waiting_for_a_lock_does_not_use_up_a_retry(dsn: str, kind: str) -> None:
     with psycopg.connect(dsn) as migration:
         migration.execute("LOCK written")
         with working(dsn, kind, INSERT) as app:
@@ -88,7 +90,7 @@ def test_a_lock_that_outlasts_the_limit_uses_up_no_attempt(dsn: str, kind: str) 
 
 
 @pytest.mark.slow
-def test_a_parked_event_keeps_its_lease_while_it_waits_for_the_pool(
+def test_a_retried_event_is_not_run_twice_while_it_waits_for_a_pooled_connection(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(parked, "LEASE_MARGIN_SECONDS", 0.0)
@@ -111,7 +113,7 @@ def test_a_parked_event_keeps_its_lease_while_it_waits_for_the_pool(
 
 
 @pytest.mark.parametrize("is_parked", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_restart_during_a_stall_would_count_as_no_crash(bench: Bench, is_parked: bool) -> None:
+def test_a_stalled_handler_is_not_recorded_as_a_suspected_crash(bench: Bench, is_parked: bool) -> None:
     """Liveness can fail before the time limit is reached, so the stall decides."""
     bench.run("INSERT INTO inbox_member (member, consumer) VALUES (gen_random_uuid(), 'billing')")
     counts = "SELECT FROM inbox_attempt UNION ALL SELECT FROM inbox_job WHERE suspect"

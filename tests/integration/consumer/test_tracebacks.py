@@ -54,7 +54,7 @@ def check_traceback(
     ("on_failure", "retry", "options"),
     [("dead_letter", TWICE, ()), ("park", TWICE, ()), ("park", QUICK, ("--parked",))],
 )
-def test_dead_letters_and_parked_events(
+def test_tracebacks_of_dead_letters_and_parked_events_are_logged_and_stored(
     bench: Bench,
     capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,
@@ -71,7 +71,7 @@ def test_dead_letters_and_parked_events(
     check_traceback(bench, capsys, caplog, *options)
 
 
-def test_dead_jobs(
+def test_the_traceback_of_a_dead_job_is_logged_and_stored(
     bench: Bench, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     queue = DurableInbox("billing", dsn=bench.dsn, retry=TWICE)
@@ -90,7 +90,7 @@ def test_dead_jobs(
     check_traceback(bench, capsys, caplog)
 
 
-def test_a_rejection_keeps_its_cause_and_one_by_the_consumer_has_no_traceback(bench: Bench) -> None:
+def test_a_dead_letter_has_a_traceback_only_if_a_handler_rejected_the_event(bench: Bench) -> None:
     app = bench.app(policies=Policies(unknown="dead_letter"))
 
     @app.handler("Placed")

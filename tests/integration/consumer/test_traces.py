@@ -66,7 +66,9 @@ def told(span: ReadableSpan, name: str) -> Any:
     return (span.attributes or {})[name]
 
 
-def test_a_handler_s_span_is_a_child_of_its_writer_s(bench: Bench, spans: InMemorySpanExporter) -> None:
+def test_the_handler_span_is_a_child_of_the_span_that_wrote_the_event(
+    bench: Bench, spans: InMemorySpanExporter
+) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -97,7 +99,9 @@ def test_a_handler_s_span_is_a_child_of_its_writer_s(bench: Bench, spans: InMemo
     assert handled[str(broken)].parent is None
 
 
-def test_a_span_has_the_outcome_of_the_handler(bench: Bench, spans: InMemorySpanExporter) -> None:
+def test_the_tracing_span_records_the_outcome_of_the_handler(
+    bench: Bench, spans: InMemorySpanExporter
+) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -121,7 +125,9 @@ def test_a_span_has_the_outcome_of_the_handler(bench: Bench, spans: InMemorySpan
     assert [event.name for event in last[2].events] == ["exception"]
 
 
-def test_a_batch_links_to_every_trace_it_comes_from(bench: Bench, spans: InMemorySpanExporter) -> None:
+def test_a_batch_handler_span_links_to_the_trace_of_every_event(
+    bench: Bench, spans: InMemorySpanExporter
+) -> None:
     app = bench.app()
 
     @app.batch_handler("Placed")
@@ -140,7 +146,7 @@ def test_a_batch_links_to_every_trace_it_comes_from(bench: Bench, spans: InMemor
 
 
 @pytest.mark.slow
-def test_a_job_s_span_is_a_child_of_its_writer_s(
+def test_the_span_of_a_job_is_a_child_of_the_span_that_wrote_the_event(
     database: Database, tmp_path: Path, spans: InMemorySpanExporter
 ) -> None:
     """Jobs that Kafka brought say where from; one that was put in without Kafka has no place there."""
@@ -184,7 +190,9 @@ def test_a_job_s_span_is_a_child_of_its_writer_s(
     assert told(seen["process Moved", "None"], "outbox.outcome") == "skipped"
 
 
-def test_a_handler_of_several_types_is_traced_and_keeps_one_route(spans: InMemorySpanExporter) -> None:
+def test_a_handler_shared_by_several_event_types_creates_one_span_per_batch(
+    spans: InMemorySpanExporter,
+) -> None:
     routes = Routes()
     shared = Route("Placed", lambda conn, events: None, batch_of=10)
     routes.add_fallback(shared)  # as Webhooks does
@@ -202,13 +210,13 @@ def test_a_handler_of_several_types_is_traced_and_keeps_one_route(spans: InMemor
     assert [span.name for span in spans.get_finished_spans()] == ["process Moved", "process events"]
 
 
-def test_without_a_tracer_provider_a_handler_is_called_as_it_stands(bench: Bench) -> None:
+def test_no_tracing_middleware_is_added_without_a_tracer_provider(bench: Bench) -> None:
     app = bench.applying()
     trace_handlers(app._routes, app.name)
     assert [route.middleware for route in app._routes.by_type.values()] == [()]
 
 
-def test_nothing_of_opentelemetry_is_imported_by_a_consumer_that_does_not_use_it() -> None:
+def test_a_consumer_without_tracing_does_not_import_opentelemetry() -> None:
     program = (
         "import sys; from outbox_consumers import Consumer;"
         "app = Consumer('billing', kafka={'bootstrap.servers': 'h:1'}, topics=['t']);"
@@ -220,7 +228,9 @@ def test_nothing_of_opentelemetry_is_imported_by_a_consumer_that_does_not_use_it
     assert done.stdout.strip() == "[]"
 
 
-def test_request_event_and_handler_are_one_trace(jobs_db: JobDatabase, spans: InMemorySpanExporter) -> None:
+def test_the_trace_of_a_request_propagates_to_outbox_events_and_job_handlers(
+    jobs_db: JobDatabase, spans: InMemorySpanExporter
+) -> None:
     durable = jobs_db.inbox()
     fields: dict[str, Any] = {"aggregate_type": "order", "aggregate_id": 1, "event_type": "Work"}
     theirs = outbox.OutboxTable("theirs", {name: name for name in fields})

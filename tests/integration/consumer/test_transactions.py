@@ -16,7 +16,7 @@ from outbox_consumers import Event, Timeouts
 from support.waiting import PATIENCE_SECONDS, until
 
 
-def test_a_swallowed_database_error_is_noticed_and_nothing_is_lost(bench: Bench) -> None:
+def test_an_event_is_retried_if_its_handler_swallows_a_database_error(bench: Bench) -> None:
     """PostgreSQL answers COMMIT with ROLLBACK then, and psycopg does not report it."""
     app = bench.app()
     swallow = True
@@ -39,7 +39,7 @@ def test_a_swallowed_database_error_is_noticed_and_nothing_is_lost(bench: Bench)
     assert bench.effects() == list(range(6))
 
 
-def test_an_error_swallowed_in_pipeline_mode_is_noticed_too(bench: Bench) -> None:
+def test_a_database_error_swallowed_in_psycopg_pipeline_mode_causes_a_retry(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -58,7 +58,7 @@ def test_an_error_swallowed_in_pipeline_mode_is_noticed_too(bench: Bench) -> Non
     assert app.counters.failures == 1
 
 
-def test_statements_that_an_aborted_pipeline_did_not_prepare_are_not_executed_by_name(bench: Bench) -> None:
+def test_an_error_in_pipeline_mode_does_not_leave_stale_prepared_statements(bench: Bench) -> None:
     """Psycopg prepares what it has seen five times, here behind the error, where the server does nothing."""
     app = bench.app(batch_size=20)
 
@@ -87,7 +87,7 @@ def test_statements_that_an_aborted_pipeline_did_not_prepare_are_not_executed_by
     assert app.counters.failures == 3
 
 
-def test_a_table_altered_under_a_prepared_statement_costs_no_attempt(bench: Bench) -> None:
+def test_a_prepared_statement_invalidated_by_alter_table_does_not_fail_the_event(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -134,7 +134,7 @@ def test_a_handler_cannot_end_the_transaction(bench: Bench, ending: str) -> None
     bench.applied_once()
 
 
-def test_a_savepoint_of_the_handler_works(bench: Bench) -> None:
+def test_a_handler_can_roll_back_to_a_savepoint(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -155,7 +155,7 @@ def test_a_savepoint_of_the_handler_works(bench: Bench) -> None:
     assert bench.effects() == list(range(5))
 
 
-def test_a_backlog_for_a_slow_handler_reaches_no_time_out(bench: Bench) -> None:
+def test_a_slow_handler_with_a_backlog_does_not_hit_the_idle_transaction_timeout(bench: Bench) -> None:
     app = bench.app(timeouts=Timeouts(idle=1.5))
     calls: list[int] = []
 
@@ -171,7 +171,7 @@ def test_a_backlog_for_a_slow_handler_reaches_no_time_out(bench: Bench) -> None:
     assert app.counters.batches == 40
 
 
-def test_a_batch_that_loses_its_connection_every_time_is_taken_apart(bench: Bench) -> None:
+def test_a_batch_that_always_loses_its_connection_is_split_into_smaller_batches(bench: Bench) -> None:
     app = bench.app()
 
     @app.batch_handler("Placed")
@@ -188,7 +188,7 @@ def test_a_batch_that_loses_its_connection_every_time_is_taken_apart(bench: Benc
     bench.applied_once()
 
 
-def test_a_deferred_constraint_that_fails_at_commit_is_found_and_blamed_on_its_event(bench: Bench) -> None:
+def test_a_deferred_constraint_violation_fails_only_the_event_that_caused_it(bench: Bench) -> None:
     bench.run("ALTER TABLE effect ADD UNIQUE (n) DEFERRABLE INITIALLY DEFERRED")
     bench.run("INSERT INTO effect (n) VALUES (2)")
     for n in range(5):
@@ -202,7 +202,7 @@ def test_a_deferred_constraint_that_fails_at_commit_is_found_and_blamed_on_its_e
 
 
 @pytest.mark.slow
-def test_the_connection_is_lost_in_the_middle_of_a_batch(bench: Bench) -> None:
+def test_events_are_applied_once_when_the_connection_is_lost_mid_batch(bench: Bench) -> None:
     """Also in the middle of COMMIT: whether it happened is for the inbox to say, at the next try."""
     bench.send_many(3000)
     app = bench.applying(batch_size=100)
@@ -241,7 +241,7 @@ def test_the_consumer_waits_for_a_database_that_refuses_connections(bench: Bench
     bench.applied_once()
 
 
-def test_a_lock_held_by_another_consumer_is_waited_for_and_then_tried_again(bench: Bench) -> None:
+def test_an_event_locked_by_another_consumer_is_retried_and_not_applied_twice(bench: Bench) -> None:
     """A zombie with an open transaction holds the claim. When it commits, its work is not done twice."""
     event_id = bench.send({"n": 1}, partition=0)
     bench.send({"n": 2}, partition=1)
@@ -258,7 +258,7 @@ def test_a_lock_held_by_another_consumer_is_waited_for_and_then_tried_again(benc
     bench.applied_once()
 
 
-def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(bench: Bench) -> None:
+def test_the_idle_timeout_lets_another_consumer_take_over_from_a_frozen_one(bench: Bench) -> None:
     bench.send({"n": 1}, partition=0)
     bench.send({"n": 2}, partition=0)
     bench.flush()
@@ -283,7 +283,7 @@ def test_a_frozen_zombie_is_ended_by_the_server_and_the_next_one_goes_on(bench: 
     bench.applied_once()
 
 
-def test_the_idle_time_out_runs_after_the_first_statement(bench: Bench) -> None:
+def test_the_idle_transaction_timeout_applies_after_the_first_handler_statement(bench: Bench) -> None:
     """That statement is sent in a pipeline, and psycopg's usual end of a pipeline would stop the timer."""
     app = bench.app(timeouts=Timeouts(idle=0.2))
     sessions = []

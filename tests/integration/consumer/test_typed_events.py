@@ -40,7 +40,9 @@ def delivered(payload: object, layout: str = "outbox", **fields: Any) -> Event:
     return read_event(message, USUAL, foreign_layout(layout))
 
 
-def test_a_handler_gets_its_class_and_never_an_invalid_payload(jobs_db: JobDatabase) -> None:
+def test_typed_handlers_get_decoded_payloads_and_invalid_ones_become_dead_letters(
+    jobs_db: JobDatabase,
+) -> None:
     app, seen = consumer(), []
 
     @app.handler(OrderPlaced)
@@ -77,7 +79,7 @@ def test_a_handler_gets_its_class_and_never_an_invalid_payload(jobs_db: JobDatab
     ]
 
 
-def test_jobs_are_typed_too(jobs_db: JobDatabase) -> None:
+def test_job_payloads_are_decoded_and_validated_against_the_event_class(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn)
     pages.example("how-to/typed-events", "Write and handle one", app=durable, __name__=__name__)
     with psycopg.connect(jobs_db.dsn) as conn:
@@ -91,11 +93,11 @@ def test_jobs_are_typed_too(jobs_db: JobDatabase) -> None:
     assert "$.order_id: is not a valid int" in dead.error
 
 
-def test_an_event_built_for_a_test_has_its_class() -> None:
+def test_an_event_constructed_from_a_dataclass_exposes_it_as_data() -> None:
     assert Event(OrderPlaced(1, TOTAL)).data == OrderPlaced(1, TOTAL)
 
 
-def test_what_cannot_work_is_refused_at_registration() -> None:
+def test_a_handler_with_an_invalid_event_type_annotation_is_rejected_at_registration() -> None:
     def takes_order(conn: object, event: Event[OrderPlaced]) -> None: ...
 
     @dataclass

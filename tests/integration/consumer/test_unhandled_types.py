@@ -26,7 +26,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-def test_each_undeclared_type_gets_one_warning_and_all_are_counted(
+def test_each_unhandled_event_type_is_logged_once_and_counted_in_metrics(
     bench: Bench, caplog: pytest.LogCaptureFixture, concurrency: int
 ) -> None:
     for kind in ["Refunded", "Viewed", "Placed", "Shipped", "Refunded", "Viewed", "Refunded"]:
@@ -46,7 +46,7 @@ def test_each_undeclared_type_gets_one_warning_and_all_are_counted(
         )
 
 
-def test_an_ignored_type_is_no_dead_letter(bench: Bench) -> None:
+def test_an_ignored_event_type_does_not_become_a_dead_letter(bench: Bench) -> None:
     bench.send({}, kind="Viewed")
     unknown = bench.send({}, kind="Refunded")
     bench.flush()
@@ -57,7 +57,7 @@ def test_an_ignored_type_is_no_dead_letter(bench: Bench) -> None:
     assert bench.query("SELECT event_id FROM inbox") == [(unknown,)]
 
 
-def test_a_stranger_s_types_fill_neither_the_log_nor_the_metrics(
+def test_many_unknown_event_types_do_not_flood_the_log_or_the_metrics(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     for number in range(2 * MAX_TYPES):

@@ -72,7 +72,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
         ("", "its headers are id;", "type=..."),
     ],
 )
-def test_a_consumer_that_has_seen_no_type_stops_and_keeps_the_offset(
+def test_a_consumer_stops_without_committing_when_all_records_lack_a_type_header(
     bench: Bench, caplog: pytest.LogCaptureFixture, name: str, told: str, remedy: str
 ) -> None:
     send(bench, name)
@@ -87,7 +87,7 @@ def test_a_consumer_that_has_seen_no_type_stops_and_keeps_the_offset(
     assert warnings(caplog)[0].startswith(f"record {bench.topic}/0/0 has no event type (header event_type)")
 
 
-def test_an_event_without_a_payload_stops_it_as_well(bench: Bench) -> None:
+def test_an_empty_record_without_a_type_header_stops_the_consumer(bench: Bench) -> None:
     """A tombstone with headers tells something: the type of an event that has no payload."""
     for value in (None, b""):
         bench.send(value, headers=[("id", str(uuid7()).encode()), ("eventType", b"Placed")], partition=0)
@@ -97,7 +97,9 @@ def test_an_event_without_a_payload_stops_it_as_well(bench: Bench) -> None:
     assert offset(bench) == 0
 
 
-def test_the_command_says_it_in_one_line(bench: Bench, tmp_path: Path) -> None:
+def test_consume_reports_a_missing_type_header_in_one_line_without_a_traceback(
+    bench: Bench, tmp_path: Path
+) -> None:
     (tmp_path / "untyped_app.py").write_text(APP)
     send(bench, "ce_type")
     done = subprocess.run(
@@ -111,14 +113,16 @@ def test_the_command_says_it_in_one_line(bench: Bench, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["ce_type", "eventType"])
-def test_the_printed_remedy_works(bench: Bench, name: str) -> None:
+def test_the_type_header_setting_suggested_in_the_error_makes_records_readable(
+    bench: Bench, name: str
+) -> None:
     send(bench, name)
     with running(bench.applying(record=RecordLayout(type=f"header:{name}"))) as app:
         until(lambda: app.counters.processed == 50)
     assert bench.effects() == list(range(50))
 
 
-def test_id_and_type_are_found_under_the_names_that_are_given(bench: Bench) -> None:
+def test_event_id_and_type_are_read_from_the_configured_headers(bench: Bench) -> None:
     event_id = uuid7()
     headers: RecordHeaders = [
         ("event_type", b"no"),
@@ -133,7 +137,7 @@ def test_id_and_type_are_found_under_the_names_that_are_given(bench: Bench) -> N
     bench.applied_once()
 
 
-def test_a_durable_inbox_reads_the_names_that_are_given(bench: Bench) -> None:
+def test_a_durable_inbox_reads_the_event_type_from_the_configured_header(bench: Bench) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         apply(conn, steps())
     durable = durable_inbox(bench, record=RecordLayout(type="header:ce_type"))
@@ -150,7 +154,7 @@ def test_a_durable_inbox_reads_the_names_that_are_given(bench: Bench) -> None:
     assert sorted(bench.effects()) == [0, 1, 2, 3]
 
 
-def test_a_durable_inbox_that_has_met_no_type_stops(bench: Bench) -> None:
+def test_a_durable_inbox_stops_when_all_records_lack_a_type_header(bench: Bench) -> None:
     with psycopg.connect(bench.dsn, autocommit=True) as conn:
         apply(conn, steps())
     send(bench, "ce_type", 3)
@@ -170,7 +174,7 @@ def durable_inbox(bench: Bench, **settings: Any) -> DurableInbox:
     return durable
 
 
-def test_an_untyped_record_among_events_is_skipped_counted_and_logged_once_per_topic(
+def test_occasional_records_without_a_type_are_skipped_and_logged_once_per_topic(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = create_topic(bench.server, f"{bench.topic}.other")
@@ -189,7 +193,7 @@ def test_an_untyped_record_among_events_is_skipped_counted_and_logged_once_per_t
     assert "untyped 5" in str(app.counters)
 
 
-def test_an_untyped_record_in_front_of_waiting_events_stops_no_consumer(bench: Bench) -> None:
+def test_a_record_without_a_type_does_not_stop_the_consumer_if_typed_records_follow(bench: Bench) -> None:
     """What counts is whether any record that was fetched has a type."""
     send(bench, "", 1)
     send(bench, "event_type", 5, first=1)
@@ -198,7 +202,7 @@ def test_an_untyped_record_in_front_of_waiting_events_stops_no_consumer(bench: B
     assert app.counters.untyped == 1
 
 
-def test_tombstones_and_messages_of_the_connector_stop_no_consumer(bench: Bench) -> None:
+def test_tombstones_and_debezium_heartbeats_do_not_stop_the_consumer(bench: Bench) -> None:
     """A tombstone of a compacted topic, Debezium's heartbeat and its logical messages need no type."""
     names = [f"{bench.topic}.message", f"__debezium-heartbeat.{bench.topic}"]
     for name in names:
@@ -215,7 +219,9 @@ def test_tombstones_and_messages_of_the_connector_stop_no_consumer(bench: Bench)
 
 
 @pytest.mark.parametrize("untyped", ["skip", "dead_letter"])
-def test_records_that_are_no_events_can_be_skipped_or_kept(bench: Bench, untyped: Untyped) -> None:
+def test_records_without_a_type_are_skipped_or_dead_lettered_as_configured(
+    bench: Bench, untyped: Untyped
+) -> None:
     send(bench, "", 3)
     with running(bench.applying(policies=Policies(untyped=untyped))) as app:
         until(lambda: app.counters.untyped == 3 or app.counters.dead_letters == 3)
@@ -223,7 +229,7 @@ def test_records_that_are_no_events_can_be_skipped_or_kept(bench: Bench, untyped
     assert kept == ([] if untyped == "skip" else [("Reject: the record has no event type",)] * 3)
 
 
-def test_records_without_a_type_follow_what_is_said_of_unknown_ones(bench: Bench) -> None:
+def test_records_without_a_type_follow_the_policy_for_unknown_event_types(bench: Bench) -> None:
     send(bench, "", 2)
     with pytest.raises(UnknownEventType):
         bench.applying(policies=Policies(unknown="fail")).run()
@@ -231,7 +237,9 @@ def test_records_without_a_type_follow_what_is_said_of_unknown_ones(bench: Bench
         until(lambda: app.counters.dead_letters == 2)
 
 
-def test_names_of_headers_cannot_forge_a_line(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+def test_header_names_cannot_inject_lines_into_logs_or_error_messages(
+    bench: Bench, caplog: pytest.LogCaptureFixture
+) -> None:
     headers: RecordHeaders = [("a\n\x1b[31mERROR forged", b"x"), *((f"h{n}", b"") for n in range(2000))]
     bench.send({"n": 1}, headers=headers)
     bench.flush()
@@ -243,7 +251,7 @@ def test_names_of_headers_cannot_forge_a_line(bench: Bench, caplog: pytest.LogCa
         assert "and 1981 more" in text
 
 
-def test_unknown_values_of_untyped_are_refused() -> None:
+def test_invalid_settings_for_untyped_records_and_id_scope_are_rejected() -> None:
     wrong: Any = "ignore"
     with pytest.raises(UsageError, match="use stop, skip or dead_letter"):
         Policies(untyped=wrong)

@@ -62,7 +62,7 @@ def outcome(app: Consumer) -> str:
 
 
 @pytest.mark.parametrize("name", [None, *ONE_OF_EACH])
-def test_a_locked_table_and_a_lost_connection_use_up_no_attempt(
+def test_wrapped_lock_timeouts_and_connection_errors_do_not_use_up_retries(
     bench: Bench, name: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     calls = []
@@ -84,7 +84,7 @@ def test_a_locked_table_and_a_lost_connection_use_up_no_attempt(
 
 @pytest.mark.parametrize("name", ["sync psycopg", "async asyncpg"])
 @pytest.mark.parametrize(("is_idle", "expected"), [(False, "done"), (True, "dead letter")])
-def test_a_rollback_hides_neither_a_cut_connection_nor_the_idle_time_out(
+def test_a_lost_connection_or_idle_timeout_is_still_detected_after_a_session_rollback(
     bench: Bench, name: str, is_idle: bool, expected: str
 ) -> None:
     calls = []
@@ -116,7 +116,7 @@ def test_a_rollback_hides_neither_a_cut_connection_nor_the_idle_time_out(
 
 
 @pytest.mark.slow
-def test_a_lock_that_outlasts_the_handler_s_time_limit_uses_up_no_attempt(bench: Bench) -> None:
+def test_a_wrapped_error_from_a_long_lock_wait_does_not_use_up_a_retry(bench: Bench) -> None:
     calls = []
 
     def work(execute: Execute, event: Event) -> None:
@@ -173,7 +173,7 @@ def raise_after_a_deadlock(verdict: Exception) -> Callable[[Execute, Event], Non
         pytest.param(raise_after_a_deadlock(Skip()), Timeouts(), "done", id="Skip"),
     ],
 )
-def test_other_errors_keep_their_meaning(
+def test_wrapped_errors_that_are_not_transient_are_not_retried(
     bench: Bench, work: Callable[[Execute, Event], None], timeouts: Timeouts, expected: str
 ) -> None:
     assert outcome(consumer(bench, None, work, timeouts=timeouts)) == expected

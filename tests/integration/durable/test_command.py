@@ -97,7 +97,7 @@ def start(bench: Bench, folder: Path, *arguments: str) -> subprocess.Popen[str]:
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_consume_runs_receiver_and_workers_that_serve_their_health(
+def test_consume_starts_a_receiver_and_workers_with_health_and_metrics_endpoints(
     bench: Bench, jobs_db: JobDatabase
 ) -> None:
     port = free_port(3)
@@ -193,7 +193,9 @@ def test_dead_jobs_are_listed_retried_and_discarded(jobs_db: JobDatabase, progra
         assert retried == sorted(retried)
 
 
-def test_dead_letters_and_dead_jobs_are_in_one_list(jobs_db: JobDatabase, program: Program) -> None:
+def test_dead_letter_commands_cover_both_failed_events_and_dead_jobs(
+    jobs_db: JobDatabase, program: Program
+) -> None:
     with psycopg.connect(jobs_db.dsn) as conn:
         book = DeadLetters("billing", "inbox", DeadLetterLimiter(DeadLetterLimit()), None, ConsumerCounters())
         event = Event("Placed", {"n": 1}, id=uuid7())
@@ -210,7 +212,9 @@ def test_dead_letters_and_dead_jobs_are_in_one_list(jobs_db: JobDatabase, progra
     assert json.loads(program("dead-letters", "list", "--json")) == []
 
 
-def test_status_shows_the_queue(jobs_db: JobDatabase, program: Program) -> None:
+def test_inbox_status_shows_job_counts_by_state_and_running_workers(
+    jobs_db: JobDatabase, program: Program
+) -> None:
     durable = durable_of(jobs_db)
     assert json.loads(program("inbox", "status", "--json"))["queues"] == []
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:

@@ -26,7 +26,7 @@ WHERE datname = current_database() AND application_name ~ '^outbox worker [0-9]'
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_jobs_run_at_once_on_few_connections_and_each_key_in_order(
+def test_concurrent_jobs_share_a_small_connection_pool_and_keep_per_key_order(
     jobs_db: JobDatabase, asynchronous: bool
 ) -> None:
     durable, go_on = new_inbox(jobs_db.dsn, concurrency=20, pool_size=3), threading.Event()
@@ -69,7 +69,7 @@ def test_jobs_run_at_once_on_few_connections_and_each_key_in_order(
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_a_time_limit_ends_only_its_own_job(jobs_db: JobDatabase, asynchronous: bool) -> None:
+def test_a_job_timeout_does_not_affect_other_running_jobs(jobs_db: JobDatabase, asynchronous: bool) -> None:
     durable = new_inbox(jobs_db.dsn, concurrency=4)
 
     def hang(conn: psycopg.Connection[Any], event: Event) -> None:
@@ -97,7 +97,7 @@ def test_a_time_limit_ends_only_its_own_job(jobs_db: JobDatabase, asynchronous: 
 @pytest.mark.parametrize("name", ["psycopg", "sync psycopg2"])
 @pytest.mark.parametrize("late", [False, True], ids=["locks in time", "locks after its limit"])
 @pytest.mark.slow
-def test_a_thread_that_hangs_loses_its_locks_and_shows_in_the_health(
+def test_a_hung_handler_thread_loses_its_locks_and_fails_the_health_check(
     jobs_db: JobDatabase, name: str, late: bool
 ) -> None:
     locked, go_on = threading.Event(), threading.Event()
@@ -170,7 +170,7 @@ def test_a_stop_finishes_the_running_jobs_and_releases_the_others(jobs_db: JobDa
 
 
 @pytest.mark.slow
-def test_a_job_that_kills_its_workers_takes_none_of_its_neighbours_with_it(jobs_db: JobDatabase) -> None:
+def test_a_job_that_crashes_its_worker_does_not_make_concurrent_jobs_fail(jobs_db: JobDatabase) -> None:
     jobs_db.add_jobs(20, keys=20)
     plan: dict[str, Any] = {"kills_at": 5, "max_attempts": 2, "settings": {"concurrency": 10}}
     for _ in range(3):
@@ -185,7 +185,7 @@ def test_a_job_that_kills_its_workers_takes_none_of_its_neighbours_with_it(jobs_
 @pytest.mark.slow
 @pytest.mark.parametrize("signal_name", ["SIGKILL", "SIGSTOP"])
 @pytest.mark.parametrize("step", ["effect", "finish"])
-def test_a_worker_that_dies_or_freezes_with_many_open_transactions(
+def test_jobs_are_applied_once_when_a_concurrent_worker_dies_or_freezes(
     jobs_db: JobDatabase, step: str, signal_name: str
 ) -> None:
     jobs_db.add_jobs(200, keys=40)
@@ -202,7 +202,7 @@ def test_a_worker_that_dies_or_freezes_with_many_open_transactions(
     jobs_db.assert_applied_once_in_order()
 
 
-def test_test_runs_the_jobs_that_were_put_or_those_that_it_is_given(jobs_db: JobDatabase) -> None:
+def test_the_durable_inbox_test_helper_runs_queued_or_explicitly_passed_jobs(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
 
     @durable.handler("Refused")
@@ -222,7 +222,7 @@ def test_test_runs_the_jobs_that_were_put_or_those_that_it_is_given(jobs_db: Job
 
 
 @pytest.mark.parametrize("name", [name for name in ONE_OF_EACH if not name.startswith("async")])
-def test_test_with_an_orm(jobs_db: JobDatabase, name: str) -> None:
+def test_the_durable_inbox_test_helper_accepts_an_orm_session(jobs_db: JobDatabase, name: str) -> None:
     with opened(name, jobs_db.dsn) as orm:
         durable, keys = DurableInbox("billing", sessions=orm.sessions), list[str]()
         durable.handler("Work")(lambda held, event: keys.append(event.key))
@@ -235,7 +235,7 @@ def test_test_with_an_orm(jobs_db: JobDatabase, name: str) -> None:
     assert keys == ["k"]
 
 
-def test_test_async(jobs_db: JobDatabase) -> None:
+def test_the_async_test_helper_runs_jobs_queued_in_an_async_session(jobs_db: JobDatabase) -> None:
     async def main(sessions: Any) -> int:
         durable = DurableInbox("billing", sessions=sessions)
 

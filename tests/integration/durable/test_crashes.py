@@ -16,7 +16,9 @@ from support.waiting import until
 
 @pytest.mark.parametrize("step", ["take", "effect", "finish", "commit", "fail"])
 @pytest.mark.slow
-def test_killed_after_every_step(jobs_db: JobDatabase, step: str) -> None:
+def test_jobs_are_applied_once_when_workers_are_killed_after_any_step(
+    jobs_db: JobDatabase, step: str
+) -> None:
     """Kill three workers after a step, then let another one finish."""
     jobs_db.add_jobs(200)
     for times in (1, 3, 2):
@@ -29,7 +31,7 @@ def test_killed_after_every_step(jobs_db: JobDatabase, step: str) -> None:
 
 
 @pytest.mark.slow
-def test_killed_while_ending_jobs_that_wrote_nothing(jobs_db: JobDatabase) -> None:
+def test_jobs_that_write_nothing_still_complete_after_workers_are_killed(jobs_db: JobDatabase) -> None:
     """Their handlers may run again, but every job ends."""
     jobs_db.add_jobs(200)
     for step in ("finish", "flush"):
@@ -64,7 +66,7 @@ def test_a_frozen_worker_commits_nothing_when_it_resumes(jobs_db: JobDatabase, s
 
 
 @pytest.mark.slow
-def test_an_expired_lease_fences_the_effect(jobs_db: JobDatabase) -> None:
+def test_the_writes_of_a_job_are_rolled_back_if_its_lease_has_expired(jobs_db: JobDatabase) -> None:
     """The lease expires during the handler call; another worker does the job, this effect is rolled back."""
     jobs_db.add_jobs(20)
     without_renewal = jobs_db.worker(without_renewal=True, seconds=2 * SHORT_LEASE, lease=SHORT_LEASE)
@@ -88,7 +90,7 @@ def test_sigterm_finishes_the_current_job_and_gives_back_the_others(jobs_db: Job
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_a_fleet_replaces_a_killed_worker_at_once(jobs_db: JobDatabase) -> None:
+def test_a_killed_worker_process_is_replaced_immediately(jobs_db: JobDatabase) -> None:
     """With a lease of a minute, only the parent process can know that its child has died."""
     jobs_db.add_jobs(300, keys=50)
     fleet = jobs_db.worker(fleet=3, seconds=0.02)

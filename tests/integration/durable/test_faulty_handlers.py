@@ -63,7 +63,7 @@ def test_a_handler_may_work_in_another_schema(jobs_db: JobDatabase, setting: str
     assert jobs_db.states() == {"done": 50}
 
 
-def test_altering_a_table_with_prepared_statements_counts_no_attempt(jobs_db: JobDatabase) -> None:
+def test_a_prepared_statement_invalidated_by_alter_table_does_not_fail_the_job(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn)
 
     @durable.handler("Work", max_attempts=1)
@@ -81,7 +81,9 @@ def test_altering_a_table_with_prepared_statements_counts_no_attempt(jobs_db: Jo
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE", "attribute"])
-def test_a_job_with_its_own_snapshot_does_not_miss_the_next_job(jobs_db: JobDatabase, level: str) -> None:
+def test_jobs_added_during_a_repeatable_read_or_serializable_job_are_still_run(
+    jobs_db: JobDatabase, level: str
+) -> None:
     durable = new_inbox(jobs_db.dsn)
     levels: set[str] = set()
 

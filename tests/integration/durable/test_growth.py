@@ -46,7 +46,7 @@ def fill(jobs_db: JobDatabase, count: int, shape: str) -> None:
     else [("ready", False), ("hot", True), ("later", False)],
 )
 @soak_timeout(1800)
-def test_the_cost_of_taking_does_not_grow_with_the_queue(
+def test_the_cost_of_fetching_jobs_does_not_grow_with_the_queue(
     jobs_db: JobDatabase, shape: str, analysed: bool
 ) -> None:
     """Measured by the pages that a worker's statements read, not by time."""
@@ -74,7 +74,7 @@ def test_the_cost_of_taking_does_not_grow_with_the_queue(
     assert pages[MANY] < 2 * pages[0] + 50, pages
 
 
-def test_the_plans_for_ending_a_job_stay_good_when_an_empty_table_grows(jobs_db: JobDatabase) -> None:
+def test_finishing_a_job_stays_cheap_after_an_empty_job_table_grows(jobs_db: JobDatabase) -> None:
     queue = JobQueue("billing", "inbox", 0)
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         conn.execute("ALTER TABLE inbox_job SET (autovacuum_enabled = off)")

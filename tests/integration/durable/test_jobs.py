@@ -39,7 +39,7 @@ def test_a_job_is_added_in_the_callers_transaction(jobs_db: JobDatabase) -> None
     assert jobs_db.effects() == [2]
 
 
-def test_each_call_on_an_autocommit_connection_has_its_own_transaction(jobs_db: JobDatabase) -> None:
+def test_jobs_can_be_added_on_an_autocommit_connection_when_explicitly_allowed(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         assert durable.put(conn, "Work", {"n": 1}, allow_autocommit=True)
@@ -75,7 +75,7 @@ def test_an_invalid_job_is_refused_when_it_is_added(jobs_db: JobDatabase) -> Non
             durable.put(conn, "Work", priority=40_000, allow_autocommit=True)
 
 
-def test_long_keys_are_handled_in_order_as_well(jobs_db: JobDatabase) -> None:
+def test_jobs_with_very_long_keys_are_handled_in_order(jobs_db: JobDatabase) -> None:
     durable, key = jobs_db.inbox(), "ключ" * 5000
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         durable.put_many(conn, [Job("Work", {"n": n}, key=key) for n in range(20)], allow_autocommit=True)
@@ -195,7 +195,7 @@ def test_two_jobs_of_a_key_never_run_at_the_same_time(jobs_db: JobDatabase) -> N
         assert jobs_db.effects(f"k{n}") == list(range(60))
 
 
-def test_the_unique_index_prevents_a_second_head_of_a_queue(jobs_db: JobDatabase) -> None:
+def test_a_unique_index_prevents_two_active_jobs_with_the_same_key(jobs_db: JobDatabase) -> None:
     jobs_db.add_jobs(5, keys=1)
     jobs_db.run("UPDATE inbox_job SET state = 'ready' WHERE position = 1")
     with pytest.raises(psycopg.errors.UniqueViolation):
@@ -285,7 +285,7 @@ def broken(conn: psycopg.Connection[Any]) -> bool:
     return False
 
 
-def test_jobs_without_a_handler_are_given_back(jobs_db: JobDatabase) -> None:
+def test_jobs_without_a_handler_are_postponed(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         durable.put_many(conn, [Job("Newer"), Job("Newer", key="other")], allow_autocommit=True)
@@ -357,7 +357,9 @@ def test_old_payloads_are_upcast_to_the_version_of_the_handler(jobs_db: JobDatab
 # -- Invalid set-ups -----------------------------------------------------------------------------------
 
 
-def test_a_missing_table_is_named(database: Database, jobs_db: JobDatabase) -> None:
+def test_the_error_for_a_missing_job_table_suggests_inbox_init(
+    database: Database, jobs_db: JobDatabase
+) -> None:
     jobs_db.run("DROP TABLE inbox_job")
     durable = jobs_db.inbox()
     with pytest.raises(InboxUnusable, match="no table inbox_job; run outboxctl inbox init"):
@@ -391,7 +393,7 @@ def test_invalid_handlers_are_refused_when_they_are_registered(wrong: Callable[[
         wrong(durable)(write_effect)
 
 
-def test_a_durable_inbox_in_another_schema(jobs_db: JobDatabase) -> None:
+def test_a_durable_inbox_works_in_a_schema_with_an_unusual_name(jobs_db: JobDatabase) -> None:
     jobs_db.run('CREATE SCHEMA "Odd one"')
     table = "Odd one.in.box" + "x" * 40
     with psycopg.connect(jobs_db.dsn) as conn:

@@ -108,7 +108,7 @@ def test_events_that_are_delivered_again_are_stored_once(bench: Bench, jobs_db: 
     jobs_db.assert_applied_once_in_order()
 
 
-def test_receiving_takes_few_round_trips(
+def test_storing_kafka_events_as_jobs_needs_few_database_round_trips(
     bench: Bench, jobs_db: JobDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     durable = new_inbox(jobs_db.dsn, **settings(bench))
@@ -139,7 +139,9 @@ def test_receiving_takes_few_round_trips(
 
 @pytest.mark.parametrize("step", ["enqueue", "received", "store"])
 @pytest.mark.slow
-def test_a_receiver_killed_at_any_step(bench: Bench, jobs_db: JobDatabase, step: str) -> None:
+def test_events_are_applied_once_when_the_kafka_receiver_is_killed_at_any_step(
+    bench: Bench, jobs_db: JobDatabase, step: str
+) -> None:
     bench.send_many(300)
     plan = {"receive": True, "settings": settings(bench) | {"batch_size": 30}, "kind": "Placed"}
     for times in (1, 4):
@@ -154,7 +156,9 @@ def test_a_receiver_killed_at_any_step(bench: Bench, jobs_db: JobDatabase, step:
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_receiver_and_workers_killed_at_random(bench: Bench, jobs_db: JobDatabase) -> None:
+def test_events_are_applied_once_when_receiver_and_workers_are_killed_at_random(
+    bench: Bench, jobs_db: JobDatabase
+) -> None:
     """Processes of one fleet killed at random: by ids none lost, none twice, order kept."""
     plan = {"fleet": 2, "settings": settings(bench) | {"batch_size": 50}, "kind": "Placed"}
     fleet, chance = jobs_db.worker(**plan), random.Random(7)

@@ -28,7 +28,7 @@ SESSIONS = sized(20, 300)
 # -- Leases --------------------------------------------------------------------------------------------
 
 
-def test_a_lost_lease_fences_by_token_alone(jobs_db: JobDatabase) -> None:
+def test_a_worker_with_a_stale_lease_token_cannot_update_the_job(jobs_db: JobDatabase) -> None:
     """Even if the session of the dead worker cannot be terminated: its statements match no row."""
     jobs_db.add_jobs(1)
     queue = JobQueue("billing", "inbox", 0)
@@ -52,7 +52,7 @@ def test_a_lost_lease_fences_by_token_alone(jobs_db: JobDatabase) -> None:
 
 
 @pytest.mark.slow
-def test_a_job_that_kills_its_workers_becomes_dead(jobs_db: JobDatabase) -> None:
+def test_a_job_that_repeatedly_crashes_its_worker_is_marked_dead(jobs_db: JobDatabase) -> None:
     """The other jobs of these workers do not count an attempt."""
     jobs_db.add_jobs(20, keys=20)
     for _ in range(3):  # after the first time it is unknown which job was the cause
@@ -88,7 +88,7 @@ def test_jobs_behind_a_slow_one_are_given_to_other_workers(jobs_db: JobDatabase)
     jobs_db.assert_applied_once_in_order()
 
 
-def test_a_job_is_repeated_if_its_handler_hides_a_lost_connection(jobs_db: JobDatabase) -> None:
+def test_a_job_is_retried_if_its_handler_swallows_a_connection_error(jobs_db: JobDatabase) -> None:
     durable, lost = new_inbox(jobs_db.dsn, lease=3600), threading.Event()
     durable._now = lambda: 1.0
 
@@ -139,7 +139,7 @@ def test_a_transaction_block_in_a_handler_is_a_savepoint(jobs_db: JobDatabase) -
     jobs_db.assert_applied_once_in_order()
 
 
-def test_an_asynchronous_handler(jobs_db: JobDatabase) -> None:
+def test_a_failed_async_job_handler_is_rolled_back_and_retried(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn)
 
     @durable.handler("Work")
@@ -213,7 +213,7 @@ def test_the_lease_is_renewed_during_a_purge(jobs_db: JobDatabase, monkeypatch: 
     assert len(jobs_db.query("SELECT DISTINCT alive_until FROM seen")) > 1
 
 
-def test_a_worker_that_may_not_sort_locks_no_new_job(jobs_db: JobDatabase) -> None:
+def test_only_one_worker_at_a_time_sorts_new_jobs_into_their_queues(jobs_db: JobDatabase) -> None:
     """The worker that sorts would skip a locked job, and let a later one of its key overtake it."""
     queue = JobQueue("billing", "inbox", 0)
     jobs_db.add_jobs(4, keys=2)
@@ -224,7 +224,7 @@ def test_a_worker_that_may_not_sort_locks_no_new_job(jobs_db: JobDatabase) -> No
         assert queue.sort_new(sorting) == 6
 
 
-def test_queues_whose_head_was_deleted_are_repaired(jobs_db: JobDatabase) -> None:
+def test_repair_unblocks_job_queues_after_their_first_job_was_deleted(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     jobs_db.add_jobs(40, keys=4)
     with psycopg.connect(jobs_db.dsn) as conn:
@@ -237,7 +237,7 @@ def test_queues_whose_head_was_deleted_are_repaired(jobs_db: JobDatabase) -> Non
 
 
 @pytest.mark.slow
-def test_sessions_ended_at_any_moment(jobs_db: JobDatabase) -> None:
+def test_jobs_are_applied_once_when_database_sessions_are_terminated_at_random(jobs_db: JobDatabase) -> None:
     """Also during COMMIT, whose outcome is then unknown: the worker finds it out."""
     durable, ended = jobs_db.inbox(), 0
     with running_workers(durable, workers=3):

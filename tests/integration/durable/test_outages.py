@@ -18,7 +18,9 @@ pytestmark = pytest.mark.slow
 OUTAGES = sized(2, 20)
 
 
-def test_the_server_is_killed_while_one_worker_is_frozen(jobs_db: JobDatabase, database: Database) -> None:
+def test_jobs_are_applied_once_when_postgres_crashes_while_a_worker_is_frozen(
+    jobs_db: JobDatabase, database: Database
+) -> None:
     """Each time another worker: when it resumes, its session and its lease no longer exist."""
     fleet = jobs_db.worker(fleet=2, seconds=0.005, lease=SHORT_LEASE, max_attempts=1000)
     try:

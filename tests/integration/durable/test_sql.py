@@ -44,7 +44,7 @@ def test_every_statement_can_be_prepared(site: Site) -> None:
 
 
 @pytest.mark.matrix
-def test_jobs_are_handled_on_every_server(site: Site, tmp_path: Path) -> None:
+def test_jobs_are_handled_on_every_supported_postgres_version(site: Site, tmp_path: Path) -> None:
     jobs_db = JobDatabase(site.database.conninfo, tmp_path)
     jobs_db.create()
     durable = jobs_db.inbox(retention=timedelta(minutes=1))
@@ -55,7 +55,7 @@ def test_jobs_are_handled_on_every_server(site: Site, tmp_path: Path) -> None:
     assert jobs_db.states() == {"done": 100}
 
 
-def test_a_migration_adds_the_function_to_an_older_inbox(jobs_db: JobDatabase) -> None:
+def test_the_migration_adds_a_missing_sql_function_to_an_older_inbox(jobs_db: JobDatabase) -> None:
     jobs_db.run("DROP FUNCTION inbox_finish_job")
     jobs_db.add_jobs(3)
     with pytest.raises(InboxUnusable, match="there is no function inbox_finish_job"):
@@ -68,7 +68,7 @@ def test_a_migration_adds_the_function_to_an_older_inbox(jobs_db: JobDatabase) -
     jobs_db.assert_applied_once_in_order()
 
 
-def test_a_worker_needs_the_right_to_call_a_function_of_the_owner(database: Database) -> None:
+def test_the_inbox_sql_function_must_be_executable_and_belong_to_the_table_owner(database: Database) -> None:
     with database.connect() as conn, conn.transaction(force_rollback=True):
         conn.execute("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
         schema.apply(conn, schema.steps() + job_tables.steps(roles=["pg_monitor"]))

@@ -189,7 +189,9 @@ def check_permissions(site: AdminSite, client: httpx.Client, model: str) -> None
     assert (site.ids(STORED), site.ids(DUE)) == (set(ids), set())
 
 
-def test_each_kind_is_found_and_changed_only_as_asked_and_permitted(admin_site: AdminSite) -> None:
+def test_failed_events_can_be_filtered_and_changed_in_the_django_admin_as_permitted(
+    admin_site: AdminSite,
+) -> None:
     with admin_site.session("all") as client:
         for model in ROWS:
             for check in (check_filters, check_actions, check_permissions):
@@ -208,7 +210,7 @@ def test_each_kind_is_found_and_changed_only_as_asked_and_permitted(admin_site: 
 
 
 @pytest.mark.needs("chromium")
-def test_in_a_browser_a_stranger_s_text_stays_text_and_all_pages_can_be_selected(
+def test_django_admin_escapes_hostile_text_and_can_discard_rows_across_all_pages(
     admin_site: AdminSite,
 ) -> None:
     attack = '"></pre><img src=x onerror="window.attacked=true"><script>window.attacked=true</script>\u202e'

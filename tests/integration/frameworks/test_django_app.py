@@ -120,7 +120,7 @@ def project(new_site: NewSite, postgres: Stack, tmp_path: Path) -> Project:
 
 
 @pytest.mark.core
-def test_a_later_migrate_adds_what_a_changed_setting_needs(project: Project) -> None:
+def test_django_migrate_creates_the_outbox_table_after_it_is_added_to_the_settings(project: Project) -> None:
     tables = "SELECT to_regclass('outbox')::text, to_regclass('inbox')::text"
     project.configure({})
     project.manage("migrate")
@@ -131,7 +131,7 @@ def test_a_later_migrate_adds_what_a_changed_setting_needs(project: Project) -> 
 
 
 @pytest.mark.slow
-def test_the_guide_s_backward_migration_does_not_create_dropped_tables_again(project: Project) -> None:
+def test_the_documented_reverse_migration_does_not_recreate_dropped_tables(project: Project) -> None:
     ours = "SELECT count(*) FROM pg_tables WHERE tablename ~ '^(inbox|outbox)'"
     project.manage("migrate")
     assert (
@@ -156,7 +156,7 @@ def test_tables_are_created_while_migrations_are_turned_off(project: Project) ->
 
 
 @pytest.mark.slow
-def test_only_the_flush_of_a_test_database_removes_rows(project: Project) -> None:
+def test_django_flush_empties_outbox_and_inbox_only_in_a_test_database(project: Project) -> None:
     counts = "SELECT (SELECT count(*) FROM outbox), (SELECT count(*) FROM inbox)"
     project.configure({"DEFINITION": "outbox.yaml"}, TEST={"NAME": "another"})
     with project.site.database.connect() as conn:
@@ -174,7 +174,7 @@ def test_only_the_flush_of_a_test_database_removes_rows(project: Project) -> Non
     assert project.one(counts) == (0, 0)
 
 
-def test_system_checks_name_each_mistake(project: Project) -> None:
+def test_django_system_checks_report_each_configuration_mistake(project: Project) -> None:
     mistakes: list[tuple[object, str]] = [
         (None, "E001 settings.OUTBOX: is missing or not a dict"),
         ({"CONSUMER": []}, "E001 settings.OUTBOX: unknown key 'CONSUMER'; did you mean"),
@@ -194,11 +194,11 @@ def test_system_checks_name_each_mistake(project: Project) -> None:
         assert json.loads(answer)[0].startswith(f"outbox_pipeline.{expected}")
 
 
-def test_consume_says_which_consumer_it_needs(project: Project) -> None:
+def test_manage_py_consume_fails_with_a_hint_when_no_consumer_is_configured(project: Project) -> None:
     assert "lists no consumer; specify the consumer to run" in project.manage("consume", code=2)
 
 
-def test_outboxctl_loads_a_module_that_imports_models(project: Project) -> None:
+def test_outboxctl_loads_a_consumer_module_that_imports_django_models(project: Project) -> None:
     without = project.run(PROGRAM, "consume", "billing:ap")
     assert "needs Django's settings; set DJANGO_SETTINGS_MODULE" in without.stderr
     loaded = project.run(PROGRAM, "consume", "billing:ap", DJANGO_SETTINGS_MODULE="settings")
@@ -206,7 +206,7 @@ def test_outboxctl_loads_a_module_that_imports_models(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_outboxctl_behind_manage_py_uses_the_project_s_database_definition_and_inbox(
+def test_outboxctl_run_through_django_uses_the_database_and_tables_of_the_project(
     project: Project,
 ) -> None:
     (project.folder / "outbox.yaml").rename(project.folder / "pipeline.yaml")
@@ -221,7 +221,7 @@ def test_outboxctl_behind_manage_py_uses_the_project_s_database_definition_and_i
     assert "the project's database is postgres" in project.manage("outboxctl", "relay", code=2)
 
 
-def test_inbox_status_names_the_project_s_consumer_in_a_rewind(project: Project) -> None:
+def test_inbox_status_suggests_a_rewind_command_with_the_django_consumer_path(project: Project) -> None:
     project.manage("migrate")
     project.one(SKIPPED_TYPES)
     (project.folder / "shop.py").write_text(TWO_CONSUMERS)
@@ -234,7 +234,9 @@ def test_inbox_status_names_the_project_s_consumer_in_a_rewind(project: Project)
 
 
 @pytest.mark.slow
-def test_consumers_that_are_listed_together_are_distinct(project: Project, bench: Bench) -> None:
+def test_consumers_listed_together_in_django_settings_are_not_mistaken_for_a_rename(
+    project: Project, bench: Bench
+) -> None:
     for module, name, event_type in LISTED_CONSUMERS:
         values = {"kafka": bench.server.kafka, "topic": bench.topic, "dsn": bench.dsn}
         code = LISTED_CONSUMER.format(name=name, event_type=event_type, **values)
@@ -251,7 +253,7 @@ def test_consumers_that_are_listed_together_are_distinct(project: Project, bench
     assert bench.query("SELECT consumer FROM inbox ORDER BY 1") == [("billing",), ("mail",)]
 
 
-def test_dumpdata_and_makemigrations_find_nothing_of_ours(project: Project) -> None:
+def test_dumpdata_and_makemigrations_ignore_the_outbox_tables(project: Project) -> None:
     commands = (
         "from django.core.management import call_command;"
         "call_command('dumpdata', 'outbox_pipeline', '--all');"
@@ -261,7 +263,7 @@ def test_dumpdata_and_makemigrations_find_nothing_of_ours(project: Project) -> N
 
 
 @pytest.mark.slow
-def test_a_printed_command_works_in_the_project(project: Project) -> None:
+def test_the_command_suggested_by_a_manage_py_error_runs_in_the_django_project(project: Project) -> None:
     project.configure({"INBOX": "seen"})
     refusal = project.manage("outboxctl", "-f", "outbox.yaml", "inbox", "status", code=1)
     python, *arguments = shlex.split(refusal.partition("; run ")[2])

@@ -66,7 +66,7 @@ def let_the_writer_create(site: Site) -> None:
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("shape", SHAPES)
-def test_the_scripts_make_what_the_commands_make(
+def test_migration_scripts_create_the_same_tables_as_the_cli_commands(
     new_site: NewSite, server: Stack, new_database: Callable[[Stack], Database], shape: str
 ) -> None:
     site, migrated = new_site(server, **SHAPES[shape]), new_database(server)
@@ -77,7 +77,7 @@ def test_the_scripts_make_what_the_commands_make(
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_apply_adds_no_table_to_those_of_the_application(
+def test_apply_creates_no_tables_after_application_migrations_have_created_them(
     new_site: NewSite, postgres: Stack, shape: str
 ) -> None:
     site = new_site(postgres, **SHAPES[shape])
@@ -103,7 +103,9 @@ def test_apply_adds_no_table_to_those_of_the_application(
     assert structure(site.database) == before
 
 
-def test_tables_of_another_role_are_left_to_that_role(new_site: NewSite, postgres: Stack) -> None:
+def test_migration_scripts_do_not_touch_tables_owned_by_another_role(
+    new_site: NewSite, postgres: Stack
+) -> None:
     """A table of the application's among them would make `outboxctl watch` refuse them all."""
     site = new_site(postgres)
     set_up_by_commands(site)
@@ -116,7 +118,7 @@ def test_tables_of_another_role_are_left_to_that_role(new_site: NewSite, postgre
     assert structure(site.database) == before
 
 
-def test_a_second_run_waits_for_no_writer_and_a_repair_keeps_the_rows(
+def test_rerunning_migration_scripts_neither_waits_for_writers_nor_loses_rows(
     new_site: NewSite, postgres: Stack
 ) -> None:
     site = new_site(postgres)
@@ -168,7 +170,7 @@ def test_tables_of_an_earlier_release_are_upgraded(
     assert {line for line in structure(site.database) if "pg.dropped" not in line} == current
 
 
-def test_a_role_that_cannot_upgrade_a_table_is_told_what_its_owner_has_to_run(
+def test_plan_shows_the_upgrade_sql_when_the_role_does_not_own_the_table(
     new_site: NewSite, postgres: Stack
 ) -> None:
     site = new_site(postgres)
@@ -183,7 +185,7 @@ def test_a_role_that_cannot_upgrade_a_table_is_told_what_its_owner_has_to_run(
         assert list(upgrade_steps(Pipeline(conn, site.definition))) == []
 
 
-def test_the_printed_sql_needs_no_server_and_names_no_day(
+def test_generated_ddl_needs_no_server_and_contains_no_hardcoded_dates(
     new_site: NewSite, postgres: Stack, tmp_path: Path
 ) -> None:
     site = new_site(postgres, postgres={"admin": "host=127.0.0.1 port=1"}, **SHAPES["daily"])
@@ -218,7 +220,7 @@ def connected(database: Database, driver: str = "psycopg") -> Iterator[sqlalchem
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "offline"])
-def test_alembic_runs_the_scripts_on_every_driver(
+def test_alembic_creates_the_outbox_and_inbox_tables_with_every_driver(
     new_site: NewSite, postgres: Stack, new_database: Callable[[Stack], Database], tmp_path: Path, driver: str
 ) -> None:
     site, reference = new_site(postgres, **SHAPES["daily"]), new_database(postgres)
@@ -250,7 +252,7 @@ def test_alembic_runs_the_scripts_on_every_driver(
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_autogenerate_proposes_only_the_applications_own_changes(
+def test_alembic_autogenerate_ignores_the_outbox_and_inbox_tables(
     new_site: NewSite, postgres: Stack, shape: str
 ) -> None:
     site = new_site(postgres, **SHAPES[shape])

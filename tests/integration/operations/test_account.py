@@ -128,7 +128,7 @@ def consume(app: Consumer, events: int) -> Consumer:
 
 
 @pytest.mark.core
-def test_events_from_before_a_handler_are_passed_over_until_a_rewind(shop: Shop) -> None:
+def test_audit_does_not_report_events_as_missing_if_they_predate_their_handler(shop: Shop) -> None:
     inboxes = ("billing:app", from_file(shop.bench.dsn))
     shop.write("Paid", "Paid", "Placed")
     consume(handling(shop, "billing", "Placed"), 1)
@@ -153,7 +153,7 @@ def test_events_from_before_a_handler_are_passed_over_until_a_rewind(shop: Shop)
 
 
 @pytest.mark.slow
-def test_a_handler_starts_when_the_old_code_has_given_up_the_partition(shop: Shop) -> None:
+def test_audit_expects_a_new_handler_to_apply_events_only_after_partition_handover(shop: Shop) -> None:
     # The range assignor gives the only partition to the member with the lowest id.
     kafka = {"partition.assignment.strategy": "range"}
     new = handling(shop, "billing", "Placed", "Paid", kafka=kafka | {"client.id": "b"})
@@ -176,7 +176,9 @@ def test_a_handler_starts_when_the_old_code_has_given_up_the_partition(shop: Sho
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kept", "merged"), [("billing", "mail"), ("mail", "billing")])
-def test_a_merge_keeps_the_start_of_each_handler(shop: Shop, kept: str, merged: str) -> None:
+def test_audit_keeps_the_start_offset_of_each_handler_after_consumers_are_merged(
+    shop: Shop, kept: str, merged: str
+) -> None:
     shop.write("Paid", "Placed")
     consume(handling(shop, "billing", "Placed"), 1)
     with running(handling(shop, "mail", "Paid", start="latest")) as mail:
@@ -193,7 +195,7 @@ def test_a_merge_keeps_the_start_of_each_handler(shop: Shop, kept: str, merged: 
     assert "missing: 1 event" in shop.audit(app, 5)
 
 
-def test_a_renamed_type_is_reported_until_its_events_are_read_again(shop: Shop) -> None:
+def test_audit_reports_a_renamed_event_type_until_its_events_are_reprocessed(shop: Shop) -> None:
     """The rewind also brings applied events of the former type, which has no handler any more."""
     shop.write("Créé", "Placed", "Créé")
     with running(shop.bench.applying()) as old:
@@ -224,7 +226,7 @@ def test_a_renamed_type_is_reported_until_its_events_are_read_again(shop: Shop) 
 
 
 @pytest.mark.parametrize("same_group", [True, False])
-def test_events_that_staging_has_taken_are_reported_until_the_rewind(
+def test_audit_reports_events_taken_by_a_staging_consumer_as_missing_until_a_rewind(
     shop: Shop, new_database: Callable[[Stack], Database], same_group: bool
 ) -> None:
     production = shop.bench
@@ -249,7 +251,7 @@ def test_events_that_staging_has_taken_are_reported_until_the_rewind(
     production.applied_once()
 
 
-def test_check_passes_a_late_handler_and_gives_the_rewind_that_it_needs(shop: Shop) -> None:
+def test_the_check_command_suggests_a_rewind_when_a_new_handler_has_missed_events(shop: Shop) -> None:
     shop.write("Rated", "Placed")
     with running(shop.bench.applying()) as old:
         until(lambda: old.counters.processed == 1 and gauge(old, "outbox_consumer_unknown_types") == [1])
@@ -266,7 +268,7 @@ def test_check_passes_a_late_handler_and_gives_the_rewind_that_it_needs(shop: Sh
     shop.bench.applied_once()
 
 
-def test_a_handler_is_reported_until_the_topic_of_its_type_is_read(shop: Shop) -> None:
+def test_audit_reports_missing_events_until_the_consumer_subscribes_to_their_topic(shop: Shop) -> None:
     refunds = create_topic(shop.bench.server, shop.topic_of("refund"))
     shop.write("Placed")
     shop.write("Refunded", "Refunded", aggregate_type="refund")
@@ -295,7 +297,7 @@ def test_a_handler_is_reported_until_the_topic_of_its_type_is_read(shop: Shop) -
     shop.bench.applied_once()
 
 
-def test_a_handled_type_may_also_occur_in_the_topics_of_others(shop: Shop) -> None:
+def test_audit_passes_when_a_handled_event_type_also_occurs_in_an_unsubscribed_topic(shop: Shop) -> None:
     create_topic(shop.bench.server, shop.topic_of("advert"))
     shop.write("Placed", aggregate_type="advert")
     shop.write("Placed")
@@ -308,7 +310,7 @@ def test_a_handled_type_may_also_occur_in_the_topics_of_others(shop: Shop) -> No
     shop.on_app(app, f"-f {shop.definition_file} check billing:app")
 
 
-def test_no_offset_passes_an_unknown_type_that_is_not_stored(shop: Shop) -> None:
+def test_the_offset_is_not_committed_until_an_unknown_event_type_is_recorded(shop: Shop) -> None:
     with running(shop.bench.applying()) as app:
         until(lambda: gauge(app, "outbox_consumer_unknown_types"))
         shop.bench.run(
@@ -330,7 +332,7 @@ def test_no_offset_passes_an_unknown_type_that_is_not_stored(shop: Shop) -> None
     assert "Rated" not in shop.status(0)
 
 
-def test_only_the_first_start_of_a_name_passes_events_over(shop: Shop) -> None:
+def test_audit_accepts_starting_at_the_latest_offset_only_on_the_first_consumer_start(shop: Shop) -> None:
     shop.write("Placed", "Rated")
     with running(shop.bench.applying(start="latest")) as app:
         until(lambda: app.health().healthy)
@@ -342,7 +344,7 @@ def test_only_the_first_start_of_a_name_passes_events_over(shop: Shop) -> None:
     assert f"missing {shop.bench.sent[-1]}" in shop.audit(app, 5)
 
 
-def test_a_halted_consumer_is_reported_until_it_is_rewound(shop: Shop) -> None:
+def test_a_consumer_halted_by_lost_database_commits_is_reported_until_it_is_rewound(shop: Shop) -> None:
     shop.write("Placed")
     with running(shop.bench.applying()) as app:
         until(lambda: app.counters.processed == 1)
@@ -354,7 +356,7 @@ def test_a_halted_consumer_is_reported_until_it_is_rewound(shop: Shop) -> None:
     assert "halted" not in shop.status(0) + shop.audit(app, 0)
 
 
-def test_an_audit_of_code_with_a_moved_handler_advises_the_move(shop: Shop) -> None:
+def test_audit_suggests_a_working_command_when_a_handler_moved_between_consumers(shop: Shop) -> None:
     shop.write("Placed", "Rated", "Paid")
     billing, mail = shop.bench.applying(), shop.bench.app("mail")
     billing.ignore("Rated", "Paid")
@@ -374,7 +376,7 @@ def test_an_audit_of_code_with_a_moved_handler_advises_the_move(shop: Shop) -> N
     shop.audit(consume(moved, 1), 0)
 
 
-def test_an_audit_after_a_split_expects_each_event_at_its_half(shop: Shop) -> None:
+def test_audit_after_a_consumer_split_checks_each_event_against_the_right_consumer(shop: Shop) -> None:
     bench = shop.bench
     refunds = create_topic(bench.server, shop.topic_of("refund"))
 
@@ -397,7 +399,7 @@ def test_an_audit_after_a_split_expects_each_event_at_its_half(shop: Shop) -> No
         shop.audit(half, 0)
 
 
-def test_records_without_a_row_are_explained_and_accounted_for(shop: Shop) -> None:
+def test_audit_reports_kafka_records_without_an_outbox_row_as_unexpected_not_lost(shop: Shop) -> None:
     shop.bench.send({"n": 0})
     shop.write("Placed")
     with running(shop.bench.applying()) as app:
@@ -408,7 +410,7 @@ def test_records_without_a_row_are_explained_and_accounted_for(shop: Shop) -> No
     assert "applied 2" in report
 
 
-def test_a_job_waits_dies_and_is_discarded(shop: Shop) -> None:
+def test_audit_tracks_a_job_from_waiting_to_dead_letter_to_discarded(shop: Shop) -> None:
     bench = shop.bench
     with bench.database.connect() as conn:
         schema.apply(conn, job_tables.steps())
@@ -433,7 +435,7 @@ def test_a_job_waits_dies_and_is_discarded(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_one_consumer_does_not_hide_what_another_of_the_topic_lacks(shop: Shop) -> None:
+def test_audit_reports_unapplied_events_separately_for_each_consumer_of_a_topic(shop: Shop) -> None:
     bench, inbox = shop.bench, from_file(shop.bench.dsn)
     elsewhere = f"{bench.topic}.elsewhere"
     create_topic(bench.server, elsewhere)
@@ -470,7 +472,7 @@ def test_one_consumer_does_not_hide_what_another_of_the_topic_lacks(shop: Shop) 
     assert "applied 3" in shop.audit(None, 0, f"{inbox} --consumer billing")
 
 
-def test_a_role_that_is_restricted_to_its_consumers_is_recognized(shop: Shop) -> None:
+def test_the_inbox_visibility_check_detects_a_role_limited_by_row_level_security(shop: Shop) -> None:
     with shop.bench.database.connect() as conn:
         schema.apply(conn, row_security.steps("inbox", ["pg_signal_backend"], ["billing"], jobs=False))
         for role, sees_all in ("none", True), ("pg_monitor", True), ("pg_signal_backend", False):

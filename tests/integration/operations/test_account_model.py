@@ -222,7 +222,9 @@ def deployment(
 
 
 @pytest.mark.slow
-def test_the_account_equals_the_ledger_after_each_step(deployment: Deployment) -> None:
+def test_reported_event_counts_match_a_reference_model_after_each_consumer_operation(
+    deployment: Deployment,
+) -> None:
     ledger = deployment.ledger
     placed: list[tuple[str, str | None]] = [("Placed", None)] * 8
     others = [(event_type, None) for event_type in ("Viewed", "Paid", "Created", "Rated")]

@@ -112,7 +112,9 @@ def look_at(pipeline: Pipeline, adopted: Adopted) -> None:
 
 
 @pytest.mark.slow
-def test_audit_inspection_and_prune(own_pipeline: Pipeline, adopted: Adopted) -> None:
+def test_audit_and_prune_work_on_an_existing_outbox_table_with_custom_columns(
+    own_pipeline: Pipeline, adopted: Adopted
+) -> None:
     """Ids of every type are found in the topics, and a missing one is named as its column has it."""
     pipeline = published(own_pipeline, adopted, retention="7 days")
     books = pipeline.run("--json", "audit", "--settle", "120").document()
@@ -146,7 +148,9 @@ def test_audit_inspection_and_prune(own_pipeline: Pipeline, adopted: Adopted) ->
 
 
 @pytest.mark.parametrize("kind", ["quoted", "numbered", "texts"])
-def test_send(untouched: Pipeline, kind: str) -> None:
+def test_send_writes_to_the_mapped_columns_of_an_existing_outbox_table(
+    untouched: Pipeline, kind: str
+) -> None:
     """An event goes into the columns that are named, or one line names the column without a value."""
     adopted = {"quoted": QUOTED, "numbered": NUMBERED, "texts": TEXTS}[kind]
     pipeline = untouched.changed(outbox={"table": adopted.table, "columns": adopted.columns})

@@ -31,7 +31,7 @@ def audited(relayed: Relayed, *, since: datetime | None = None) -> AuditReport:
 
 
 @pytest.mark.slow
-def test_the_books_of_an_outbox_with_a_history(relayed: Relayed) -> None:
+def test_audit_counts_delivered_waiting_duplicated_and_unexpected_events(relayed: Relayed) -> None:
     relayed.write(2000)
     relayed.carry()
     books = audited(relayed)
@@ -51,7 +51,7 @@ def test_the_books_of_an_outbox_with_a_history(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_clocks_that_are_wrong_hide_nothing(relayed: Relayed) -> None:
+def test_audit_counts_are_correct_when_event_timestamps_are_wrong(relayed: Relayed) -> None:
     """Events that say they happened years ago, or will, are found on both sides or on none."""
     relayed.write(60)
     with relayed.connect() as conn:
@@ -79,7 +79,7 @@ def test_clocks_that_are_wrong_hide_nothing(relayed: Relayed) -> None:
 
 
 @pytest.mark.young  # it makes a past of its own
-def test_the_records_of_pruned_rows_are_not_unexpected(relayed: Relayed) -> None:
+def test_audit_does_not_report_records_of_pruned_rows_as_unexpected(relayed: Relayed) -> None:
     relayed.write(5)
     with relayed.connect() as conn:
         conn.execute("UPDATE outbox SET occurred_at = now() - interval '8 days' WHERE position <= 3")
@@ -90,7 +90,7 @@ def test_the_records_of_pruned_rows_are_not_unexpected(relayed: Relayed) -> None
 
 
 @pytest.mark.slow
-def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
+def test_audit_counts_events_across_daily_partitions(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"partition": "daily"})
     relayed.write(500)
     relayed.carry()
@@ -103,7 +103,7 @@ def test_an_outbox_of_many_days(new_relayed: NewRelayed) -> None:
     assert (books.written, books.delivered, books.waiting) == (900, 500, 400)
 
 
-def test_what_a_consumer_has_not_applied(relayed: Relayed) -> None:
+def test_audit_lists_the_events_that_a_consumer_has_not_applied(relayed: Relayed) -> None:
     """It has not applied the records that are left of pruned rows either."""
     relayed.write(100)
     relayed.carry()
@@ -124,7 +124,7 @@ def test_what_a_consumer_has_not_applied(relayed: Relayed) -> None:
     assert "Traceback" not in done.err
 
 
-def test_records_that_arrive_all_the_time_do_not_hold_it_up(relayed: Relayed) -> None:
+def test_audit_finishes_while_new_records_keep_arriving(relayed: Relayed) -> None:
     """librdkafka reports the end of a partition only after a fetch without a record."""
     relayed.write(100)
     relayed.carry()

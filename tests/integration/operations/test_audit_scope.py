@@ -65,7 +65,9 @@ def shop(request: pytest.FixtureRequest, broker: Stack, new_site: NewSite, tmp_p
 
 
 @pytest.mark.parametrize("shop", IDS, indirect=True)
-def test_only_what_a_consumer_handles_can_be_waiting(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_reports_only_events_that_the_consumer_handles_as_waiting(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     bench = shop.bench
     shop.write(1, "order")
     shop.write(2, "order", "Viewed")
@@ -83,7 +85,7 @@ def test_only_what_a_consumer_handles_can_be_waiting(shop: Shop, monkeypatch: py
         assert (found["code"], found["account"]["ids"]["waiting"]) == (ExitCode.WARNING, [shop.id(5)])
 
 
-def test_the_scope_of_ids_and_wrong_options(shop: Shop) -> None:
+def test_audit_honors_the_id_scope_option_and_rejects_invalid_options(shop: Shop) -> None:
     shop.write(1, "order")
     inbox = ("--inbox", from_file(shop.bench.dsn))
     for scope in "shop", "":
@@ -103,7 +105,9 @@ def test_the_scope_of_ids_and_wrong_options(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("config", [{}, ONE_MORE_TRANSFORMATION], ids=["plain", "transformed"])
-def test_a_neighbours_equal_id_does_not_hide_a_lost_event(shop: Shop, config: dict[str, str]) -> None:
+def test_the_same_id_in_an_unrelated_topic_does_not_hide_a_lost_event(
+    shop: Shop, config: dict[str, str]
+) -> None:
     shop.pipeline = shop.pipeline.changed(connect={"config": config})
     shop.write(1, "payment")
     shop.write(2, "order", lost=True)
@@ -116,7 +120,7 @@ def test_a_neighbours_equal_id_does_not_hide_a_lost_event(shop: Shop, config: di
     assert shop.pipeline.sql("SELECT id FROM events") == [(2,)]
 
 
-def test_only_aggregates_hides_a_neighbours_topics(shop: Shop) -> None:
+def test_tail_and_status_can_be_limited_to_the_topics_of_declared_aggregates(shop: Shop) -> None:
     shop.publish(1, "invoice")
     shop.write(2, "order")
     pipeline = shop.pipeline.changed(kafka={"only_aggregates": True})
@@ -128,7 +132,7 @@ def test_only_aggregates_hides_a_neighbours_topics(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("earlier_record", [True, False], ids=["still on Kafka", "expired"])
-def test_an_event_whose_id_came_again_is_not_applied(shop: Shop, earlier_record: bool) -> None:
+def test_audit_does_not_treat_an_event_with_a_reused_id_as_applied(shop: Shop, earlier_record: bool) -> None:
     """The inbox has the id from before RESTART IDENTITY, so the consumer has skipped the event."""
     with shop.bench.database.connect() as conn, conn.transaction():
         claim(conn, "billing", ["1"], scope=shop.topic_of("order"))

@@ -94,7 +94,9 @@ def staging(production: Pipeline) -> Iterator[Pipeline]:
 
 
 @pytest.mark.slow
-def test_a_copy_changes_nothing_of_the_original(production: Pipeline, staging: Pipeline) -> None:
+def test_commands_on_a_database_copy_do_not_affect_the_original_pipeline(
+    production: Pipeline, staging: Pipeline
+) -> None:
     write(staging)
     refuses(
         staging, *OF_A_CONNECTOR, ("relay", "--init"), because="set up on another database of this server"
@@ -116,7 +118,9 @@ def test_a_copy_changes_nothing_of_the_original(production: Pipeline, staging: P
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_the_guide_gives_a_copy_a_pipeline_of_its_own_and_refreshes_it(production: Pipeline) -> None:
+def test_the_documented_steps_create_and_refresh_a_separate_pipeline_for_a_database_copy(
+    production: Pipeline,
+) -> None:
     original, copy = production.site.definition, f"{production.site.database.name}_copy"
     name = f"{original.pipeline}_staging"
     staging = at(production, copy).changed(
@@ -168,7 +172,9 @@ def databases_with_rights(pipeline: Pipeline, role: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_the_guide_leaves_the_consumers_of_a_copy_no_work_of_the_original(bench: Bench, hooks: Hooks) -> None:
+def test_the_documented_cleanup_of_a_database_copy_removes_inherited_jobs_and_webhooks(
+    bench: Bench, hooks: Hooks
+) -> None:
     billing = bench.app(retry=RetryStrategy(wait=3600, exponential_wait=0))
 
     @billing.handler("Moved", on_failure="park")
@@ -198,7 +204,7 @@ def restore_over(staging: Pipeline, production: Pipeline) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_physical_copy_is_refused_until_it_replaces_the_original(production: Pipeline) -> None:
+def test_commands_reject_a_physical_database_copy_until_it_is_marked_as_moved(production: Pipeline) -> None:
     delivered, name = deliver(production), production.site.database.name
     with physical_copy(production.site.database) as server:
         copy, only_admin = (
@@ -238,7 +244,7 @@ def test_a_physical_copy_is_refused_until_it_replaces_the_original(production: P
 
 
 @pytest.mark.slow
-def test_a_restore_under_another_name_and_address_takes_one_run(production: Pipeline) -> None:
+def test_recover_with_the_moved_flag_handles_a_new_database_name_and_address(production: Pipeline) -> None:
     delivered, name = deliver(production), production.site.database.name
     with (
         physical_copy(production.site.database) as server,
@@ -263,7 +269,9 @@ def test_a_restore_under_another_name_and_address_takes_one_run(production: Pipe
 
 
 @pytest.mark.slow
-def test_a_copy_of_a_relays_database_publishes_once_it_has_moved(own_pipeline: Pipeline) -> None:
+def test_the_relay_publishes_from_a_database_copy_only_after_it_is_marked_as_moved(
+    own_pipeline: Pipeline,
+) -> None:
     assert own_pipeline.run("relay", "--init", "--stripes", "1").code == 0
     name = f"{own_pipeline.site.database.name}_copy"
     with from_template(own_pipeline, name):
@@ -279,7 +287,9 @@ def test_a_copy_of_a_relays_database_publishes_once_it_has_moved(own_pipeline: P
 
 
 @pytest.mark.slow
-def test_a_physical_copy_does_not_publish_beside_a_working_relay(own_pipeline: Pipeline) -> None:
+def test_a_physical_database_copy_cannot_publish_while_the_original_relay_runs(
+    own_pipeline: Pipeline,
+) -> None:
     assert own_pipeline.run("relay", "--init", "--stripes", "1").code == 0
     with physical_copy(own_pipeline.site.database) as server, repeating(own_pipeline, "relay"):
         copy = at(own_pipeline, own_pipeline.site.database.name, server.port)

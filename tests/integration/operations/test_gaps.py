@@ -111,7 +111,7 @@ def create_publication(pipeline: Pipeline) -> None:
         conn.execute(sql.SQL("CREATE PUBLICATION {} FOR TABLE outbox WITH (publish = 'insert')").format(name))
 
 
-def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipeline) -> None:
+def test_events_lost_while_the_publication_was_dropped_are_reported_and_recovered(pipeline: Pipeline) -> None:
     """60 of some hundred events are in no topic, and nothing else shows it any more."""
     with writer(pipeline) as written:
         written_rows(pipeline, written, 40)
@@ -132,7 +132,9 @@ def test_a_publication_that_was_missing_and_made_again_by_hand(pipeline: Pipelin
     assert "in any topic" not in pipeline.run("plan").err
 
 
-def test_the_step_while_the_publication_is_still_missing(pipeline: Pipeline) -> None:
+def test_the_suggested_command_recovers_all_events_when_the_publication_is_missing(
+    pipeline: Pipeline,
+) -> None:
     """Apply, then recover, with nobody watching but the commands themselves."""
     with writer(pipeline) as written:
         written_rows(pipeline, written, 20)
@@ -147,7 +149,7 @@ def test_the_step_while_the_publication_is_still_missing(pipeline: Pipeline) -> 
     assert gaps(pipeline) == ()
 
 
-def test_what_is_written_while_ids_are_compared_is_not_unexpected(pipeline: Pipeline) -> None:
+def test_events_written_during_an_audit_are_not_reported_as_unexpected(pipeline: Pipeline) -> None:
     """Recover and audit beside a writer: every record without a row had its row written meanwhile."""
     with writer(pipeline, pause=0.005) as written:
         written_rows(pipeline, written, 200)
@@ -175,7 +177,7 @@ def dropped(pipeline: Pipeline) -> bool:
     return False
 
 
-def test_a_complete_audit_closes_a_gap(pipeline: Pipeline) -> None:
+def test_only_a_complete_audit_closes_a_recorded_delivery_gap(pipeline: Pipeline) -> None:
     """Not while a transaction is open that may have written in it, and no gap that asks for a repair."""
     definition = pipeline.site.definition
     with pipeline.site.admin() as conn:
@@ -197,7 +199,9 @@ def test_a_complete_audit_closes_a_gap(pipeline: Pipeline) -> None:
     assert gaps(pipeline) == ()
 
 
-def test_a_lost_slot_with_events_that_have_no_row_stays_until_it_is_written_off(pipeline: Pipeline) -> None:
+def test_possible_event_loss_from_a_dropped_slot_is_reported_until_it_is_written_off(
+    pipeline: Pipeline,
+) -> None:
     pipeline = with_deleted_rows(pipeline)
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
         add(conn, 1, keep=False)
@@ -230,7 +234,9 @@ def lose_slot(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.parametrize("made_anew", [False, True])
-def test_one_lost_event_without_a_row_among_kept_ones_is_a_gap(pipeline: Pipeline, made_anew: bool) -> None:
+def test_one_lost_event_without_an_outbox_row_is_reported_until_it_is_written_off(
+    pipeline: Pipeline, made_anew: bool
+) -> None:
     pipeline = with_deleted_rows(pipeline)
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
         add(conn, 1)
@@ -252,7 +258,9 @@ def test_one_lost_event_without_a_row_among_kept_ones_is_a_gap(pipeline: Pipelin
     until(lambda: status(pipeline)["verdict"] == "unverified", "the best verdict")
 
 
-def test_a_trigger_that_is_enabled_during_an_outage_counts_only_for_the_next(pipeline: Pipeline) -> None:
+def test_enabling_delete_protection_during_an_outage_does_not_hide_possible_event_loss(
+    pipeline: Pipeline,
+) -> None:
     with psycopg.connect(pipeline.site.database.conninfo) as conn:
         add(conn, 1)
         until(lambda: status(pipeline)["verdict"] in ("healthy", "idle"), "the event arrives")

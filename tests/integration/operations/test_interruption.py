@@ -81,7 +81,7 @@ def interrupted(
     ],
     ids=["plan", "doctor", "connectors", "send"],
 )
-def test_whatever_it_breaks_off_it_says_that_it_was_interrupted(
+def test_a_command_stopped_by_ctrl_c_reports_that_it_was_interrupted(
     untouched: Pipeline, arguments: tuple[str, ...], fine: set[int]
 ) -> None:
     found = interrupted(untouched, arguments, fine, random.Random(SEED))
@@ -90,7 +90,7 @@ def test_whatever_it_breaks_off_it_says_that_it_was_interrupted(
 
 
 @pytest.mark.slow
-def test_apply_goes_on_from_wherever_it_was_broken_off(own_pipeline: Pipeline) -> None:
+def test_apply_can_be_rerun_after_an_interruption_at_any_point(own_pipeline: Pipeline) -> None:
     pipeline, dice = own_pipeline, random.Random(SEED)
     for _ in range(max(1, WANTED // 6)):
         found = interrupted(pipeline, ("apply", "--no-wait"), {0}, dice)

@@ -13,7 +13,9 @@ from support.waiting import PATIENCE_SECONDS, until
 pytestmark = pytest.mark.core
 
 
-def test_the_gap_of_a_lost_slot_is_found_by_id_and_closed(own_pipeline: Pipeline) -> None:
+def test_events_missed_after_a_lost_slot_are_found_by_audit_and_restored_by_replay(
+    own_pipeline: Pipeline,
+) -> None:
     pipeline = own_pipeline
     assert pipeline.run("apply", "--no-wait").code == 0
 

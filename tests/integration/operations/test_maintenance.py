@@ -23,7 +23,7 @@ NOW = datetime.now(UTC)
 
 
 @pytest.mark.slow
-def test_partitions_are_made_as_the_days_go_by(server: Stack, new_site: NewSite) -> None:
+def test_maintenance_creates_daily_partitions_as_time_advances(server: Stack, new_site: NewSite) -> None:
     site = new_site(server, outbox={"partition": "daily"})
     outbox = site.definition.outbox
     with site.admin() as conn:
@@ -39,7 +39,7 @@ def test_partitions_are_made_as_the_days_go_by(server: Stack, new_site: NewSite)
             maintenance.create_partitions(conn, site.definition, later + timedelta(days=1))
 
 
-def test_only_partitions_are_made(postgres: Stack, new_site: NewSite) -> None:
+def test_creating_partitions_does_not_reenable_a_disabled_trigger(postgres: Stack, new_site: NewSite) -> None:
     """What else differs is the operator's, who may want it so."""
     site = new_site(postgres, outbox={"partition": "daily"})
     with site.admin() as conn:
@@ -53,7 +53,7 @@ def test_only_partitions_are_made(postgres: Stack, new_site: NewSite) -> None:
         assert live.row_triggers[tables.TRIGGER] is False
 
 
-def test_partitions_are_made_while_a_new_header_column_awaits_apply(
+def test_partitions_are_created_while_a_new_header_column_is_not_yet_applied(
     postgres: Stack, new_site: NewSite
 ) -> None:
     site = new_site(postgres, outbox={"partition": "daily"})
@@ -70,7 +70,7 @@ def test_partitions_are_made_while_a_new_header_column_awaits_apply(
     assert "tenant" not in [column["name"] for column in live.columns]
 
 
-def test_a_whole_turn_says_what_it_did(postgres: Stack, new_site: NewSite) -> None:
+def test_a_maintenance_run_reports_the_partitions_that_it_created(postgres: Stack, new_site: NewSite) -> None:
     site = new_site(postgres, outbox={"partition": "daily"})
     with site.admin() as conn:
         yesterday = datetime.now(UTC).date() - timedelta(days=1)
@@ -85,7 +85,9 @@ def test_a_whole_turn_says_what_it_did(postgres: Stack, new_site: NewSite) -> No
     assert str(maintenance.maintain(site.definition, lambda line: None)) == ""
 
 
-def test_a_writer_is_told_that_it_takes_the_owner(postgres: Stack, new_site: NewSite) -> None:
+def test_maintenance_run_as_a_writer_role_reports_the_missing_privileges(
+    postgres: Stack, new_site: NewSite
+) -> None:
     site = new_site(postgres)
     writer = site.definition.outbox.writers[0]
     with site.admin() as conn:
@@ -99,7 +101,7 @@ def test_a_writer_is_told_that_it_takes_the_owner(postgres: Stack, new_site: New
 
 
 @pytest.mark.slow
-def test_status_misses_the_partitions_until_prune_has_created_them(own_pipeline: Pipeline) -> None:
+def test_status_reports_missing_partitions_until_prune_creates_them(own_pipeline: Pipeline) -> None:
     """Nothing has maintained this table for eleven days."""
     pipeline = own_pipeline.changed(outbox={"partition": "daily"})
     assert pipeline.run("apply", "--no-wait").code == ExitCode.OK
@@ -133,7 +135,7 @@ def test_status_misses_the_partitions_until_prune_has_created_them(own_pipeline:
     assert not overdue()
 
 
-def test_a_table_that_cannot_get_partitions_is_still_pruned(postgres: Stack, new_site: NewSite) -> None:
+def test_maintenance_still_prunes_when_partition_creation_fails(postgres: Stack, new_site: NewSite) -> None:
     site = new_site(postgres, outbox={"partition": "daily"})
     with site.admin() as conn:
         for statement in tables.ddl(site.definition.outbox, NOW.date()):

@@ -94,7 +94,7 @@ def ids_in(relayed: Relayed, table: str) -> set[str]:
 
 
 @pytest.mark.slow
-def test_one_row_that_a_working_connector_skipped(connected: Relayed) -> None:
+def test_a_row_skipped_by_a_running_connector_is_reported_and_republished(connected: Relayed) -> None:
     """Its topic does not exist yet. Superseded rows, which are not on Kafka either, stay unpublished."""
     connected.write(50)
     lost = skip(connected, "other", aggregate_type="invoice")
@@ -118,7 +118,7 @@ def test_one_row_that_a_working_connector_skipped(connected: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_key_that_is_written_during_a_recovery_is_not_taken_back(
+def test_recover_does_not_overwrite_a_compacted_key_written_during_the_recovery(
     connected: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, other = skip(connected, "k0", "other", aggregate_type="price")
@@ -140,7 +140,9 @@ def test_a_key_that_is_written_during_a_recovery_is_not_taken_back(
 
 
 @pytest.mark.slow
-def test_a_newer_record_counts_although_its_row_is_gone(connected: Relayed) -> None:
+def test_recover_does_not_overwrite_a_newer_compacted_record_that_has_no_outbox_row(
+    connected: Relayed,
+) -> None:
     """An older record whose row is gone holds nothing back."""
     connected.write(1, keys=1, aggregate_type="price")
     connected.write(2, keys=2, aggregate_type="price")
@@ -159,7 +161,7 @@ def test_a_newer_record_counts_although_its_row_is_gone(connected: Relayed) -> N
 
 
 @pytest.mark.slow
-def test_prune_beside_a_stopped_connector(connected: Relayed) -> None:
+def test_prune_keeps_undelivered_rows_while_the_connector_is_stopped(connected: Relayed) -> None:
     connected.write(20)
     run(connected, "audit", *LONG_WAIT)
     delivered = set(connected.written)
@@ -174,7 +176,9 @@ def test_prune_beside_a_stopped_connector(connected: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_recreated_topic_beside_a_trimmed_one(new_relayed: NewRelayed) -> None:
+def test_recover_refills_a_recreated_topic_but_does_not_republish_expired_records(
+    new_relayed: NewRelayed,
+) -> None:
     """What retention took from one topic is not published again, and excuses nothing in another."""
     relayed = new_relayed(kafka={"aggregates": {"payment": {}}})
     relayed.write(5, aggregate_type="payment")
@@ -199,7 +203,7 @@ def test_a_recreated_topic_beside_a_trimmed_one(new_relayed: NewRelayed) -> None
 
 
 @pytest.mark.slow
-def test_events_are_written_off_one_by_one_or_all(relayed: Relayed) -> None:
+def test_missing_events_can_be_written_off_by_id_or_all_at_once(relayed: Relayed) -> None:
     relayed.write(4)
     relayed.carry()
     first, *others = relayed.written
@@ -228,7 +232,7 @@ def test_events_are_written_off_one_by_one_or_all(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_relay_waits_while_a_compacted_topic_is_refilled(relayed: Relayed) -> None:
+def test_recover_pauses_the_relay_while_it_refills_a_compacted_topic(relayed: Relayed) -> None:
     relayed.write(6, keys=3)
     relayed.carry()
     recreate(relayed, "order", {"cleanup.policy": "compact"})
@@ -239,7 +243,7 @@ def test_a_relay_waits_while_a_compacted_topic_is_refilled(relayed: Relayed) -> 
     assert relayed.ledger().clean
 
 
-def test_an_audit_sees_a_topic_that_is_created_while_it_waits(new_relayed: NewRelayed) -> None:
+def test_audit_finds_events_in_a_topic_created_while_it_is_waiting(new_relayed: NewRelayed) -> None:
     relayed, waits = new_relayed(), Event()
     relayed.write(1)
     relayed.carry()

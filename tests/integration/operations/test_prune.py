@@ -74,7 +74,9 @@ def run(relayed: Relayed, *, dry_run: bool = False) -> PruneResult:
 
 
 @pytest.mark.slow
-def test_old_rows_leave_and_young_ones_stay(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prune_deletes_old_rows_and_keeps_recent_ones(
+    relayed: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(prune, "BATCH_PAGES", 2)
     delivered_by_a_connector(relayed, 300)
     assert run(relayed).rows == 0
@@ -89,7 +91,7 @@ def test_old_rows_leave_and_young_ones_stay(relayed: Relayed, monkeypatch: pytes
 
 
 @pytest.mark.core
-def test_what_no_topic_has_stays(relayed: Relayed) -> None:
+def test_prune_keeps_rows_that_are_not_in_any_topic(relayed: Relayed) -> None:
     delivered_by_a_connector(relayed, 100)
     relayed.write(10)
     age(relayed, "8 days", 110)
@@ -104,7 +106,7 @@ def test_what_no_topic_has_stays(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_without_a_slot_only_delivered_rows_leave(relayed: Relayed) -> None:
+def test_prune_without_a_slot_deletes_only_delivered_rows(relayed: Relayed) -> None:
     delivered_by_a_connector(relayed, 30)
     relayed.write(4)
     age(relayed, "8 days", 34)
@@ -118,7 +120,9 @@ def test_without_a_slot_only_delivered_rows_leave(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_days_are_dropped(new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prune_drops_old_daily_partitions_that_are_fully_delivered(
+    new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
     relayed = new_relayed(outbox={"partition": "daily"})
     days = [datetime.now(UTC).date() - timedelta(days=back) for back in (9, 10)]
     with relayed.connect() as conn:
@@ -178,7 +182,7 @@ def open_transaction(conn: psycopg.Connection, kind: str) -> None:
             pytest.skip("the server has no prepared transactions")
 
 
-def test_a_history_is_pruned_by_its_own_age(relayed: Relayed) -> None:
+def test_relay_history_is_pruned_by_publish_time_not_event_time(relayed: Relayed) -> None:
     relayed.write(100)
     relayed.carry()
     relayed.write(5)
@@ -193,7 +197,7 @@ def test_a_history_is_pruned_by_its_own_age(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_clocks_that_are_wrong_prove_nothing(relayed: Relayed) -> None:
+def test_wrong_timestamps_do_not_make_prune_delete_undelivered_rows(relayed: Relayed) -> None:
     """Times of years ago and of years to come, in ids, rows or records, do not make a row delivered."""
     delivered_by_a_connector(relayed, 40)
     relayed.write(20)
@@ -216,7 +220,7 @@ def test_clocks_that_are_wrong_prove_nothing(relayed: Relayed) -> None:
     assert relayed.left() == 40
 
 
-def test_rows_that_refer_to_the_outbox_are_not_deleted_with_it(relayed: Relayed) -> None:
+def test_prune_is_rejected_when_a_cascading_foreign_key_references_the_outbox(relayed: Relayed) -> None:
     delivered_by_a_connector(relayed, 5)
     age(relayed, "8 days", 5)
     with relayed.connect() as conn:

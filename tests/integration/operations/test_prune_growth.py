@@ -85,7 +85,7 @@ def measure(by_hand: HandPublished, *, days_ago: int, removed: int) -> ReadCount
 
 
 @pytest.mark.parametrize("partition", ["none", "daily"])
-def test_a_run_reads_as_much_beside_many_young_rows_as_beside_few(
+def test_prune_cost_does_not_grow_with_the_number_of_recent_rows(
     new_relayed: NewRelayed, partition: str
 ) -> None:
     by_hand = new_outbox(new_relayed, partition=partition)
@@ -117,7 +117,7 @@ def test_a_row_that_was_missing_is_pruned_once_it_is_published(new_relayed: NewR
         assert [prune.prune(handle, NOON, dry_run=dry_run).rows for dry_run in (True, False)] == [1, 1]
 
 
-def test_rows_whose_records_have_expired_are_pruned_without_a_search(
+def test_rows_with_expired_kafka_records_are_pruned_without_scanning_the_topic(
     new_relayed: NewRelayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The row that never had a record stays."""
@@ -136,7 +136,7 @@ def test_rows_whose_records_have_expired_are_pruned_without_a_search(
     assert measure(by_hand, days_ago=0, removed=OLD).records < 5000
 
 
-def test_a_compacted_topic_does_not_make_a_run_read_the_others(new_relayed: NewRelayed) -> None:
+def test_a_compacted_topic_does_not_make_prune_scan_the_other_topics(new_relayed: NewRelayed) -> None:
     by_hand = new_outbox(new_relayed)
     by_hand.create_topic("state", {"cleanup.policy": "compact"})
     superseded, latest = by_hand.write(2, keys=1, aggregate_type="state")
@@ -149,7 +149,9 @@ def test_a_compacted_topic_does_not_make_a_run_read_the_others(new_relayed: NewR
 
 
 @pytest.mark.parametrize("shared", ["id", "position"])
-def test_a_young_row_vouches_for_no_old_one(new_relayed: NewRelayed, shared: str) -> None:
+def test_prune_keeps_an_undelivered_row_that_shares_an_id_or_position_with_a_newer_row(
+    new_relayed: NewRelayed, shared: str
+) -> None:
     by_hand = new_outbox(new_relayed, partition="daily")
     by_hand.run("DROP TABLE outbox_checkpoint")  # or it would keep the row from being compared
     write(by_hand, 1, 1)

@@ -48,7 +48,7 @@ def without_slot(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_published_rows_without_a_slot_are_found_by_their_ids(relayed: Relayed) -> None:
+def test_the_relay_does_not_start_if_outbox_rows_are_already_in_kafka(relayed: Relayed) -> None:
     """Nothing is written down: the relay was set up after the slot had been dropped by hand."""
     relayed.write(30)
     relayed.copied()
@@ -65,7 +65,7 @@ def test_published_rows_without_a_slot_are_found_by_their_ids(relayed: Relayed) 
 
 
 @pytest.mark.slow
-def test_a_slot_dropped_by_hand_is_remembered(relayed: Relayed) -> None:
+def test_the_relay_still_requires_a_switch_after_the_slot_is_dropped_manually(relayed: Relayed) -> None:
     start(relayed)
     with_slot(relayed)
     relayed.write(5)
@@ -82,7 +82,7 @@ def test_a_slot_dropped_by_hand_is_remembered(relayed: Relayed) -> None:
     assert stored_publisher(relayed) is Publisher.RELAY
 
 
-def test_a_worker_that_waited_for_a_switch_goes(relayed: Relayed) -> None:
+def test_the_relay_may_no_longer_publish_after_a_switch_to_the_connector(relayed: Relayed) -> None:
     start(relayed)
     with relayed.connect() as conn:
         publisher.check_still_relay(conn, relayed.definition)
@@ -92,7 +92,7 @@ def test_a_worker_that_waited_for_a_switch_goes(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_relay_at_work_goes_when_a_connector_comes(relayed: Relayed) -> None:
+def test_a_running_relay_exits_when_a_connector_slot_appears(relayed: Relayed) -> None:
     relayed.write(10)
     process = relayed.start("--workers", "2")
     relayed.await_left(0)
@@ -104,7 +104,7 @@ def test_a_relay_at_work_goes_when_a_connector_comes(relayed: Relayed) -> None:
         assert publisher.read_stored(conn, relayed.definition) is Publisher.CDC
 
 
-def test_the_relay_is_never_written_down_beside_a_slot(relayed: Relayed) -> None:
+def test_the_relay_is_not_recorded_as_publisher_while_a_slot_exists(relayed: Relayed) -> None:
     with_slot(relayed)
     with relayed.connect() as conn:
         publisher.write(conn, relayed.definition, Publisher.CDC, publisher.Why.OTHER)
@@ -112,7 +112,7 @@ def test_the_relay_is_never_written_down_beside_a_slot(relayed: Relayed) -> None
         assert publisher.read_stored(conn, relayed.definition) is Publisher.CDC
 
 
-def test_apply_does_not_put_a_connector_beside_a_relay(relayed: Relayed) -> None:
+def test_apply_rejects_a_connector_while_the_relay_has_rows_left_to_publish(relayed: Relayed) -> None:
     start(relayed)
     relayed.write(3)
     with relayed.site.admin() as conn, pytest.raises(Refused, match="has rows left to publish") as refused:
@@ -126,7 +126,9 @@ def test_apply_does_not_put_a_connector_beside_a_relay(relayed: Relayed) -> None
 
 
 @pytest.mark.usefixtures("stack")  # `recover` asks Kafka Connect for its version
-def test_recover_leaves_to_switch_what_is_its(new_relayed: NewRelayed) -> None:
+def test_recover_is_rejected_for_a_relay_outbox_or_after_an_interrupted_switch(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
     definition = relayed.definition
     start(relayed)
@@ -140,7 +142,7 @@ def test_recover_leaves_to_switch_what_is_its(new_relayed: NewRelayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_first_start_is_not_hindered_by_what_others_wrote_into_the_topics(relayed: Relayed) -> None:
+def test_unrelated_records_in_the_topics_do_not_block_the_first_relay_start(relayed: Relayed) -> None:
     producer = Producer(dict(relayed.definition.kafka.client))
     topic = relayed.definition.kafka.topic_of("order")
     odd: list[list[tuple[str, str | bytes | None]]] = [
@@ -163,7 +165,7 @@ def test_a_first_start_is_not_hindered_by_what_others_wrote_into_the_topics(rela
         assert destination_of(relayed.definition).count_published(conn) == 0
 
 
-def test_the_guard_says_what_is_missing_before_it_asks_for_proof(relayed: Relayed) -> None:
+def test_a_missing_batch_table_is_the_first_error_reported_when_the_relay_starts(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute(sql.SQL("DROP TABLE outbox_relay_batch"))
         with pytest.raises(Exception, match="table of batches is missing"):

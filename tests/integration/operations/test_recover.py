@@ -113,7 +113,7 @@ def fail_on_a_colliding_type(pipeline: Pipeline, *, keep: bool = True) -> str:
     return str(bad)
 
 
-def test_a_row_that_stops_the_connector_is_set_aside(pipeline: Pipeline) -> None:
+def test_recover_moves_a_row_that_crashes_the_connector_to_the_dead_letters(pipeline: Pipeline) -> None:
     written = Aggregates(pipeline)
     written.write(10)
     bad = fail_on_a_colliding_type(pipeline)
@@ -146,7 +146,7 @@ def with_deleted_rows(pipeline: Pipeline) -> Pipeline:
     return pipeline.changed(outbox={"rows": "deleted"})
 
 
-def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(pipeline: Pipeline) -> None:
+def test_recover_does_not_skip_a_slot_that_holds_an_event_without_an_outbox_row(pipeline: Pipeline) -> None:
     pipeline = with_deleted_rows(pipeline)
     bad = fail_on_a_colliding_type(pipeline, keep=False)
     refused = pipeline.run("recover")
@@ -159,7 +159,9 @@ def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(pipeline: Pipeline)
         assert cutover.why_slot_has_more(conn, custom)
 
 
-def test_nor_one_that_is_written_after_the_plan(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recover_does_not_skip_a_late_event_that_exists_only_in_the_slot(
+    pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Once the cause is removed, the connector delivers that event."""
     pipeline = with_deleted_rows(pipeline)
     fail_on_a_colliding_type(pipeline)
@@ -181,7 +183,7 @@ def test_nor_one_that_is_written_after_the_plan(pipeline: Pipeline, monkeypatch:
     until(lambda: late.ids <= {arrival(message).header("id") for message in reader.read()}, "it arrives")
 
 
-def test_the_refusal_of_one_shard_leaves_no_other_one_stopped(own_pipeline: Pipeline) -> None:
+def test_a_rejected_recovery_of_one_shard_leaves_all_connectors_running(own_pipeline: Pipeline) -> None:
     """The first shard needs a repair too, and the second has been left by an interrupted recovery."""
     pipeline = own_pipeline.changed(postgres={"shards": 2}, outbox={"rows": "deleted"})
     assert pipeline.run("apply", "--no-wait").code == ExitCode.OK
@@ -209,7 +211,7 @@ def test_the_refusal_of_one_shard_leaves_no_other_one_stopped(own_pipeline: Pipe
         assert stored.resume_at == 2**60
 
 
-def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
+def test_recover_restores_all_events_after_slot_invalidation_even_if_interrupted(pipeline: Pipeline) -> None:
     """Lost by max_slot_wal_keep_size, in the way a checkpoint does it; interrupted once on the way."""
     written = Aggregates(pipeline)
     written.write(10)
@@ -246,7 +248,7 @@ def test_a_slot_that_lost_its_log(pipeline: Pipeline) -> None:
     assert pruned.document()["rows"] == 30
 
 
-def test_a_slot_that_was_dropped_and_is_lost_again_during_the_audit(
+def test_recover_reports_a_slot_dropped_again_during_its_audit_and_can_be_rerun(
     pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def drop_slot() -> None:
@@ -283,7 +285,7 @@ def _interrupted(*_: object, **__: object) -> int:
     raise KeyboardInterrupt
 
 
-def test_an_offset_beyond_the_end_of_the_log(pipeline: Pipeline) -> None:
+def test_recover_repairs_a_connector_offset_beyond_the_end_of_the_wal(pipeline: Pipeline) -> None:
     """As after the restore of an older copy, or a failover that lost the end of the log.
 
     Four events were published and are undone: their records stay, and are told.
@@ -327,7 +329,7 @@ def test_apply_does_not_restart_a_connector_that_would_skip_rows(pipeline: Pipel
         assert client.config(name) == changed
 
 
-def test_status_tells_a_running_recovery_from_an_interrupted_one(pipeline: Pipeline) -> None:
+def test_status_distinguishes_a_running_recovery_from_an_interrupted_one(pipeline: Pipeline) -> None:
     def status(verdict: str) -> dict[str, Any]:
         found = pipeline.run("--json", "status", "--no-history", "--interval", "0.2").document()
         return found if found["verdict"] == verdict else {}

@@ -90,7 +90,9 @@ def recovered(pipeline: Pipeline, published: int) -> Answer:
     return done
 
 
-def test_a_checkpoint_that_is_current_stale_or_missing(own_pipeline: Pipeline, ledger: Relayed) -> None:
+def test_recover_works_with_a_current_stale_or_missing_checkpoint(
+    own_pipeline: Pipeline, ledger: Relayed
+) -> None:
     lose_slot(own_pipeline)
     ledger.write(10, keys=3)
     assert own_pipeline.run("--json", "recover", "--dry-run").document()["missing"] == [*ledger.written][20:]
@@ -117,7 +119,9 @@ def test_a_checkpoint_that_is_current_stale_or_missing(own_pipeline: Pipeline, l
     assert arrived(ledger).clean
 
 
-def test_a_forged_checkpoint_delays_events_and_hides_none(own_pipeline: Pipeline, ledger: Relayed) -> None:
+def test_recover_finds_all_missing_events_despite_a_forged_checkpoint(
+    own_pipeline: Pipeline, ledger: Relayed
+) -> None:
     """It calls four lost events delivered, and five delivered ones missing."""
     lose_slot(own_pipeline)
     ledger.write(10, keys=3)
@@ -134,7 +138,9 @@ def test_a_forged_checkpoint_delays_events_and_hides_none(own_pipeline: Pipeline
     assert (counts.missing, counts.duplicated) == (0, 0)
 
 
-def test_a_checkpoint_that_is_ahead_of_a_restored_database(own_pipeline: Pipeline, ledger: Relayed) -> None:
+def test_recover_ignores_a_checkpoint_that_is_ahead_of_a_restored_database(
+    own_pipeline: Pipeline, ledger: Relayed
+) -> None:
     """The last ten rows are undone, and new rows take their positions and further ones."""
     lose_slot(own_pipeline)
     with ledger.connect() as conn:
@@ -149,7 +155,9 @@ def test_a_checkpoint_that_is_ahead_of_a_restored_database(own_pipeline: Pipelin
     assert arrived(ledger).clean
 
 
-def test_a_compacted_topic_is_compared_whole_first(own_pipeline: Pipeline, ledger: Relayed) -> None:
+def test_recover_ignores_the_checkpoint_when_a_topic_is_compacted(
+    own_pipeline: Pipeline, ledger: Relayed
+) -> None:
     pipeline = own_pipeline.changed(
         kafka={"aggregates": {"price": {"config": {"cleanup.policy": "compact"}}}}
     )
@@ -160,7 +168,9 @@ def test_a_compacted_topic_is_compared_whole_first(own_pipeline: Pipeline, ledge
     assert f"{FROM_THE_START}topic {topic} may be compacted" in recovered(pipeline, 3).err
 
 
-def test_a_recovery_that_is_killed_after_each_step(own_pipeline: Pipeline, ledger: Relayed) -> None:
+def test_recover_delivers_every_event_after_being_killed_at_each_step(
+    own_pipeline: Pipeline, ledger: Relayed
+) -> None:
     """The checkpoint hides the only event of one aggregate, and the application goes on writing."""
     lose_slot(own_pipeline)
     ledger.write(1, keys=1, aggregate_type="invoice")
@@ -194,7 +204,7 @@ def keep_delivered_rows(ledger: Relayed, count: int) -> int:
     return int(blocks)
 
 
-def test_the_pause_does_not_grow_with_the_rows_that_are_kept(
+def test_recovery_downtime_does_not_grow_with_the_number_of_retained_rows(
     own_pipeline: Pipeline, ledger: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ten new events are lost, and one that is older than the kept rows. One scan of the table would fail."""

@@ -74,7 +74,9 @@ def test_the_slot_is_held_while_rows_are_published(
     assert external.run("recover", "--json").document()["published"] == 1
 
 
-def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(external: Pipeline) -> None:
+def test_recover_does_not_skip_an_external_connector_past_an_event_that_has_no_row(
+    external: Pipeline,
+) -> None:
     external.sql(DISABLE_TRIGGER)
     write(external, keep=False)
     position = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = {slot}"
@@ -85,7 +87,7 @@ def test_a_slot_with_an_event_that_has_no_row_is_not_skipped(external: Pipeline)
 
 
 @pytest.mark.slow
-def test_rows_are_published_beside_the_connector_unless_their_topic_is_compacted(
+def test_recover_requires_stopping_an_external_connector_only_for_compacted_topics(
     external: Pipeline, service: ConnectorService
 ) -> None:
     config = external.run("render").document()["config"]
@@ -110,7 +112,7 @@ def test_rows_are_published_beside_the_connector_unless_their_topic_is_compacted
 
 
 @pytest.mark.slow
-def test_a_connector_that_keeps_its_offset_gets_the_same_instructions_again(
+def test_recover_repeats_its_instructions_until_the_external_connector_offset_is_reset(
     external: Pipeline, service: ConnectorService
 ) -> None:
     config = external.run("render").document()["config"]

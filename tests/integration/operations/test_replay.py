@@ -23,7 +23,7 @@ def again(relayed: Relayed, selection: Selection, reason: str) -> int:
 
 
 @pytest.mark.slow
-def test_replay_of_ids_an_aggregate_and_a_time(relayed: Relayed) -> None:
+def test_replay_selects_events_by_id_aggregate_or_time_and_logs_the_reason(relayed: Relayed) -> None:
     relayed.write(100, keys=10)
     relayed.carry()
     some = [event_id for event_id, (aggregate, _) in relayed.written.items() if aggregate == "order k3"]
@@ -60,7 +60,7 @@ def test_replay_of_ids_an_aggregate_and_a_time(relayed: Relayed) -> None:
 
 
 @pytest.mark.usefixtures("stack")  # without a relay, replay reads the connector from Kafka Connect
-def test_the_outbox_is_read_until_a_relay_has_become_its_publisher(relayed: Relayed) -> None:
+def test_replay_reads_the_outbox_table_when_the_relay_is_not_yet_the_publisher(relayed: Relayed) -> None:
     """This is the state after a connector has lost its slot, if the relay's tables were prepared."""
     with relayed.connect() as conn:
         conn.execute("DELETE FROM outbox_publisher")

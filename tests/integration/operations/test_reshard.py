@@ -126,7 +126,7 @@ def drop_slot(site: LoadedPipeline, shard: Definition) -> None:
 
 
 @pytest.mark.soak
-def test_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
+def test_reshard_loses_no_events_when_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
     with under_load(own_pipeline):
         for shards in (4, 2, 1) if LONG else (2,):
             for point in POINTS:
@@ -139,7 +139,9 @@ def test_interrupted_after_every_step(own_pipeline: Pipeline) -> None:
 
 
 @pytest.mark.soak
-def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> None:
+def test_reshard_rejects_unsafe_requests_and_survives_a_slot_lost_after_the_cutover(
+    own_pipeline: Pipeline,
+) -> None:
     one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})
     with under_load(one, may_repeat=True) as site:
         assert "outboxctl reshard 2 --dry-run" in refusal(two, "apply")
@@ -165,7 +167,9 @@ def test_refusals_and_a_slot_lost_after_the_cutover(own_pipeline: Pipeline) -> N
     assert one.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
 
 
-def test_gaps_survive_a_reshard_and_an_interrupted_recovery(own_pipeline: Pipeline) -> None:
+def test_recorded_delivery_gaps_persist_across_a_reshard_until_recover_completes(
+    own_pipeline: Pipeline,
+) -> None:
     one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})
     old, new = one.site.definition, two.site.definition
 
@@ -211,7 +215,7 @@ def refuse_all(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.soak
-def test_commands_know_all_shards(own_pipeline: Pipeline) -> None:
+def test_cli_commands_cover_every_shard_of_a_sharded_pipeline(own_pipeline: Pipeline) -> None:
     pipeline = own_pipeline.changed(postgres={"shards": 2})
     first, second = pipeline.site.definition.shards
     reader = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = {slot} || '_1of2' AND active"

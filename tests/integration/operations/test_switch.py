@@ -147,7 +147,9 @@ def switch_interrupted(site: Site, to: str) -> None:
 
 
 @pytest.mark.core
-def test_there_and_back_under_load(own_pipeline: Pipeline) -> None:
+def test_switching_from_connector_to_relay_and_back_under_load_loses_no_events(
+    own_pipeline: Pipeline,
+) -> None:
     applied = own_pipeline.run("apply", "--no-wait")
     assert applied.code == 0, applied.err
     site = Site(own_pipeline, RATE)
@@ -165,7 +167,7 @@ def test_there_and_back_under_load(own_pipeline: Pipeline) -> None:
         check(site, may_repeat=True)  # a switch to the connector ends workers that have a batch in flight
 
 
-def test_a_slot_dropped_by_hand(own_pipeline: Pipeline) -> None:
+def test_switch_to_relay_after_a_manually_dropped_slot_creates_no_duplicates(own_pipeline: Pipeline) -> None:
     """The connector has published rows that are still there: no relay repeats them, a switch mends it."""
     pipeline = own_pipeline
     assert pipeline.run("apply", "--no-wait").code == 0

@@ -76,7 +76,9 @@ def there_and_back(pipeline: Pipeline, kept: int) -> list[ReadCounts]:
     return [to_relay, to_cdc]
 
 
-def test_the_pause_of_a_switch_does_not_grow_with_the_rows_that_are_kept(own_pipeline: Pipeline) -> None:
+def test_publisher_switch_downtime_does_not_grow_with_the_number_of_retained_rows(
+    own_pipeline: Pipeline,
+) -> None:
     run(own_pipeline, "apply", "--no-wait")
     run(own_pipeline, "relay", "--init", "--stripes", "2")
     own_pipeline.sql("ALTER TABLE outbox SET (autovacuum_enabled = false)")

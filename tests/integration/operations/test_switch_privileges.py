@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
 
 @pytest.mark.parametrize("has_grant", [True, False], ids=["as in the guide", "without the membership"])
-def test_switch_with_the_roles_of_the_security_guide(
+def test_switch_to_cdc_stops_a_relay_of_another_role_or_prints_the_missing_grant(
     own_pipeline: Pipeline, own_roles: Callable[[Stack, str], None], has_grant: bool
 ) -> None:
     database, name = own_pipeline.site.database, own_pipeline.site.definition.pipeline

@@ -67,7 +67,7 @@ def follow_warning(relayed: Relayed, cause: str) -> None:
     until(lambda: status("healthy", "idle"), "an ok")
 
 
-def test_a_retention_that_was_lowered_for_a_while(relayed: Relayed) -> None:
+def test_temporarily_lowered_topic_retention_causes_a_warning_but_no_republishing(relayed: Relayed) -> None:
     deliver(relayed, 10)
     age_history(relayed)
     deliver(relayed, 20)
@@ -82,7 +82,7 @@ def test_a_retention_that_was_lowered_for_a_while(relayed: Relayed) -> None:
     assert (pipeline.sql("SELECT count(*) FROM outbox_history"), relayed.read()) == ([(20,)], [])
 
 
-def test_a_retention_by_size_is_named_and_does_not_stop_the_pruning(new_relayed: NewRelayed) -> None:
+def test_doctor_reports_size_based_topic_retention_and_prune_still_works(new_relayed: NewRelayed) -> None:
     by_size = {"order": {"partitions": 1, "config": {"retention.bytes": 1_000_000, "retention.ms": -1}}}
     relayed = new_relayed(kafka={"aggregates": by_size})
     deliver(relayed, 10)
@@ -117,7 +117,7 @@ def mirror(relayed: Relayed) -> None:
     assert producer.flush(PATIENCE_SECONDS) == 0
 
 
-def test_a_mirrored_topic_whose_rows_were_pruned(relayed: Relayed) -> None:
+def test_delivery_of_pruned_events_is_reported_as_unknown_after_a_topic_is_mirrored(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     by_hand.write(10)
     by_hand.publish()
@@ -128,7 +128,7 @@ def test_a_mirrored_topic_whose_rows_were_pruned(relayed: Relayed) -> None:
     assert (status.missing, status.unknown) == (0, 10)
 
 
-def test_a_mirrored_topic_whose_transaction_markers_are_not_copied(relayed: Relayed) -> None:
+def test_a_topic_mirrored_without_transaction_markers_causes_only_a_warning(relayed: Relayed) -> None:
     relayed.write(10)
     relayed.publish_in_transaction()
     age_history(relayed)
@@ -137,7 +137,7 @@ def test_a_mirrored_topic_whose_transaction_markers_are_not_copied(relayed: Rela
     follow_warning(relayed, "was deleted or replaced")
 
 
-def test_renamed_topics(new_relayed: NewRelayed) -> None:
+def test_recover_after_a_topic_rename_republishes_only_the_lost_event(new_relayed: NewRelayed) -> None:
     """The last rows under the former name were not compared yet, and one of them never arrived."""
     former = new_relayed()
     deliver(former, 10)

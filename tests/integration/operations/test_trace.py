@@ -37,7 +37,9 @@ def traced(relayed: Relayed, *arguments: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_an_event_from_its_row_to_its_group(new_relayed: NewRelayed, pipeline_name: str) -> None:
+def test_trace_shows_the_row_kafka_record_and_consumer_group_state_of_an_event(
+    new_relayed: NewRelayed, pipeline_name: str
+) -> None:
     relayed = new_relayed(1, watch={"groups": [pipeline_name]})
     relayed.write(30, keys=3)
     event = list(relayed.written)[10]
@@ -57,7 +59,7 @@ def test_an_event_from_its_row_to_its_group(new_relayed: NewRelayed, pipeline_na
 
 
 @pytest.mark.slow
-def test_events_without_rows_are_found_by_id_and_by_key(new_relayed: NewRelayed) -> None:
+def test_trace_finds_events_by_id_or_key_after_their_rows_are_deleted(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
     relayed.write(30, keys=3)
     relayed.carry()
@@ -92,7 +94,7 @@ def test_a_record_outside_the_partition_of_its_key_is_found(relayed: Relayed) ->
     assert [one["partition"] for one in traced(relayed, event)[0]["records"]] == [other]
 
 
-def test_what_became_of_an_event_in_an_inbox(new_relayed: NewRelayed) -> None:
+def test_trace_shows_the_inbox_state_of_each_event(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
     relayed.write(4, keys=1)
     relayed.carry()
@@ -129,7 +131,7 @@ def test_the_row_is_shown_while_kafka_is_down(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_an_adopted_outbox_without_times(existing: ExistingOutbox) -> None:
+def test_trace_works_on_an_existing_outbox_table_without_a_timestamp_column(existing: ExistingOutbox) -> None:
     existing.start(DEBEZIUM_DEFAULT)
     existing.adopt()
     key, event = existing.written[1]

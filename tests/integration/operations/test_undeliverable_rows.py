@@ -48,7 +48,9 @@ def accepted(site: Site) -> set[str]:
 
 
 @pytest.mark.parametrize("partition", ["none", "daily"])
-def test_of_the_types_whose_topics_collide_the_table_accepts_one(site: Site, partition: str) -> None:
+def test_the_outbox_accepts_only_one_of_the_aggregate_types_with_colliding_topics(
+    site: Site, partition: str
+) -> None:
     site = Site(site.database, overlaid(site.document, {"outbox": {"partition": partition}}))
     apply(site)
     assert accepted(site) == {"order", "order_line", "a_b_c"}
@@ -58,7 +60,7 @@ def test_of_the_types_whose_topics_collide_the_table_accepts_one(site: Site, par
     assert accepted(site) == {"order", "order.line", "a.b_c"}, "the topic of a.b_c is still there"
 
 
-def test_apply_takes_no_type_from_the_application(site: Site) -> None:
+def test_apply_does_not_forbid_an_aggregate_type_that_the_outbox_already_contains(site: Site) -> None:
     apply(site)
     with site.admin() as conn:
         conn.execute(f"ALTER TABLE outbox DROP CONSTRAINT {CHECK}")
@@ -70,7 +72,7 @@ def test_apply_takes_no_type_from_the_application(site: Site) -> None:
     assert accepted(site) == {"order", "order_line", "a_b.c"}
 
 
-def test_each_undeliverable_row_is_set_aside_and_the_others_arrive_in_order(relayed: Relayed) -> None:
+def test_recovery_moves_undeliverable_rows_to_dead_letters_and_publishes_the_rest(relayed: Relayed) -> None:
     kafka = relayed.definition.kafka
     narrow = replace(kafka.defaults, name=kafka.topic_of("a_b"), config={"max.message.bytes": "5000"})
     # With many partitions, the client often keeps the records of one in its queue after a refusal.
@@ -103,7 +105,7 @@ def test_each_undeliverable_row_is_set_aside_and_the_others_arrive_in_order(rela
     assert relayed.ledger_of(first_copies).clean
 
 
-def test_every_refusal_by_the_broker_is_traced_to_its_row(relayed: Relayed) -> None:
+def test_every_row_rejected_by_the_broker_during_recovery_becomes_a_dead_letter(relayed: Relayed) -> None:
     """The client drops a delivery report now and then, so one refusal would not show that."""
     kafka = relayed.definition.kafka
     narrow = replace(kafka.defaults, name=kafka.topic_of("tiny"), config={"max.message.bytes": "100"})

@@ -10,7 +10,7 @@ from outbox_pipeline.operations import audit
 from support.raw_records import NOT_UTF8, RawRecord, write_raw
 
 
-def test_audit_and_tail_go_on(relayed: Relayed) -> None:
+def test_audit_and_tail_tolerate_header_names_that_are_not_utf_8(relayed: Relayed) -> None:
     relayed.write(20)
     relayed.carry()
     topic = relayed.definition.kafka.topic_of("order")

@@ -35,7 +35,9 @@ def is_new(site: Site, key: str, **fields: Any) -> bool:
 
 
 @pytest.mark.parametrize("partition", ["none", "daily"])
-def test_a_key_outlives_its_row(new_site: NewSite, server: Stack, partition: str) -> None:
+def test_a_dedup_key_still_blocks_duplicates_after_its_outbox_row_is_deleted(
+    new_site: NewSite, server: Stack, partition: str
+) -> None:
     site = applied(new_site, server, partition=partition)
     assert is_new(site, "abc")
     assert not is_new(site, "abc", aggregate_id=2)
@@ -65,7 +67,9 @@ def test_a_concurrent_retry_waits_for_the_first_attempt(new_site: NewSite, serve
         assert admin.execute("SELECT FROM outbox").rowcount == 2
 
 
-def test_the_guide_commits_one_order(new_site: NewSite, server: Stack) -> None:
+def test_the_documented_dedup_example_commits_a_retried_order_only_once(
+    new_site: NewSite, server: Stack
+) -> None:
     site = applied(new_site, server)
     place_order = pages.example("how-to/write-events", "Retried requests")["place_order"]
     with site.admin() as conn:
@@ -74,7 +78,9 @@ def test_the_guide_commits_one_order(new_site: NewSite, server: Stack) -> None:
         assert conn.execute("SELECT FROM orders").rowcount == conn.execute("SELECT FROM outbox").rowcount == 2
 
 
-def test_prune_forgets_only_keys_older_than_keep_and_a_day(new_site: NewSite, server: Stack) -> None:
+def test_prune_deletes_dedup_keys_only_after_the_retention_period_plus_a_day(
+    new_site: NewSite, server: Stack
+) -> None:
     site = applied(new_site, server, retention="1h")
     with site.admin() as conn:
         for key in ("old", "young"):
@@ -90,7 +96,7 @@ def test_prune_forgets_only_keys_older_than_keep_and_a_day(new_site: NewSite, se
     assert (is_new(site, "old"), is_new(site, "young")) == (True, False)
 
 
-def test_apply_restores_the_table_and_its_grants(new_site: NewSite, server: Stack) -> None:
+def test_apply_restores_the_dedup_table_and_its_grants(new_site: NewSite, server: Stack) -> None:
     site = applied(new_site, server)
     with site.admin() as conn:
         for damage in ("DROP TABLE outbox_dedup", f"REVOKE INSERT ON outbox_dedup FROM {site.writer}"):

@@ -118,7 +118,9 @@ def use_everything(app: Application, seen: UUID) -> list[UUID]:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.core
-def test_everything_commits_and_rolls_back_with_the_transaction(shop: Database, kind: str) -> None:
+def test_outbox_and_inbox_writes_commit_and_roll_back_with_the_caller_on_every_driver(
+    shop: Database, kind: str
+) -> None:
     seen = outbox.new_id()
     with application(kind, shop.conninfo) as app:
         with app.transaction(commit=False):
@@ -187,7 +189,7 @@ def test_autocommit_is_refused_unless_it_is_allowed(shop: Database) -> None:
             assert counts(shop) == [count + 1 for count in before], kind
 
 
-def test_what_is_closed_is_refused(shop: Database) -> None:
+def test_writing_to_a_closed_connection_or_session_is_rejected(shop: Database) -> None:
     for kind in (*DRIVERS, *SESSIONS, *CONNECTIONS):
         with application(kind, shop.conninfo) as app:
             if kind in SESSIONS:
@@ -198,7 +200,7 @@ def test_what_is_closed_is_refused(shop: Database) -> None:
             refused(app, "closed")
 
 
-def test_a_call_of_the_other_kind_says_what_to_write(shop: Database) -> None:
+def test_mixing_sync_and_async_calls_and_connections_raises_a_clear_error(shop: Database) -> None:
     for kind in ("psycopg async", "asyncpg", "AsyncSession on asyncpg"):
         with application(kind, shop.conninfo) as app:
             refused(replace(app, asynchronous=False), "is asynchronous")
@@ -207,7 +209,7 @@ def test_a_call_of_the_other_kind_says_what_to_write(shop: Database) -> None:
             refused(replace(app, asynchronous=True), "is not asynchronous")
 
 
-def test_what_is_no_transaction_on_postgresql_is_refused() -> None:
+def test_writes_reject_anything_that_is_not_a_postgres_connection_or_session() -> None:
     engine = sa.create_engine("sqlite://")
     waiting = asyncio.sleep(0)
     with asyncio.Runner() as runner, Session(engine) as session, engine.connect() as conn:
@@ -237,7 +239,7 @@ def test_a_session_is_flushed_before_the_event_is_written(shop: Database) -> Non
     assert counts(shop)[0] == len(SESSIONS)
 
 
-def test_a_listener_of_the_flush_may_write_events(shop: Database) -> None:
+def test_a_sqlalchemy_after_flush_listener_can_write_events(shop: Database) -> None:
     for number, kind in enumerate(("Session on psycopg2", "AsyncSession on asyncpg")):
         with application(kind, shop.conninfo) as app, app.transaction():
             session = getattr(app.held, "sync_session", app.held)
@@ -292,18 +294,18 @@ def in_a_new_process(program: str, shop: Database) -> str:
     return done.stdout
 
 
-def test_the_first_event_of_a_process_may_be_written_by_a_listener_of_the_commit(shop: Database) -> None:
+def test_a_sqlalchemy_commit_listener_can_write_the_first_event_of_a_process(shop: Database) -> None:
     in_a_new_process(FIRST_COMMIT, shop)
     assert counts(shop)[0] == 1
 
 
-def test_under_gevent_events_are_written_and_consumers_refused(shop: Database) -> None:
+def test_gevent_is_supported_for_writing_events_but_rejected_for_consumers(shop: Database) -> None:
     assert in_a_new_process(PATCHED, shop).count("gevent has monkey-patched") == 3
     assert counts(shop)[0] == 1
 
 
 @pytest.mark.parametrize("kind", SESSIONS)
-def test_a_session_that_closes_without_a_decision_warns_of_its_event(
+def test_closing_a_session_with_an_uncommitted_event_logs_a_warning(
     shop: Database, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with application(kind, shop.conninfo) as app:
@@ -323,7 +325,7 @@ def test_a_session_that_closes_without_a_decision_warns_of_its_event(
             assert caplog.text.count("was closed without a commit") == warnings
 
 
-def test_an_event_that_a_savepoint_takes_back_gets_no_warning(
+def test_an_event_rolled_back_to_a_savepoint_logs_no_missing_commit_warning(
     shop: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     with application("Session on psycopg", shop.conninfo) as app, app.held as session:
@@ -334,7 +336,7 @@ def test_an_event_that_a_savepoint_takes_back_gets_no_warning(
     assert caplog.text == ""
 
 
-def test_an_exception_that_closes_a_session_is_a_rollback(
+def test_a_session_closed_by_an_exception_logs_no_missing_commit_warning(
     shop: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     with application("Session on psycopg", shop.conninfo) as app, suppress(LookupError), app.held as session:

@@ -78,7 +78,9 @@ def engine(shop: Database) -> Iterator[sa.Engine]:
     engine.dispose()
 
 
-def test_sqlalchemy_on_the_sessions_own_connection(engine: sa.Engine, shop: Database) -> None:
+def test_an_event_on_the_raw_sqlalchemy_connection_commits_with_the_session(
+    engine: sa.Engine, shop: Database
+) -> None:
     with Session(engine) as session:
         session.add(Order(id=1, total=99))
         raw = session.connection().connection.driver_connection
@@ -91,7 +93,9 @@ def test_sqlalchemy_on_the_sessions_own_connection(engine: sa.Engine, shop: Data
     assert committed(shop) == ([1], [("1", {"total": 99})])
 
 
-def test_sqlalchemy_rolls_both_back(engine: sa.Engine, shop: Database) -> None:
+def test_a_sqlalchemy_rollback_discards_both_the_data_and_the_event(
+    engine: sa.Engine, shop: Database
+) -> None:
     with contextlib.suppress(Declined), Session(engine) as session, session.begin():
         session.add(Order(id=1, total=99))
         session.flush()
@@ -102,7 +106,9 @@ def test_sqlalchemy_rolls_both_back(engine: sa.Engine, shop: Database) -> None:
     assert committed(shop) == ([], [])
 
 
-def test_sqlalchemy_with_a_statement(engine: sa.Engine, shop: Database) -> None:
+def test_the_generated_outbox_insert_runs_in_a_sqlalchemy_transaction(
+    engine: sa.Engine, shop: Database
+) -> None:
     with Session(engine) as session:
         for number in (1, 2):
             session.add(Order(id=number, total=99))
@@ -121,7 +127,9 @@ def django(shop: Database) -> Iterator[BaseDatabaseWrapper]:
         yield connections["default"]
 
 
-def test_django_with_a_statement(django: BaseDatabaseWrapper, shop: Database) -> None:
+def test_the_generated_outbox_insert_commits_with_a_django_atomic_block(
+    django: BaseDatabaseWrapper, shop: Database
+) -> None:
     with transaction.atomic(), django.cursor() as cursor:
         cursor.execute("INSERT INTO orders VALUES (1, 99)")
         cursor.execute(*outbox.statement(placed(1, 99)))
@@ -129,7 +137,7 @@ def test_django_with_a_statement(django: BaseDatabaseWrapper, shop: Database) ->
     assert committed(shop) == ([1], [("1", {"total": 99, **NOTE})])
 
 
-def test_django_with_positional_parameters_and_a_tombstone(
+def test_django_can_insert_a_tombstone_event_with_positional_parameters(
     django: BaseDatabaseWrapper, shop: Database
 ) -> None:
     event = outbox.event(aggregate_type="order", aggregate_id="1", event_type="OrderForgotten", payload=None)
@@ -138,7 +146,9 @@ def test_django_with_positional_parameters_and_a_tombstone(
     assert committed(shop) == ([], [("1", None)])
 
 
-def test_django_rolls_both_back(django: BaseDatabaseWrapper, shop: Database) -> None:
+def test_a_django_rollback_discards_both_the_data_and_the_event(
+    django: BaseDatabaseWrapper, shop: Database
+) -> None:
     with contextlib.suppress(Declined), transaction.atomic(), django.cursor() as cursor:
         cursor.execute("INSERT INTO orders VALUES (1, 99)")
         cursor.execute(*outbox.statement(placed(1, 99)))
@@ -146,7 +156,9 @@ def test_django_rolls_both_back(django: BaseDatabaseWrapper, shop: Database) -> 
     assert committed(shop) == ([], [])
 
 
-def test_django_rolls_an_inner_block_back_alone(django: BaseDatabaseWrapper, shop: Database) -> None:
+def test_rolling_back_an_inner_django_atomic_block_discards_only_its_events(
+    django: BaseDatabaseWrapper, shop: Database
+) -> None:
     with transaction.atomic(), django.cursor() as cursor:
         cursor.execute(*outbox.statement(placed(1, 99)))
         with contextlib.suppress(Declined), transaction.atomic():
@@ -155,7 +167,9 @@ def test_django_rolls_an_inner_block_back_alone(django: BaseDatabaseWrapper, sho
     assert [aggregate_id for aggregate_id, _ in committed(shop)[1]] == ["1"]
 
 
-def test_django_on_its_own_psycopg_connection(django: BaseDatabaseWrapper, shop: Database) -> None:
+def test_writing_events_on_the_raw_django_connection_requires_an_atomic_block(
+    django: BaseDatabaseWrapper, shop: Database
+) -> None:
     """In autocommit mode, which is Django's own default, add() refuses; inside atomic() it works."""
     django.ensure_connection()
     with pytest.raises(UsageError, match="autocommit"):
@@ -176,12 +190,16 @@ def follow_the_guides(shop: Database, framework: str, model: type, *session: Ses
     assert committed(shop) == ([1, 2], [("1", {"total": 99})])
 
 
-def test_the_guides_for_sqlalchemy(engine: sa.Engine, shop: Database) -> None:
+def test_the_sqlalchemy_examples_in_the_guides_write_and_consume_events(
+    engine: sa.Engine, shop: Database
+) -> None:
     with Session(engine) as session:
         follow_the_guides(shop, "SQLAlchemy", Order, session)
 
 
-def test_the_guides_for_django(django: BaseDatabaseWrapper, shop: Database) -> None:
+def test_the_django_examples_in_the_guides_write_and_consume_events(
+    django: BaseDatabaseWrapper, shop: Database
+) -> None:
     meta = type("Meta", (), {"app_label": "shop", "db_table": "orders"})
     members = {"__module__": __name__, "Meta": meta, "total": models.IntegerField()}
     follow_the_guides(shop, "Django", type("Order", (models.Model,), members))

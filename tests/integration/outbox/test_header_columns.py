@@ -45,12 +45,12 @@ def migrate(database: Database, section: str) -> None:
         ("{header_columns: [a], columns: {id: Id}}", "record.headers"),
     ],
 )
-def test_a_declaration_that_cannot_work_is_refused(section: str, complaint: str) -> None:
+def test_an_invalid_header_column_declaration_is_rejected(section: str, complaint: str) -> None:
     with pytest.raises(DefinitionError, match=complaint):
         definition(section)
 
 
-def test_every_way_to_write_fills_them(database: Database) -> None:
+def test_every_write_function_fills_the_header_columns(database: Database) -> None:
     migrate(database, DECLARED)
     user = UUID(int=7)
     with psycopg.connect(database.conninfo) as conn:
@@ -72,7 +72,7 @@ def test_every_way_to_write_fills_them(database: Database) -> None:
         ]
 
 
-def test_a_column_that_is_not_declared_says_what_to_do(database: Database) -> None:
+def test_the_error_for_an_undeclared_header_column_mentions_the_setting_to_add(database: Database) -> None:
     migrate(database, "{}")
     with psycopg.connect(database.conninfo) as conn, pytest.raises(UsageError) as raised:
         outbox.add(conn, {}, header_columns={"tenant_id": "a"}, **ORDER)
@@ -80,7 +80,7 @@ def test_a_column_that_is_not_declared_says_what_to_do(database: Database) -> No
     assert "outbox.header_columns" in str(raised.value)
 
 
-def test_a_migration_adds_them_without_a_rewrite_and_without_holding_writers(database: Database) -> None:
+def test_a_migration_adds_header_columns_without_a_rewrite_or_blocking_writers(database: Database) -> None:
     migrate(database, "{}")
     file = "SELECT pg_relation_filenode('outbox')"
     with psycopg.connect(database.conninfo) as conn:
@@ -110,7 +110,9 @@ def with_tenant(relayed: Relayed) -> Relayed:
 
 
 @pytest.mark.parametrize("declared", ["at first", "later"])
-def test_a_row_keeps_them_in_the_dead_letters_and_the_history(new_relayed: NewRelayed, declared: str) -> None:
+def test_header_columns_are_preserved_in_dead_letters_and_relay_history(
+    new_relayed: NewRelayed, declared: str
+) -> None:
     if declared == "at first":
         relayed = new_relayed(outbox={"header_columns": ["tenant_id"]})
     else:

@@ -108,11 +108,13 @@ def test_a_row_that_kafka_could_not_take_is_refused(
         ("occurred_at", "infinity"),
     ],
 )
-def test_a_row_at_the_limits_is_taken(session: psycopg.Connection, column: str, value: str) -> None:
+def test_an_outbox_row_exactly_at_the_size_limits_is_accepted(
+    session: psycopg.Connection, column: str, value: str
+) -> None:
     insert(session, **{column: value})
 
 
 @pytest.mark.parametrize("column", REQUIRED)
-def test_null_is_refused_where_the_contract_needs_a_value(session: psycopg.Connection, column: str) -> None:
+def test_null_is_rejected_in_required_outbox_columns(session: psycopg.Connection, column: str) -> None:
     with pytest.raises(psycopg.errors.NotNullViolation):
         insert(session, **{column: None})

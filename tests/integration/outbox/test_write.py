@@ -93,7 +93,7 @@ def test_every_field_reaches_its_column(conn: psycopg.Connection) -> None:
     }
 
 
-def test_what_is_not_given_is_empty(conn: psycopg.Connection) -> None:
+def test_omitted_event_fields_get_default_values(conn: psycopg.Connection) -> None:
     before = datetime.now(UTC)
     returned = outbox.add(
         conn, aggregate_type="order", aggregate_id="1", event_type="OrderForgotten", payload=None
@@ -122,7 +122,7 @@ def test_event_and_data_are_committed_together_or_not_at_all(
         assert other.execute("SELECT id FROM orders").fetchall() == [(2,)]
 
 
-def test_add_many_keeps_the_order_over_several_round_trips(conn: psycopg.Connection) -> None:
+def test_a_bulk_write_keeps_event_order_across_several_round_trips(conn: psycopg.Connection) -> None:
     events = [placed(n, None if n % 7 == 0 else {"n": n}) for n in range(2 * outbox.CHUNK_ROWS + 5)]
     assert outbox.add_many(conn, iter(events)) == [event.id for event in events]
     written = rows(conn)
@@ -146,18 +146,18 @@ def test_add_many_takes_a_thousand_rows_in_one_round_trip(
     assert sent == 3
 
 
-def test_large_payloads_are_cut_into_bounded_statements(conn: psycopg.Connection) -> None:
+def test_a_bulk_write_of_large_payloads_stores_every_event(conn: psycopg.Connection) -> None:
     events = [placed(n, "x" * 900_000) for n in range(12)]
     outbox.add_many(conn, events)
     assert len(rows(conn)) == 12
 
 
-def test_add_many_of_nothing_sends_nothing(database: Database) -> None:
+def test_a_bulk_write_of_an_empty_list_runs_no_query(database: Database) -> None:
     with psycopg.connect(database.conninfo) as conn:  # there is no table
         assert outbox.add_many(conn, []) == []
 
 
-def test_one_bad_event_keeps_all_of_them_out(conn: psycopg.Connection) -> None:
+def test_a_bulk_write_stores_nothing_if_one_event_is_invalid(conn: psycopg.Connection) -> None:
     with pytest.raises(EventError, match="aggregate_id is empty"):
         outbox.add_many(conn, [*(placed(n, {}) for n in range(1500)), replace(placed(1), aggregate_id="")])
     assert rows(conn) == []
@@ -166,7 +166,7 @@ def test_one_bad_event_keeps_all_of_them_out(conn: psycopg.Connection) -> None:
     assert rows(conn) == []
 
 
-def test_bytes_go_into_a_bytea_outbox(conn: psycopg.Connection) -> None:
+def test_binary_payloads_are_stored_in_a_bytea_outbox(conn: psycopg.Connection) -> None:
     for payload in (b"\x00\xff\\", b"", None):
         outbox.add(
             conn,
@@ -182,7 +182,7 @@ def test_bytes_go_into_a_bytea_outbox(conn: psycopg.Connection) -> None:
     assert stored == [b"\x00\xff\\", b"", None, b"\x00", None, b"", None, None]
 
 
-def test_a_payload_of_the_other_kind_is_explained(conn: psycopg.Connection) -> None:
+def test_mixing_up_json_and_binary_payloads_raises_a_clear_error(conn: psycopg.Connection) -> None:
     with pytest.raises(UsageError, match="is bytes, but the outbox stores jsonb; roll back, and pass a JSON"):
         outbox.add_many(conn, [placed(1, b"bytes")])
     conn.rollback()
@@ -227,7 +227,7 @@ def test_autocommit_needs_an_open_transaction(conn: psycopg.Connection, database
         assert len(rows(single)) == 4
 
 
-def test_a_savepoint_takes_its_events_with_it(conn: psycopg.Connection) -> None:
+def test_rolling_back_a_savepoint_discards_its_events(conn: psycopg.Connection) -> None:
     outbox.add_many(conn, [placed(1, {})])
     with conn.transaction(force_rollback=True):
         outbox.add_many(conn, [placed(2, {})])
@@ -235,7 +235,7 @@ def test_a_savepoint_takes_its_events_with_it(conn: psycopg.Connection) -> None:
     assert [row["aggregate_id"] for row in rows(conn)] == ["1"]
 
 
-def test_the_connections_own_cursor_and_row_factories_do_not_matter(
+def test_a_bulk_write_works_with_a_custom_cursor_factory(
     conn: psycopg.Connection, database: Database
 ) -> None:
     """A RawCursor knows no %(name)s, a ClientCursor cannot send binary arrays."""
@@ -245,20 +245,22 @@ def test_the_connections_own_cursor_and_row_factories_do_not_matter(
     assert len(rows(conn)) == 4
 
 
-def test_json_settings_of_the_application_do_not_matter(conn: psycopg.Connection) -> None:
+def test_a_custom_psycopg_json_serializer_does_not_affect_payloads(conn: psycopg.Connection) -> None:
     set_json_dumps(lambda value: json.dumps({"wrapped": value}), conn)
     outbox.add_many(conn, [placed(1, {"n": 1})])
     outbox.add(conn, aggregate_type="order", aggregate_id="1", event_type="OrderPlaced", payload={"n": 2})
     assert [row["payload"] for row in rows(conn)] == [{"n": 1}, {"n": 2}]
 
 
-def test_statement_with_dollar_parameters(conn: psycopg.Connection) -> None:
+def test_the_generated_outbox_insert_supports_dollar_placeholders(conn: psycopg.Connection) -> None:
     event = placed(1, {"n": 1})
     psycopg.RawCursor(conn).execute(*outbox.statement(event, "numeric_dollar"))
     assert [(row["id"], row["payload"]) for row in rows(conn)] == [(event.id, {"n": 1})]
 
 
-def test_async_connections(conn: psycopg.Connection, database: Database) -> None:
+def test_events_can_be_written_on_an_async_psycopg_connection(
+    conn: psycopg.Connection, database: Database
+) -> None:
     async def write() -> list[UUID]:
         async with await psycopg.AsyncConnection.connect(database.conninfo) as other:
             await other.execute("INSERT INTO orders VALUES (1)")
@@ -275,7 +277,7 @@ def test_async_connections(conn: psycopg.Connection, database: Database) -> None
     assert [row["id"] for row in rows(conn)] == written
 
 
-def test_a_writer_with_insert_alone_can_write(conn: psycopg.Connection, database: Database) -> None:
+def test_the_insert_privilege_is_enough_to_write_events(conn: psycopg.Connection, database: Database) -> None:
     """No sequence right, no SELECT: what `apply` grants to a writer is enough."""
     conn.execute("GRANT INSERT ON outbox TO shop_app")
     conn.execute("GRANT USAGE ON SCHEMA public TO shop_app")
@@ -305,7 +307,7 @@ def test_a_writer_with_insert_alone_can_write(conn: psycopg.Connection, database
     ],
     ids=lambda broken: next(iter(broken)),
 )
-def test_the_table_refuses_from_anybody_what_add_refuses(
+def test_check_constraints_reject_the_same_invalid_events_as_the_python_api(
     conn: psycopg.Connection, broken: dict[str, str]
 ) -> None:
     """What `add` refuses, an INSERT by hand of the same row is refused by a CHECK as well."""
@@ -335,7 +337,7 @@ def test_the_table_refuses_from_anybody_what_add_refuses(
         )
 
 
-def test_what_is_not_kept_is_in_the_log_only(conn: psycopg.Connection) -> None:
+def test_an_event_written_with_keep_false_leaves_no_outbox_row(conn: psycopg.Connection) -> None:
     conn.execute(DISABLE_TRIGGER)
     outbox.add(
         conn, aggregate_type="order", aggregate_id="1", event_type="OrderPlaced", payload={}, keep=False
@@ -345,13 +347,15 @@ def test_what_is_not_kept_is_in_the_log_only(conn: psycopg.Connection) -> None:
     assert [row["id"] for row in rows(conn)] == kept
 
 
-def test_where_a_relay_is_set_up_everything_is_kept(conn: psycopg.Connection) -> None:
+def test_an_event_written_with_keep_false_is_still_kept_when_a_relay_is_set_up(
+    conn: psycopg.Connection,
+) -> None:
     conn.execute("CREATE TABLE public.outbox_relay ()")
     outbox.add_many(conn, [placed(1), placed(2)], keep=False)
     assert len(rows(conn)) == 2
 
 
-def test_not_keeping_works_on_an_asynchronous_connection(
+def test_async_writes_with_keep_false_leave_no_outbox_row(
     conn: psycopg.Connection, database: Database
 ) -> None:
     conn.execute(DISABLE_TRIGGER)

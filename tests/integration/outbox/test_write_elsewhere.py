@@ -57,7 +57,9 @@ def fields(**others: Any) -> Any:
     return {"aggregate_type": "order", "aggregate_id": KEY, "event_type": "OrderPlaced", **others}
 
 
-def test_every_field_reaches_the_column_that_is_named(conn: psycopg.Connection[Any]) -> None:
+def test_event_fields_are_stored_in_the_mapped_columns_of_a_custom_outbox_table(
+    conn: psycopg.Connection[Any],
+) -> None:
     """Quoted names, a uuid as the key, json, and a time without zone in UTC whatever the session's is."""
     given = outbox.add(conn, **fields(payload={"total": 5}, occurred_at=WHEN), table=QUOTED)
     found = conn.execute('SELECT *, "Timestamp"::text FROM "OutboxEntries"').fetchone()
@@ -80,7 +82,9 @@ def test_constants_and_defaults_fill_the_other_columns(conn: psycopg.Connection[
     ]
 
 
-def test_a_value_without_a_column_is_refused_before_anything_is_sent(conn: psycopg.Connection[Any]) -> None:
+def test_an_event_field_without_a_mapped_column_is_rejected_before_any_query(
+    conn: psycopg.Connection[Any],
+) -> None:
     """A header that the table cannot hold would be lost silently."""
     with pytest.raises(EventError, match="headers is given, but table numbered has no column for it"):
         outbox.add(conn, **fields(payload=b"", headers={"a": 1}), table=NUMBERED)
@@ -90,14 +94,14 @@ def test_a_value_without_a_column_is_refused_before_anything_is_sent(conn: psyco
     assert conn.execute("SELECT count(*) FROM numbered").fetchone() == (0,)
 
 
-def test_a_table_is_described_with_names_that_exist() -> None:
+def test_an_invalid_column_mapping_for_a_custom_outbox_table_is_rejected() -> None:
     with pytest.raises(UsageError, match="'key' is not a field of an event"):
         OutboxTable("numbered", {"key": "key"})
     with pytest.raises(UsageError, match="column source is given both as a field and as a constant"):
         OutboxTable("numbered", {"event_type": "source"}, {"source": "shop"})
 
 
-def test_other_drivers_and_connections_write_it_too(
+def test_a_custom_outbox_table_works_with_client_cursors_and_async_connections(
     database: Database, conn: psycopg.Connection[Any]
 ) -> None:
     text, values = outbox.statement(outbox.event(**fields(payload={})), "format", table=QUOTED)

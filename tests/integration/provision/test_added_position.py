@@ -88,7 +88,7 @@ def assert_numbered_as_written(conn: Connection, rows: int) -> None:
     [("timestamptz", TIME), ("timestamp(0)", TIME), ("timestamp(3)", TIME), ("timestamptz", "")],
 )
 @by_default_on(14, 19)
-def test_rows_in_reused_space_keep_their_order(
+def test_adding_a_position_column_numbers_rows_in_write_order_even_in_reused_pages(
     site: Site, time_type: LiteralString, time_column: str
 ) -> None:
     with site.admin() as conn:
@@ -103,7 +103,7 @@ def test_rows_in_reused_space_keep_their_order(
         assert_numbered_as_written(conn, 31)
 
 
-def test_a_savepoint_and_an_update_do_not_change_the_order_of_rows_with_times(site: Site) -> None:
+def test_adding_a_position_column_keeps_write_order_despite_savepoints_and_updates(site: Site) -> None:
     with site.admin() as conn:
         conn.execute("CREATE DOMAIN moment AS timestamptz")
         create(conn, "moment")
@@ -120,14 +120,14 @@ def test_a_savepoint_and_an_update_do_not_change_the_order_of_rows_with_times(si
         assert_numbered_as_written(conn, 3)
 
 
-def test_an_empty_table_begins_at_one(site: Site) -> None:
+def test_a_position_column_added_to_an_empty_table_starts_at_one(site: Site) -> None:
     with site.admin() as conn:
         create(conn, "timestamptz")
         add_position(conn, site)
         assert_numbered_as_written(conn, 0)
 
 
-def test_partitions_are_numbered_together_where_they_can_share_an_identity(site: Site) -> None:
+def test_adding_a_position_column_to_a_partitioned_table_requires_postgres_17(site: Site) -> None:
     with site.admin() as conn:
         create(conn, "timestamptz", "PARTITION BY LIST (mod(written, 2))")
         conn.execute('CREATE TABLE even PARTITION OF "Events" FOR VALUES IN (0)')
@@ -145,7 +145,7 @@ def test_partitions_are_numbered_together_where_they_can_share_an_identity(site:
 
 
 @by_default_on(14, 19)
-def test_every_advice_estimates_the_wait_also_without_statistics(site: Site) -> None:
+def test_the_lock_time_for_adding_a_position_column_is_estimated_even_without_statistics(site: Site) -> None:
     expected = "blocks its readers and writers for about 2 s (an estimated 100,000 rows)"
     definition = of_events(site, add_position=False)
     with site.admin() as conn:
@@ -173,7 +173,7 @@ def test_every_advice_estimates_the_wait_also_without_statistics(site: Site) -> 
             assert expected in position_column.estimate_rewrite(other, TABLE)
 
 
-def test_what_would_make_it_fail_blocks_the_plan_until_the_remedy_is_followed(
+def test_plan_prints_a_fix_when_privileges_for_adding_a_position_column_are_missing(
     site: Site, server: Stack, own_roles: Callable[[Stack, str], None]
 ) -> None:
     owner = f"{site.database.name}_owner"

@@ -11,7 +11,9 @@ from support.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
 
-def test_a_password_that_the_worker_lacks_fails_until_it_is_corrected(own_pipeline: Pipeline) -> None:
+def test_apply_fails_until_the_role_password_matches_the_connect_worker_password(
+    own_pipeline: Pipeline,
+) -> None:
     assert own_pipeline.run("apply").code == 0
 
     mistaken = own_pipeline.changed(postgres={"connector": {"role_password": "of another environment"}})
@@ -29,7 +31,7 @@ def test_a_password_that_the_worker_lacks_fails_until_it_is_corrected(own_pipeli
     assert "give the connector that password and restart it" in answer.err
 
 
-def test_a_corrected_login_for_kafka(own_pipeline: Pipeline) -> None:
+def test_apply_repairs_a_connector_that_failed_on_wrong_kafka_credentials(own_pipeline: Pipeline) -> None:
     name = own_pipeline.site.definition.connect.connector
     # A connector's own topic for offsets is read with its own clients.
     corrected = own_pipeline.changed(connect={"config": {"offsets.storage.topic": f"{name}-offsets"}})

@@ -49,7 +49,7 @@ def conn(database: Database) -> Iterator[Connection]:
         yield conn
 
 
-def test_a_delete_is_refused_unless_it_is_on_purpose(conn: Connection) -> None:
+def test_deleting_outbox_rows_is_rejected_unless_explicitly_allowed(conn: Connection) -> None:
     conn.execute("DELETE FROM outbox")  # without rows
     add(conn)
     [(of_partition,)] = conn.execute("SELECT 'DELETE FROM ' || tableoid::regclass FROM outbox")
@@ -64,7 +64,7 @@ def test_a_delete_is_refused_unless_it_is_on_purpose(conn: Connection) -> None:
         add(conn, keep=False)
 
 
-def test_a_migration_follows_the_definition(conn: Connection) -> None:
+def test_a_migration_enables_or_disables_the_delete_trigger_as_configured(conn: Connection) -> None:
     migrate(conn, RowPolicy.DELETED)
     add(conn, keep=False)
     migrate(conn)
@@ -75,7 +75,7 @@ def test_a_migration_follows_the_definition(conn: Connection) -> None:
     assert (delete_trigger.is_enabled(conn, TABLE), has_always_kept_rows(conn)) == (True, False)
 
 
-def test_only_an_interruption_changes_what_the_trigger_vouches_for(conn: Connection) -> None:
+def test_the_catalog_shows_whether_the_delete_trigger_was_ever_disabled_or_replaced(conn: Connection) -> None:
     before = delete_trigger.read(conn, TABLE)
     harmless: tuple[LiteralString, ...] = (
         "CREATE TABLE outbox_old PARTITION OF outbox FOR VALUES FROM ('2001-01-01') TO ('2001-01-02')",
@@ -125,7 +125,7 @@ def exemptions(database: Database) -> list[Finding]:
     ],
     ids=["role", "role_in_database", "database", "all_roles", "server"],
 )
-def test_a_default_that_allows_deletes_is_named_and_the_step_removes_it(
+def test_a_default_setting_that_allows_outbox_deletes_is_reported_with_a_working_fix(
     database: Database, conn: Connection, role: str, target: str, scope: str
 ) -> None:
     names = {"role": role, "database": conn.info.dbname}
@@ -149,7 +149,9 @@ def test_a_default_that_allows_deletes_is_named_and_the_step_removes_it(
         conn.execute("SELECT pg_reload_conf()")
 
 
-def test_a_default_without_an_effect_is_not_reported(database: Database, conn: Connection, role: str) -> None:
+def test_a_setting_that_allows_outbox_deletes_is_not_reported_if_it_has_no_effect(
+    database: Database, conn: Connection, role: str
+) -> None:
     alter, here = f'ALTER ROLE "{role}"', f'IN DATABASE "{conn.info.dbname}"'
     conn.execute(f"{alter} IN DATABASE postgres SET outbox.allow_delete = on".encode())
     assert exemptions(database) == []

@@ -31,7 +31,7 @@ def external(untouched: Pipeline, service: ConnectorService) -> Iterator[Pipelin
     assert pipeline.run("destroy", "--yes", "--data").code == ExitCode.OK
 
 
-def test_a_slot_without_a_reader_is_announced_by_every_command(external: Pipeline) -> None:
+def test_commands_report_an_external_connector_that_is_not_reading_its_slot(external: Pipeline) -> None:
     definition = external.site.definition
     assert external.run(*STATUS).document()["next_step"]["commands"][0].endswith(" apply")
     applied = external.run("--json", "apply")
@@ -45,7 +45,9 @@ def test_a_slot_without_a_reader_is_announced_by_every_command(external: Pipelin
     assert "outboxctl connectors" not in doctor.out
 
 
-def test_commands_that_need_the_api_refuse_in_one_line(external: Pipeline) -> None:
+def test_commands_that_need_the_connect_api_are_rejected_for_an_external_connector(
+    external: Pipeline,
+) -> None:
     external.run("apply")
     for command in (
         "connectors list",
@@ -63,7 +65,9 @@ def test_commands_that_need_the_api_refuse_in_one_line(external: Pipeline) -> No
         assert len(answer.err.splitlines()) == 1, (command, answer)
 
 
-def test_a_slot_that_has_disappeared_is_not_replaced_in_silence(external: Pipeline) -> None:
+def test_apply_does_not_silently_recreate_the_dropped_slot_of_an_external_connector(
+    external: Pipeline,
+) -> None:
     external.run("apply")
     external.sql("SELECT pg_drop_replication_slot({slot})")
     refused = external.run("apply")
@@ -75,7 +79,7 @@ def test_a_slot_that_has_disappeared_is_not_replaced_in_silence(external: Pipeli
 
 
 @pytest.mark.slow
-def test_commands_work_beside_a_running_connector(
+def test_commands_work_with_a_running_external_connector(
     external: Pipeline, service: ConnectorService, tmp_path: Path
 ) -> None:
     external.run("apply")

@@ -52,7 +52,7 @@ def write_events(conn: psycopg.Connection, count: int, payload: bytes | None = b
 
 @pytest.mark.matrix
 @by_default_on(14, 19)
-def test_a_writer_sends_heartbeats_and_the_table_does_not_grow(site: Site) -> None:
+def test_a_writer_role_can_send_heartbeats_without_growing_the_heartbeat_table(site: Site) -> None:
     definition = site.definition
     with site.admin() as conn, site.connect(site.writer) as writer:
         provision.apply_postgres(handle.Pipeline(conn, definition))
@@ -85,7 +85,7 @@ def test_a_shard_receives_only_its_own_heartbeats(place: Site) -> None:
         "REVOKE DELETE ON outbox_heartbeat FROM {writer}",
     ],
 )
-def test_apply_repairs_it(place: Site, damage: str) -> None:
+def test_apply_repairs_the_heartbeat_table_its_publication_and_its_grants(place: Site, damage: str) -> None:
     definition = place.definition
     with place.admin() as conn, place.connect(place.writer) as writer:
         provision.apply_postgres(handle.Pipeline(conn, definition))
@@ -95,7 +95,7 @@ def test_apply_repairs_it(place: Site, damage: str) -> None:
         assert heartbeats.write(writer, definition).is_in(changes(conn, definition)[-1][1])
 
 
-def test_another_table_of_that_name_is_not_used(place: Site) -> None:
+def test_an_unrelated_table_with_the_heartbeat_table_name_blocks_the_plan(place: Site) -> None:
     with place.admin() as conn:
         conn.execute("CREATE TABLE outbox_heartbeat (id int)")
         assert planned(conn, place.definition).state is State.BLOCKED
@@ -108,7 +108,7 @@ def test_a_name_that_postgresql_would_shorten_is_refused(place: Site) -> None:
         assert "longer than 63 bytes" in planned(conn, long).why
 
 
-def test_a_publication_of_all_tables_is_named_and_its_subscriber_protected(place: Site) -> None:
+def test_setup_does_not_create_tables_that_would_break_a_subscriber_to_all_tables(place: Site) -> None:
     with place.admin() as conn:
         conn.execute("CREATE PUBLICATION everything FOR ALL TABLES")
         assert "publication everything will publish" in planned(conn, place.definition).warnings[0]
@@ -143,7 +143,7 @@ def await_confirmed(conn: psycopg.Connection, definition: Definition, position: 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_without_a_heartbeat_sender_the_connector_writes_the_table(own_pipeline: Pipeline) -> None:
+def test_the_connector_writes_heartbeats_itself_when_watch_heartbeats_are_off(own_pipeline: Pipeline) -> None:
     pipeline = own_pipeline.changed(
         watch={"heartbeat_interval": "off"}, connect={"config": {"heartbeat.interval.ms": 500}}
     )

@@ -19,7 +19,9 @@ def outboxctl(folder: Path, *arguments: str) -> int:
     return run(["-f", str(folder / NEW), *arguments], Interruption())
 
 
-def test_a_new_file_is_written_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_writes_a_definition_file_and_does_not_overwrite_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert outboxctl(tmp_path, "init", "shop", "--dry-run") == 0
     assert not (tmp_path / NEW).exists()
     shown = capsys.readouterr().out
@@ -43,7 +45,7 @@ def test_a_new_file_is_written_once(tmp_path: Path, capsys: pytest.CaptureFixtur
         (["shop", "--database", "x" * 64], "postgres.connector.database"),
     ],
 )
-def test_a_name_that_cannot_be_used_is_one_line(
+def test_init_rejects_an_invalid_name_with_a_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], complaint: str
 ) -> None:
     assert outboxctl(tmp_path, "init", *arguments) == 2
@@ -54,20 +56,20 @@ def test_a_name_that_cannot_be_used_is_one_line(
 
 
 @pytest.mark.parametrize("database", ["on", "my shop: #1", '"quoted"'])
-def test_any_name_of_a_database_survives(tmp_path: Path, database: str) -> None:
+def test_init_preserves_database_names_that_need_yaml_quoting(tmp_path: Path, database: str) -> None:
     assert outboxctl(tmp_path, "init", "shop", "--database", database) == 0
     assert loading.load(tmp_path / NEW, {}).postgres.connector.database == database
 
 
 @pytest.mark.parametrize("name", ["on", "1", "1_0", "null"])
-def test_any_name_of_a_pipeline_survives(tmp_path: Path, name: str) -> None:
+def test_init_preserves_pipeline_names_that_need_yaml_quoting(tmp_path: Path, name: str) -> None:
     assert outboxctl(tmp_path, "init", name, "--database", "shop") == 0
     definition = loading.load(tmp_path / NEW, {})
     assert (definition.pipeline, definition.postgres.connector.user) == (name, f"{name}_cdc")
 
 
 @pytest.mark.slow
-def test_plan_reads_it(
+def test_plan_accepts_the_definition_file_written_by_init(
     untouched: Pipeline,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -87,7 +89,7 @@ def test_plan_reads_it(
 
 
 @pytest.mark.parametrize("name", ["shop", "a" * 56])
-def test_a_new_pipeline_has_topics_of_its_own(tmp_path: Path, name: str) -> None:
+def test_init_prefixes_topic_names_with_the_pipeline_name(tmp_path: Path, name: str) -> None:
     """Two pipelines on one cluster would read each other's topics if both began them with outbox.event."""
     assert outboxctl(tmp_path, "init", name, "--database", "shop") == 0
     kafka = loading.load(tmp_path / NEW, {}).kafka

@@ -71,7 +71,7 @@ def set_up_relay(relayed: Relayed, conn: Connection) -> None:
 
 
 @pytest.mark.parametrize("dropped", ["TRIGGER wake_relay ON outbox", "INDEX outbox_relay_order"])
-def test_writers_pass_while_the_relay_is_set_up(relayed: Relayed, dropped: str) -> None:
+def test_relay_setup_does_not_block_outbox_writers(relayed: Relayed, dropped: str) -> None:
     with relayed.connect() as conn:
         conn.execute(f"DROP {dropped}".encode())
         beside_an_open_transaction(relayed.site, lambda admin: set_up_relay(relayed, admin))
@@ -79,7 +79,7 @@ def test_writers_pass_while_the_relay_is_set_up(relayed: Relayed, dropped: str) 
 
 
 @pytest.mark.slow
-def test_a_missing_index_and_checkpoint_are_added_beside_the_writers(relayed: Relayed) -> None:
+def test_apply_adds_a_missing_index_and_checkpoint_table_without_blocking_writers(relayed: Relayed) -> None:
     relayed.write(10)
     with relayed.site.admin() as conn:
         conn.execute("DROP INDEX public.outbox_position; DROP TABLE public.outbox_checkpoint")
@@ -96,7 +96,7 @@ def test_a_missing_index_and_checkpoint_are_added_beside_the_writers(relayed: Re
 
 
 @pytest.mark.slow
-def test_an_index_that_a_renamed_outbox_has_kept_is_named_with_the_cure(relayed: Relayed) -> None:
+def test_apply_suggests_a_fix_when_a_renamed_outbox_still_has_the_index_name(relayed: Relayed) -> None:
     with relayed.site.admin() as conn:
         conn.execute("ALTER TABLE outbox RENAME TO old; CREATE TABLE outbox (LIKE old INCLUDING ALL)")
         handle = Pipeline(conn, relayed.definition)
@@ -107,7 +107,7 @@ def test_an_index_that_a_renamed_outbox_has_kept_is_named_with_the_cure(relayed:
         assert indexes.read(conn, relayed.definition.outbox.table, "outbox_position")[0].valid
 
 
-def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> None:
+def test_creating_partitions_does_not_block_outbox_writers(new_relayed: NewRelayed) -> None:
     relayed, later = new_relayed(outbox={"partition": "daily"}), datetime.now(UTC) + timedelta(days=3)
     made: list[str] = []
     beside_an_open_transaction(
@@ -118,7 +118,7 @@ def test_writers_pass_while_partitions_are_created(new_relayed: NewRelayed) -> N
     assert len(made) == 3
 
 
-def test_writers_pass_during_apply(relayed: Relayed) -> None:
+def test_apply_does_not_block_outbox_writers(relayed: Relayed) -> None:
     definition = relayed.definition
     with relayed.site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, definition))
@@ -128,7 +128,7 @@ def test_writers_pass_during_apply(relayed: Relayed) -> None:
     )
 
 
-def test_a_cutover_lies_behind_every_row_whatever_the_sequence_says(relayed: Relayed) -> None:
+def test_the_cutover_uses_the_highest_row_position_regardless_of_the_sequence_value(relayed: Relayed) -> None:
     relayed.write(5)
     with relayed.site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, relayed.definition))
@@ -137,7 +137,7 @@ def test_a_cutover_lies_behind_every_row_whatever_the_sequence_says(relayed: Rel
             assert cutover.establish(Pipeline(conn, relayed.definition)) == expected
 
 
-def test_a_relay_refuses_an_interrupted_index_until_it_is_rebuilt(
+def test_the_relay_does_not_start_until_its_invalid_index_is_rebuilt(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(open_writers, "PATIENCE_SECONDS", 0.2)
@@ -158,7 +158,7 @@ def test_a_relay_refuses_an_interrupted_index_until_it_is_rebuilt(
 
 @pytest.mark.matrix
 @by_default_on(14, 19)
-def test_the_index_of_a_partitioned_table_is_completed_from_every_step(site: Site) -> None:
+def test_an_interrupted_index_build_on_a_partitioned_table_resumes_from_any_step(site: Site) -> None:
     table, key, long_name = TableName("public", "log"), sql.SQL("(n % 2), n"), sql.Identifier("x" * 60)
     with site.admin() as conn:
         conn.execute(
@@ -183,7 +183,9 @@ def test_the_index_of_a_partitioned_table_is_completed_from_every_step(site: Sit
 
 
 @pytest.mark.matrix
-def test_the_transaction_in_the_way_is_named(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_table_lock_timeout_error_includes_the_blocking_pid(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An older reader, whose lock does not conflict, is not blamed."""
     monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0)
     with site.admin() as conn, site.database.connect() as reader, site.database.connect() as writer:
@@ -201,7 +203,7 @@ def test_the_transaction_in_the_way_is_named(site: Site, monkeypatch: pytest.Mon
             lock()
 
 
-def test_an_existing_partitioned_table_is_published_under_its_own_name(
+def test_an_existing_partitioned_outbox_is_published_under_the_root_table_name(
     new_site: NewSite, postgres: Stack
 ) -> None:
     """The connector captures only that name, so rows under a partition's name would never arrive."""
@@ -218,7 +220,7 @@ def test_an_existing_partitioned_table_is_published_under_its_own_name(
 
 @pytest.mark.matrix
 @by_default_on(18)
-def test_jobs_are_written_while_their_table_gets_an_index(site: Site, tmp_path: Path) -> None:
+def test_building_an_index_on_the_job_table_does_not_block_writes(site: Site, tmp_path: Path) -> None:
     """The first build is cancelled, and leaves an invalid index."""
     dsn = tmp_path / "dsn"
     dsn.write_text(site.database.conninfo, "utf-8")

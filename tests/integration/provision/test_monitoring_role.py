@@ -36,7 +36,7 @@ def destroyed(site: Site) -> bool:
         return roles.read_role(conn, site.definition.watch.roles[0]) is None
 
 
-def test_the_script_of_the_plan_creates_a_role_that_can_only_watch(site: Site) -> None:
+def test_the_planned_sql_creates_a_monitoring_role_that_cannot_modify_events(site: Site) -> None:
     with site.admin() as conn:
         planned = [step.plan() for step in postgres_steps(Pipeline(conn, site.definition))]
         for statement in (statement for one in planned for statement in one.sql):
@@ -73,7 +73,7 @@ def test_a_role_that_exists_gets_the_grants_and_keeps_its_password(site: Site) -
     assert not destroyed(site)
 
 
-def test_an_administrator_with_too_few_rights_is_told_what_to_ask_for(site: Site) -> None:
+def test_plan_prints_the_sql_for_a_monitoring_role_that_the_admin_cannot_create(site: Site) -> None:
     name = site.definition.watch.roles[0]
     with site.admin() as superuser, site.admin() as conn:
         conn.execute("SET ROLE pg_read_all_data")
@@ -88,7 +88,9 @@ def test_an_administrator_with_too_few_rights_is_told_what_to_ask_for(site: Site
 
 
 @pytest.mark.parametrize("applied", [False, True], ids=["nothing exists", "objects were changed"])
-def test_it_gets_the_owners_findings_and_is_never_told_to_take_more_rights(site: Site, applied: bool) -> None:
+def test_the_monitoring_role_gets_the_same_findings_as_the_owner_without_more_grants(
+    site: Site, applied: bool
+) -> None:
     name = site.definition.watch.roles[0]
     with site.admin() as conn:
         if applied:

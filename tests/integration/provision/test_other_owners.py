@@ -41,7 +41,7 @@ def operator(
 
 
 @pytest.mark.parametrize("pause_seconds", [0.02, 0.2, 0.5] if LONG else [0.02, 0.5])
-def test_a_connector_that_an_operator_deletes_is_called_that_at_once(
+def test_apply_fails_promptly_when_another_client_deletes_the_connector(
     own_pipeline: Pipeline, pause_seconds: float
 ) -> None:
     name = own_pipeline.site.definition.connect.connector
@@ -61,7 +61,7 @@ def test_a_connector_that_an_operator_deletes_is_called_that_at_once(
 
 
 @pytest.mark.slow
-def test_a_configuration_that_an_operator_puts_back_is_no_success(own_pipeline: Pipeline) -> None:
+def test_apply_fails_when_another_client_reverts_the_connector_config(own_pipeline: Pipeline) -> None:
     assert own_pipeline.run("apply", "--no-wait").code == 0
     name = own_pipeline.site.definition.connect.connector
     with own_pipeline.client() as client:

@@ -28,7 +28,7 @@ def pipeline(own_pipeline: Pipeline) -> Pipeline:
 
 
 @pytest.mark.core
-def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
+def test_apply_creates_a_working_pipeline_and_restores_a_dropped_publication(pipeline: Pipeline) -> None:
     before = pipeline.run("plan")
     assert before.code == 3
     applied = pipeline.run("apply")
@@ -54,7 +54,7 @@ def test_from_nothing_to_a_proven_way_and_back(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.slow
-def test_destroy_takes_what_apply_made_and_keeps_events(pipeline: Pipeline) -> None:
+def test_destroy_removes_pipeline_objects_but_keeps_tables_and_topics(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     dry = pipeline.run("--json", "destroy", "--dry-run")
     assert {one["action"] for one in dry.document()["objects"]} == {"remove", "keep"}
@@ -76,7 +76,7 @@ def test_destroy_takes_what_apply_made_and_keeps_events(pipeline: Pipeline) -> N
 
 
 @pytest.mark.slow
-def test_an_owner_without_superuser_applies_and_destroys(
+def test_a_database_owner_without_superuser_can_run_apply_and_destroy(
     pipeline: Pipeline, own_roles: Callable[[Stack, str], None]
 ) -> None:
     server, name = pipeline.site.database.server, f"{pipeline.site.definition.pipeline}_admin"
@@ -95,7 +95,7 @@ def test_an_owner_without_superuser_applies_and_destroys(
 
 
 @pytest.mark.slow
-def test_destroy_leaves_alone_what_is_skipped(pipeline: Pipeline) -> None:
+def test_destroy_with_skip_keeps_the_objects_of_the_skipped_services(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     with pipeline.client() as client:
         client.delete(pipeline.site.definition.connect.connector)
@@ -114,7 +114,9 @@ def test_destroy_leaves_alone_what_is_skipped(pipeline: Pipeline) -> None:
     }  # fmt: skip
 
 
-def test_destroy_lists_the_tables_beside_the_outbox_and_keeps_the_applications(untouched: Pipeline) -> None:
+def test_destroy_with_the_data_flag_drops_pipeline_tables_but_not_application_tables(
+    untouched: Pipeline,
+) -> None:
     untouched = untouched.changed(outbox={"rows": "deleted"})  # so the relay has no history table
     assert untouched.run("relay", "--init").code == 0
     untouched.sql("CREATE TABLE outbox_history (id int)")
@@ -142,7 +144,7 @@ def test_destroy_lists_the_tables_beside_the_outbox_and_keeps_the_applications(u
     ]
 
 
-def test_destroy_leaves_what_cannot_be_ours(pipeline: Pipeline) -> None:
+def test_destroy_keeps_a_slot_and_publication_that_belong_to_something_else(pipeline: Pipeline) -> None:
     pipeline.sql("CREATE TABLE customers (id int PRIMARY KEY)")
     pipeline.sql("CREATE PUBLICATION {publication} FOR TABLE customers")
     pipeline.sql("SELECT pg_create_logical_replication_slot({slot}, 'test_decoding')")
@@ -154,7 +156,7 @@ def test_destroy_leaves_what_cannot_be_ours(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.slow
-def test_a_connector_that_drifted_is_shown_field_by_field_and_set_right(pipeline: Pipeline) -> None:
+def test_plan_shows_connector_config_drift_by_field_and_apply_fixes_it(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.connect.connector
     with pipeline.client() as client:
@@ -175,7 +177,7 @@ def test_a_connector_that_drifted_is_shown_field_by_field_and_set_right(pipeline
 
 
 @pytest.mark.slow
-def test_a_failed_task_is_named_and_started_again(pipeline: Pipeline) -> None:
+def test_plan_reports_a_failed_connector_task_and_apply_restarts_it(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.connect.connector
     pipeline.sql("DROP PUBLICATION {publication}")
@@ -199,7 +201,7 @@ def test_a_connector_that_was_stopped_stays_stopped(pipeline: Pipeline) -> None:
     assert f"outboxctl connectors resume {name}" in answer.err
 
 
-def test_a_connector_of_another_slot_is_not_taken_over(pipeline: Pipeline) -> None:
+def test_apply_does_not_take_over_a_connector_that_reads_another_slot(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     other = pipeline.changed(postgres={"slot": f"{pipeline.site.definition.pipeline}_other"})
     answer = other.run("apply", "--no-wait")
@@ -221,7 +223,9 @@ def test_a_connector_of_another_slot_is_not_taken_over(pipeline: Pipeline) -> No
         ({"transforms.outbox.type": "org.example.Nothing"}, "transforms.outbox.type"),
     ],
 )
-def test_a_connector_that_connect_refuses(pipeline: Pipeline, config: dict[str, str], complaint: str) -> None:
+def test_apply_reports_why_kafka_connect_rejects_the_connector_config(
+    pipeline: Pipeline, config: dict[str, str], complaint: str
+) -> None:
     answer = pipeline.changed(connect={"config": config}).run("apply")
     assert answer.code == 1
     assert complaint in answer.err
@@ -230,7 +234,7 @@ def test_a_connector_that_connect_refuses(pipeline: Pipeline, config: dict[str, 
         assert client.config(pipeline.site.definition.connect.connector) is None
 
 
-def test_a_broken_configuration_that_connect_calls_fine_ends_the_wait(pipeline: Pipeline) -> None:
+def test_apply_fails_when_the_config_passes_validation_but_the_task_fails(pipeline: Pipeline) -> None:
     """Validation finds nothing wrong with an undefined predicate; the task fails at its start."""
     broken = pipeline.changed(connect={"config": {"transforms.outbox.predicate": "nobody"}})
     answer = broken.run("apply")
@@ -239,7 +243,7 @@ def test_a_broken_configuration_that_connect_calls_fine_ends_the_wait(pipeline: 
 
 
 @pytest.mark.slow
-def test_a_topic_with_fewer_partitions_needs_a_word(pipeline: Pipeline) -> None:
+def test_apply_adds_topic_partitions_only_with_the_add_partitions_flag(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     wider = pipeline.changed(kafka={"defaults": {"partitions": 4}})
     answer = wider.run("plan")
@@ -251,7 +255,7 @@ def test_a_topic_with_fewer_partitions_needs_a_word(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.slow
-def test_a_topic_is_never_narrowed(pipeline: Pipeline) -> None:
+def test_apply_raises_topic_retention_but_never_lowers_it(pipeline: Pipeline) -> None:
     config = {"retention.ms": "600000", "max.message.bytes": "2000000"}
     assert pipeline.changed(kafka={"defaults": {"config": config}}).run("apply", "--no-wait").code == 0
     shorter = pipeline.changed(kafka={"defaults": {"config": {**config, "retention.ms": "60000"}}})
@@ -270,7 +274,7 @@ def test_a_topic_is_never_narrowed(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_while_the_slot_waits_leaves_no_slot(pipeline: Pipeline) -> None:
+def test_ctrl_c_during_slot_creation_leaves_no_slot(pipeline: Pipeline) -> None:
     with open_transaction(pipeline), pipeline.start("apply", "--no-wait") as process:
         assert process.stderr is not None
         while "open transactions, the oldest is" not in (line := process.stderr.readline()):
@@ -295,7 +299,7 @@ def open_transaction(pipeline: Pipeline) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_without_kafka_the_rest_is_still_looked_at(untouched: Pipeline) -> None:
+def test_plan_still_checks_other_objects_when_kafka_is_unreachable(untouched: Pipeline) -> None:
     deaf = untouched.changed(kafka={"client": {"bootstrap.servers": "127.0.0.1:1"}})
     answer = deaf.run("--json", "plan")
     assert answer.code == 6
@@ -305,7 +309,7 @@ def test_without_kafka_the_rest_is_still_looked_at(untouched: Pipeline) -> None:
     assert "127.0.0.1:1" in next(one["why"] for one in objects if one["kind"] == "topic")
 
 
-def test_without_connect_the_rest_is_still_looked_at(pipeline: Pipeline) -> None:
+def test_unreachable_kafka_connect_is_reported_by_plan_and_apply_creates_nothing(pipeline: Pipeline) -> None:
     deaf = pipeline.changed(connect={"url": "http://127.0.0.1:1"})
     answer = deaf.run("plan")
     assert answer.code == 6
@@ -316,7 +320,7 @@ def test_without_connect_the_rest_is_still_looked_at(pipeline: Pipeline) -> None
     assert deaf.plan()[f"slot {deaf.site.definition.postgres.slot}"] == "missing", "nothing was made"
 
 
-def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> None:
+def test_doctor_contacts_an_unresponsive_connect_worker_only_once(untouched: Pipeline) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, untouched.site.admin() as conn:
         silent.settimeout(PATIENCE_SECONDS)
         definition = untouched.changed(
@@ -343,7 +347,9 @@ def test_a_worker_that_does_not_answer_is_asked_once(untouched: Pipeline) -> Non
         ("'", "libpq cannot parse"),
     ],
 )
-def test_without_postgres_there_is_one_line(untouched: Pipeline, change: str, complaint: str) -> None:
+def test_a_postgres_connection_failure_is_reported_in_one_line(
+    untouched: Pipeline, change: str, complaint: str
+) -> None:
     conninfo = f"{untouched.site.database.conninfo} {change}"
     answer = untouched.changed(postgres={"admin": conninfo}).run("plan")
     assert answer.code in (2, 6)
@@ -351,7 +357,7 @@ def test_without_postgres_there_is_one_line(untouched: Pipeline, change: str, co
     assert answer.err.count("\n") == 1
 
 
-def test_a_table_that_is_not_there_is_one_line(untouched: Pipeline) -> None:
+def test_a_missing_outbox_table_is_reported_in_one_line(untouched: Pipeline) -> None:
     answer = untouched.run("audit")
     assert answer.code == 1
     assert answer.err.startswith(
@@ -363,7 +369,7 @@ def test_a_table_that_is_not_there_is_one_line(untouched: Pipeline) -> None:
 # -- what can be read without changing anything ------------------------------------------------------
 
 
-def test_the_script_for_a_dba(untouched: Pipeline) -> None:
+def test_the_sql_output_of_plan_contains_the_ddl_but_no_password_hashes(untouched: Pipeline) -> None:
     shown = untouched.run("plan", "--sql")
     assert shown.code == 3
     assert "CREATE TABLE" in shown.out
@@ -371,7 +377,7 @@ def test_the_script_for_a_dba(untouched: Pipeline) -> None:
     assert "\\password" in shown.out
 
 
-def test_the_plan_as_json_has_its_agreed_fields(untouched: Pipeline) -> None:
+def test_plan_json_output_contains_the_expected_fields(untouched: Pipeline) -> None:
     document = untouched.run("--json", "plan").document()
     assert document["differences"] == len(document["objects"]) - 1
     for one in document["objects"]:
@@ -393,7 +399,7 @@ def test_render_explains_each_property(untouched: Pipeline) -> None:
 
 
 @pytest.mark.slow
-def test_the_doctor_finds_a_sound_pipeline_and_a_sick_one(pipeline: Pipeline) -> None:
+def test_doctor_rates_healthy_drifted_and_broken_pipelines_correctly(pipeline: Pipeline) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     until(
         lambda: pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE slot_name = {slot} AND active") != []

@@ -74,7 +74,7 @@ def applied(site: Site) -> Site:
     return site
 
 
-def test_everything_is_made_in_order_and_nothing_differs_after(site: Site) -> None:
+def test_apply_creates_postgres_objects_in_order_and_is_idempotent(site: Site) -> None:
     with site.admin() as conn:
         done = provision.apply_postgres(Pipeline(conn, site.definition))
         again = provision.apply_postgres(Pipeline(conn, site.definition))
@@ -87,7 +87,7 @@ def test_everything_is_made_in_order_and_nothing_differs_after(site: Site) -> No
     assert set(states(site).values()) == {"present"}
 
 
-def test_the_connector_may_log_in_replicate_and_read_and_no_more(applied: Site) -> None:
+def test_the_connector_role_can_read_the_outbox_but_cannot_write_or_create_roles(applied: Site) -> None:
     login = applied.definition.postgres.connector
     with applied.connect(login.user) as conn:  # over TCP, with the password: the verifier is right
         assert conn.execute("SELECT count(*) FROM outbox").fetchone() == (0,)
@@ -125,7 +125,7 @@ def test_a_committed_row_comes_out_of_the_slot(applied: Site) -> None:
 
 
 @by_default_on(18)
-def test_updates_and_deletes_do_not_come_out_of_the_slot(applied: Site) -> None:
+def test_deleting_outbox_rows_sends_no_changes_to_the_replication_slot(applied: Site) -> None:
     with applied.connect(applied.writer) as conn:
         insert(conn)
     before = peeked(applied)
@@ -135,7 +135,7 @@ def test_updates_and_deletes_do_not_come_out_of_the_slot(applied: Site) -> None:
     assert peeked(applied) <= before + 2
 
 
-def test_rows_of_one_copy_have_positions_of_their_own(applied: Site) -> None:
+def test_rows_inserted_by_one_copy_statement_get_distinct_lsns(applied: Site) -> None:
     """Without the trigger all rows of a page share one LSN, and a restart loses them (Debezium dbz#1554)."""
     name = f"{applied.definition.pipeline}_copy"
     with applied.admin() as conn:
@@ -159,7 +159,9 @@ def test_rows_of_one_copy_have_positions_of_their_own(applied: Site) -> None:
 
 
 @by_default_on(18)
-def test_bytea_payloads(server: Stack, new_site: NewSite) -> None:
+def test_apply_creates_a_bytea_outbox_that_enforces_the_payload_size_limit(
+    server: Stack, new_site: NewSite
+) -> None:
     site = new_site(server, outbox={"payload": "bytea"})
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
@@ -169,7 +171,9 @@ def test_bytea_payloads(server: Stack, new_site: NewSite) -> None:
     assert set(states(site).values()) == {"present"}
 
 
-def test_daily_partitions(server: Stack, new_site: NewSite) -> None:
+def test_apply_creates_a_daily_partitioned_outbox_published_via_its_root(
+    server: Stack, new_site: NewSite
+) -> None:
     site = new_site(server, outbox={"partition": "daily"})
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
@@ -197,7 +201,7 @@ def test_daily_partitions_are_added_as_time_goes_by(server: Stack, new_site: New
     assert set(states(site).values()) == {"present"}
 
 
-def test_midnight_is_no_difference_and_the_maintenance_adds_the_day(
+def test_plan_tolerates_one_missing_future_partition_and_maintenance_adds_it(
     postgres: Stack, new_site: NewSite
 ) -> None:
     site, now = new_site(postgres, outbox={"partition": "daily"}), datetime.now(UTC)
@@ -213,7 +217,7 @@ def test_midnight_is_no_difference_and_the_maintenance_adds_the_day(
         assert len(create_partitions(conn, site.definition, now + timedelta(1))) == 1
 
 
-def test_a_day_that_went_to_the_default_partition_does_not_stop_the_others(
+def test_rows_in_the_default_partition_do_not_block_partitions_for_other_days(
     postgres: Stack, new_site: NewSite
 ) -> None:
     site = new_site(postgres, outbox={"partition": "daily"})
@@ -232,7 +236,7 @@ def test_a_day_that_went_to_the_default_partition_does_not_stop_the_others(
 
 
 @by_default_on(14)
-def test_a_schema_of_its_own_is_made(server: Stack, new_site: NewSite) -> None:
+def test_apply_creates_the_outbox_in_a_custom_schema(server: Stack, new_site: NewSite) -> None:
     site = new_site(server, outbox={"table": "events.Outbox"})
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
@@ -242,7 +246,7 @@ def test_a_schema_of_its_own_is_made(server: Stack, new_site: NewSite) -> None:
 
 
 @by_default_on(14, 19)
-def test_the_script_for_a_dba_does_the_same(site: Site) -> None:
+def test_running_the_planned_sql_creates_the_same_objects_as_apply(site: Site) -> None:
     """`plan --sql` on an empty system, run by hand, leaves only what a person must do: the password."""
     with site.admin() as conn:
         script = "\n".join(

@@ -39,7 +39,7 @@ def break_slot(pipeline: Pipeline) -> None:
     pipeline.sql("SELECT pg_drop_replication_slot({slot})")
 
 
-def test_recover_forgets_no_offset_on_a_table_that_it_could_not_use(pipeline: Pipeline) -> None:
+def test_recover_keeps_the_connector_offset_when_the_outbox_table_is_unusable(pipeline: Pipeline) -> None:
     break_slot(pipeline)
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN aggregate_id DROP NOT NULL")
     pipeline.sql("ALTER TABLE outbox ALTER COLUMN traceparent TYPE varchar(9)")
@@ -59,7 +59,7 @@ def test_recover_forgets_no_offset_on_a_table_that_it_could_not_use(pipeline: Pi
     assert done.code == ExitCode.OK, done.err
 
 
-def test_a_switch_to_the_connector_leaves_all_with_the_relay_where_the_table_is_blocked(
+def test_switch_to_cdc_changes_nothing_when_the_outbox_table_is_incompatible(
     pipeline: Pipeline,
 ) -> None:
     with pipeline.site.admin() as conn:
@@ -74,7 +74,7 @@ def test_a_switch_to_the_connector_leaves_all_with_the_relay_where_the_table_is_
     assert pipeline.sql("SELECT publisher FROM outbox_publisher") == [("relay",)]
 
 
-def test_rights_that_are_missing_are_named_before_anything_is_done(pipeline: Pipeline) -> None:
+def test_preflight_checks_report_missing_table_and_slot_privileges(pipeline: Pipeline) -> None:
     admin = pipeline.site.writer
     with pipeline.site.connect(admin) as conn:
         table = {"outbox": ("SELECT", "INSERT", "UPDATE, DELETE, TRUNCATE"), "outbox_replay": ("INSERT",)}
@@ -89,7 +89,7 @@ def test_rights_that_are_missing_are_named_before_anything_is_done(pipeline: Pip
         preflight.check_slot_rights(conn, pipeline.site.definition)
 
 
-def test_room_and_topics(pipeline: Pipeline) -> None:
+def test_preflight_checks_report_low_disk_space_and_missing_topics(pipeline: Pipeline) -> None:
     with pipeline.site.admin() as conn:
         until(lambda: _records(pipeline, conn) > 0, "a record is there")
         preflight.check_room_for_ids(conn, pipeline.site.definition)
@@ -110,7 +110,7 @@ def _records(pipeline: Pipeline, conn: psycopg.Connection) -> int:
     return 0
 
 
-def test_destroy_removes_nothing_that_it_could_not_finish(pipeline: Pipeline) -> None:
+def test_destroy_removes_nothing_if_the_role_cannot_drop_every_object(pipeline: Pipeline) -> None:
     """A role that owns the connector's objects but not the slot takes nothing away."""
     site = pipeline.site
     with site.database.connect() as conn:
@@ -127,7 +127,7 @@ def test_destroy_removes_nothing_that_it_could_not_finish(pipeline: Pipeline) ->
     assert pipeline.sql(SLOT) != []
 
 
-def test_apply_leaves_a_connector_alone_that_works_and_is_not_ours(pipeline: Pipeline) -> None:
+def test_apply_does_not_overwrite_a_working_connector_that_it_did_not_create(pipeline: Pipeline) -> None:
     name = pipeline.site.definition.connect.connector
     with pipeline.client() as client:
         theirs = {**(client.config(name) or {}), "extended.headers.enabled": "true"}

@@ -43,7 +43,7 @@ def read_only_url(stack: Stack) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_commands_work_or_refer_to_the_resource(
+def test_a_read_only_connect_api_allows_inspection_but_not_connector_changes(
     own_pipeline: Pipeline, read_only_url: str, tmp_path: Path
 ) -> None:
     managed = own_pipeline.changed(connect={"url": read_only_url, "managed_by": "operator"})
@@ -82,7 +82,9 @@ def test_commands_work_or_refer_to_the_resource(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_an_operator_runs_a_connector_for_each_shard(own_pipeline: Pipeline, read_only_url: str) -> None:
+def test_operator_managed_connectors_deliver_the_events_of_every_shard(
+    own_pipeline: Pipeline, read_only_url: str
+) -> None:
     sharded = own_pipeline.changed(postgres={"shards": 2})
     managed = sharded.changed(connect={"url": read_only_url, "managed_by": "operator"})
     try:

@@ -21,7 +21,7 @@ INSERT = (
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
 @pytest.mark.parametrize(("rows", "exit_code"), [("kept", ExitCode.OK), ("deleted", ExitCode.WARNING)])
-def test_a_recovery_gets_past_rows_that_cannot_be_decoded(
+def test_recover_republishes_rows_that_the_slot_cannot_decode_on_postgres_17(
     stack: Stack,
     postgres_server: Callable[[int], Stack],
     new_site: NewSite,

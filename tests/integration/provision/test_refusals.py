@@ -83,7 +83,7 @@ def run(site: Site, *texts: LiteralString) -> None:
 # -- the table ---------------------------------------------------------------------------------------
 
 
-def test_a_table_with_other_columns(place: Site) -> None:
+def test_apply_rejects_an_existing_outbox_table_with_different_columns(place: Site) -> None:
     run(place, "CREATE TABLE outbox (id bigint PRIMARY KEY, body text)")
     error = refusal(place)
     assert error.where == "table public.outbox"
@@ -92,7 +92,7 @@ def test_a_table_with_other_columns(place: Site) -> None:
     assert planned(place, "publication").state is State.MISSING, "what comes after is not touched"
 
 
-def test_a_view_in_the_place_of_the_table(place: Site) -> None:
+def test_apply_rejects_a_view_with_the_name_of_the_outbox_table(place: Site) -> None:
     run(place, "CREATE VIEW outbox AS SELECT 1 AS id")
     assert "kind is view, expected table" in refusal(place).problem
 
@@ -111,7 +111,9 @@ def test_a_view_in_the_place_of_the_table(place: Site) -> None:
         ("DROP COLUMN event_type", "column event_type", "ADD COLUMN event_type"),
     ],
 )
-def test_a_drift_that_a_person_must_mend(place: Site, change: LiteralString, field: str, remedy: str) -> None:
+def test_incompatible_table_drift_blocks_apply_and_a_manual_fix_is_suggested(
+    place: Site, change: LiteralString, field: str, remedy: str
+) -> None:
     apply(place)
     run(place, "ALTER TABLE outbox " + change)
     found = planned(place, "table")
@@ -121,7 +123,7 @@ def test_a_drift_that_a_person_must_mend(place: Site, change: LiteralString, fie
     refusal(place)
 
 
-def test_another_limit_in_a_check_is_a_difference(place: Site) -> None:
+def test_plan_reports_a_check_constraint_with_a_changed_limit(place: Site) -> None:
     apply(place)
     run(
         place,
@@ -156,7 +158,9 @@ def test_another_limit_in_a_check_is_a_difference(place: Site) -> None:
         "SELECT pg_drop_replication_slot({slot})",
     ],
 )
-def test_a_drift_that_apply_mends(place: Site, damage: LiteralString) -> None:
+def test_apply_repairs_drift_in_triggers_grants_roles_publications_and_slots(
+    place: Site, damage: LiteralString
+) -> None:
     apply(place)
     run(place, damage)
     with place.admin() as conn:
@@ -167,7 +171,7 @@ def test_a_drift_that_apply_mends(place: Site, damage: LiteralString) -> None:
     assert {one.state for one in after} == {State.PRESENT}
 
 
-def test_an_operator_s_own_autovacuum_settings_stay(place: Site) -> None:
+def test_apply_preserves_custom_autovacuum_settings(place: Site) -> None:
     apply(place)
     run(place, "ALTER TABLE outbox SET (autovacuum_vacuum_scale_factor = 0.5)")
     assert planned(place, "table").state is State.PRESENT
@@ -181,19 +185,19 @@ def test_an_operator_s_own_autovacuum_settings_stay(place: Site) -> None:
 # -- roles -------------------------------------------------------------------------------------------
 
 
-def test_no_password_to_create_the_role_with(place: Site) -> None:
+def test_apply_fails_when_the_connector_role_password_is_empty(place: Site) -> None:
     site = with_postgres(place, connector={"role_password": ""})
     assert "role_password is empty" in refusal(site).problem
 
 
-def test_a_writer_that_does_not_exist(new_site: NewSite, postgres: Stack) -> None:
+def test_apply_fails_when_a_writer_role_does_not_exist(new_site: NewSite, postgres: Stack) -> None:
     site = new_site(postgres, outbox={"writers": ["nobody_knows_me"]})
     error = refusal(site)
     assert error.where == "grants nobody_knows_me"
     assert 'CREATE ROLE "nobody_knows_me" LOGIN' in error.remedy
 
 
-def test_a_superuser_as_connector_is_left_alone_with_a_warning(place: Site) -> None:
+def test_plan_warns_when_the_connector_role_is_a_superuser(place: Site) -> None:
     apply(place)
     run(place, "ALTER ROLE {user} SUPERUSER")
     found = planned(place, "role")
@@ -204,7 +208,7 @@ def test_a_superuser_as_connector_is_left_alone_with_a_warning(place: Site) -> N
 # -- the publication ---------------------------------------------------------------------------------
 
 
-def test_a_publication_with_other_tables_is_widened_never_narrowed(place: Site) -> None:
+def test_apply_adds_the_outbox_to_a_publication_and_keeps_its_other_tables(place: Site) -> None:
     run(
         place,
         "CREATE TABLE customers (id int PRIMARY KEY)",
@@ -219,7 +223,7 @@ def test_a_publication_with_other_tables_is_widened_never_narrowed(place: Site) 
     assert any("only insert is needed" in text for text in after.warnings)
 
 
-def test_a_publication_for_all_tables_covers_the_outbox(place: Site) -> None:
+def test_apply_accepts_a_publication_for_all_tables_with_a_warning(place: Site) -> None:
     run(place, "CREATE PUBLICATION {publication} FOR ALL TABLES")
     apply(place)
     assert "all tables" in planned(place, "publication").warnings[0]
@@ -238,14 +242,14 @@ def test_the_outbox_is_not_published_if_its_deletes_would_then_fail(place: Site)
     assert planned(place, "publication").state is State.PRESENT
 
 
-def test_a_publication_with_a_row_filter(place: Site) -> None:
+def test_apply_rejects_a_publication_with_a_row_filter(place: Site) -> None:
     apply(place)
     run(place, "ALTER PUBLICATION {publication} SET TABLE outbox WHERE (event_version > 1)")
     error = refusal(place)
     assert "publishes only part of the outbox" in error.problem
 
 
-def test_a_publication_with_a_column_list(place: Site) -> None:
+def test_a_publication_with_a_column_list_blocks_the_plan(place: Site) -> None:
     apply(place)
     run(place, "ALTER PUBLICATION {publication} SET TABLE outbox (id, payload)")
     assert planned(place, "publication").state is State.BLOCKED
@@ -254,7 +258,7 @@ def test_a_publication_with_a_column_list(place: Site) -> None:
 # -- the slot ----------------------------------------------------------------------------------------
 
 
-def test_a_slot_with_another_plugin(place: Site) -> None:
+def test_apply_rejects_a_slot_with_a_different_output_plugin(place: Site) -> None:
     run(place, "SELECT pg_create_logical_replication_slot({slot}, 'test_decoding')")
     assert planned(place, "publication").warnings == (), "it reads nothing through the publication"
     error = refusal(place)
@@ -262,7 +266,7 @@ def test_a_slot_with_another_plugin(place: Site) -> None:
     assert "whether it may be dropped" in error.remedy
 
 
-def test_a_slot_in_another_database(place: Site, postgres: Stack) -> None:
+def test_apply_rejects_a_slot_that_belongs_to_another_database(place: Site, postgres: Stack) -> None:
     slot = place.definition.postgres.slot
     with psycopg.connect(postgres.conninfo(), autocommit=True) as conn:
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
@@ -272,7 +276,7 @@ def test_a_slot_in_another_database(place: Site, postgres: Stack) -> None:
             conn.execute("SELECT pg_drop_replication_slot(%s)", (slot,))
 
 
-def test_a_physical_slot(place: Site) -> None:
+def test_apply_rejects_a_physical_slot_with_the_configured_name(place: Site) -> None:
     run(place, "SELECT pg_create_physical_replication_slot({slot})")
     try:
         assert "type is physical, expected logical" in refusal(place).problem
@@ -280,28 +284,28 @@ def test_a_physical_slot(place: Site) -> None:
         run(place, "SELECT pg_drop_replication_slot({slot})")
 
 
-def test_a_slot_in_use_by_somebody_else(place: Site) -> None:
+def test_apply_rejects_a_slot_that_another_client_is_using(place: Site) -> None:
     apply(place)
     with reading(place, place.database.server.conninfo(place.database.name, application_name="rival")):
         error = refusal(place)
     assert "is in use by postgres (rival), pid" in error.problem
 
 
-def test_a_slot_in_use_by_the_connector_is_present(place: Site) -> None:
+def test_plan_accepts_a_slot_that_the_connector_is_using(place: Site) -> None:
     apply(place)
     user = place.definition.postgres.connector.user
     with reading(place, make_conninfo(place.database.conninfo, user=user, password=PASSWORD)):
         assert planned(place, "slot").state is State.PRESENT
 
 
-def test_a_slot_made_without_failover_becomes_a_failover_slot(place: Site) -> None:
+def test_apply_enables_failover_on_an_existing_slot(place: Site) -> None:
     run(place, "SELECT pg_create_logical_replication_slot({slot}, 'pgoutput')")
     assert planned(place, "slot").changes[0].field == "failover"
     apply(place)
     assert planned(place, "slot").state is State.PRESENT
 
 
-def test_a_slot_in_use_is_not_waited_for_to_become_a_failover_slot(
+def test_apply_only_warns_when_it_cannot_enable_failover_on_an_active_slot(
     place: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apply(place)
@@ -317,7 +321,7 @@ def test_a_slot_in_use_is_not_waited_for_to_become_a_failover_slot(
 
 
 @pytest.mark.slow
-def test_up_to_17_a_slot_older_than_its_publication_is_named(
+def test_apply_reports_a_slot_older_than_its_publication_on_postgres_17(
     postgres_server: Callable[[int], Stack], new_site: NewSite
 ) -> None:
     """PostgreSQL up to 17 cannot decode WAL that is older than the publication."""
@@ -340,7 +344,7 @@ def test_up_to_17_a_slot_older_than_its_publication_is_named(
     assert planned(site, "slot").state is State.PRESENT
 
 
-def test_18_a_publication_made_after_its_slot_is_a_warning_with_the_time(place: Site) -> None:
+def test_plan_warns_that_postgres_18_skips_rows_while_the_publication_is_missing(place: Site) -> None:
     """PostgreSQL 18 skips such rows without an error."""
     apply(place)
     run(place, "DROP PUBLICATION {publication}")
@@ -385,7 +389,7 @@ def test_an_owner_with_createrole_and_replication_needs_no_superuser(
     assert {one.state for one in found} == {State.PRESENT}
 
 
-def test_an_owner_grants_an_existing_writer_the_use_of_a_schema_that_it_creates(
+def test_apply_by_a_database_owner_grants_writers_usage_on_a_new_schema(
     place: Site, limited: Callable[..., Site]
 ) -> None:
     in_new_schema = replace(place, document=overlaid(place.document, {"outbox": {"table": "events.outbox"}}))
@@ -401,7 +405,7 @@ def test_an_owner_grants_an_existing_writer_the_use_of_a_schema_that_it_creates(
         assert may_use.fetchone() == (True,)
 
 
-def test_each_missing_right_is_named_with_its_statement(limited: Callable[..., Site]) -> None:
+def test_plan_prints_the_sql_statement_for_each_missing_privilege(limited: Callable[..., Site]) -> None:
     site = limited()
     with site.admin() as conn:
         found = {
@@ -416,7 +420,9 @@ def test_each_missing_right_is_named_with_its_statement(limited: Callable[..., S
     assert found["slot"].remedy == f"ALTER ROLE {admin} REPLICATION"
 
 
-def test_a_table_of_somebody_else(place: Site, limited: Callable[..., Site]) -> None:
+def test_plan_reports_an_outbox_table_owned_by_another_role(
+    place: Site, limited: Callable[..., Site]
+) -> None:
     apply(place)
     run(place, "DROP PUBLICATION {publication}", "DROP TRIGGER keep_copy_rows_apart ON outbox")
     site = limited("CREATEROLE REPLICATION", owns=True)
@@ -426,7 +432,7 @@ def test_a_table_of_somebody_else(place: Site, limited: Callable[..., Site]) -> 
 
 @pytest.mark.parametrize("major", [14, 15])
 @pytest.mark.slow
-def test_before_16_only_a_superuser_makes_replication_roles(
+def test_creating_the_replication_role_needs_a_superuser_before_postgres_16(
     postgres_server: Callable[[int], Stack],
     new_site: NewSite,
     own_roles: Callable[[Stack, str], None],

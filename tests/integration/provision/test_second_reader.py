@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 SLOTS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()"
 
 
-def test_a_renamed_pipeline_is_refused_until_it_keeps_its_names(own_pipeline: Pipeline) -> None:
+def test_apply_rejects_a_renamed_pipeline_that_would_publish_events_twice(own_pipeline: Pipeline) -> None:
     old, site = own_pipeline.site.definition, own_pipeline.site
     assert own_pipeline.run("apply", "--no-wait").code == ExitCode.OK
     name = f"{old.pipeline}_v2"
@@ -41,7 +41,7 @@ def test_a_renamed_pipeline_is_refused_until_it_keeps_its_names(own_pipeline: Pi
     assert own_pipeline.sql(SLOTS) == [(old.postgres.slot,)]
 
 
-def test_a_publication_is_recognized_if_its_slot_has_another_name(own_pipeline: Pipeline) -> None:
+def test_apply_detects_another_pipeline_with_a_custom_publication_name(own_pipeline: Pipeline) -> None:
     first = own_pipeline.changed(postgres={"publication": "events"}, connect={"managed_by": "external"})
     with first.site.admin() as conn:
         provision.apply_postgres(handle.Pipeline(conn, first.site.definition))

@@ -68,7 +68,7 @@ def settings(server: Stack, values: Mapping[str, str]) -> Iterator[None]:
         ),
     ],
 )
-def test_a_server_that_cannot_decode_is_left_untouched(
+def test_apply_changes_nothing_on_a_server_not_configured_for_logical_decoding(
     spare: Stack, new_site: NewSite, values: dict[str, str], problem: str, remedy: str
 ) -> None:
     with settings(spare, values):
@@ -138,11 +138,11 @@ def run_printed_sql(site: Site, role: str | None) -> None:
     assert set(states.values()) == {State.PRESENT}
 
 
-def test_the_printed_sql_makes_everything_for_a_superuser(place: Site) -> None:
+def test_the_planned_sql_creates_all_objects_when_run_by_a_superuser(place: Site) -> None:
     run_printed_sql(place, None)
 
 
-def test_the_printed_sql_makes_everything_for_the_owner_of_the_database(
+def test_the_planned_sql_creates_all_objects_when_run_by_the_database_owner(
     place: Site, own_roles: Callable[[Stack, str], None]
 ) -> None:
     own_roles(place.database.server, f"{place.definition.pipeline}_owner")
@@ -151,7 +151,7 @@ def test_the_printed_sql_makes_everything_for_the_owner_of_the_database(
 
 
 @pytest.mark.postgres
-def test_the_printed_sql_makes_everything_for_a_master_user_of_rds(
+def test_the_planned_sql_creates_all_objects_when_run_by_an_rds_master_user(
     spare: Stack, new_site: NewSite, own_roles: Callable[[Stack, str], None]
 ) -> None:
     with roles_of_rds(spare):
@@ -175,7 +175,9 @@ def place(new_site: NewSite, postgres: Stack) -> Site:
     return new_site(postgres)
 
 
-def test_a_transaction_that_holds_the_slot_up_is_named(place: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apply_reports_the_transaction_that_blocks_slot_creation(
+    place: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(open_writers, "PATIENCE_SECONDS", 0.5)
     with place.database.connect() as other, other.transaction(force_rollback=True):
         other.execute("SET application_name = 'nightly report'")
@@ -189,7 +191,7 @@ def test_a_transaction_that_holds_the_slot_up_is_named(place: Site, monkeypatch:
         provision.apply_postgres(Pipeline(conn, place.definition))
 
 
-def test_the_second_names_the_first_and_gives_up_in_the_end(
+def test_waiting_for_the_pipeline_lock_reports_the_holder_and_times_out(
     place: Site,
 ) -> None:
     said: list[str] = []
@@ -212,7 +214,7 @@ def test_the_second_names_the_first_and_gives_up_in_the_end(
 
 
 @pytest.mark.slow
-def test_the_lock_goes_with_its_session(place: Site) -> None:
+def test_the_pipeline_lock_is_released_when_its_session_closes(place: Site) -> None:
     with place.admin() as second:
         first = place.database.connect()
         held = Pipeline(first, place.definition).hold_lock()
@@ -222,7 +224,7 @@ def test_the_lock_goes_with_its_session(place: Site) -> None:
             pass
 
 
-def test_a_prepared_transaction_that_holds_the_slot_up_is_named_and_no_bystander(
+def test_apply_reports_the_prepared_transaction_that_blocks_slot_creation(
     new_site: NewSite, small_server: Callable[[int], Stack], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(open_writers, "PATIENCE_SECONDS", 0.5)

@@ -62,7 +62,7 @@ def differing(conn: Connection, definition: Definition) -> list[ObjectPlan]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("filtering", on_each([major for major in MAJORS if major >= 15]), indirect=True)
-def test_every_major_divides_the_rows_alike(sharded: Site) -> None:
+def test_every_postgres_version_assigns_rows_to_the_same_shards(sharded: Site) -> None:
     with sharded.admin() as conn:
         write(conn, 100)
         assert differing(conn, sharded.definition) == []
@@ -71,7 +71,9 @@ def test_every_major_divides_the_rows_alike(sharded: Site) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row_filter", ["", "WHERE ((hashtext(aggregate_id) & 2147483647) % 3 = 0)"])
-def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row_filter: str) -> None:
+def test_plan_detects_a_changed_shard_row_filter_and_the_suggested_sql_restores_it(
+    sharded: Site, row_filter: str
+) -> None:
     name = sharded.definition.shards[1].postgres.publication
     with sharded.admin() as conn:
         conn.execute(f"ALTER PUBLICATION {name} SET TABLE outbox_heartbeat, outbox {row_filter}")
@@ -81,7 +83,7 @@ def test_a_changed_filter_is_found_and_the_remedy_restores_it(sharded: Site, row
         assert differing(conn, sharded.definition) == []
 
 
-def test_the_watch_sees_the_filter_of_its_shard(sharded: Site) -> None:
+def test_watch_detects_a_changed_row_filter_on_a_shard_publication(sharded: Site) -> None:
     shard = sharded.definition.shards[1]
     with sharded.admin() as conn, Sampler.of(shard, only_postgres=True) as sampler:
         assert verdict(sampler.take(silence_seconds=PATIENCE_SECONDS)).key == "connector_down"
@@ -92,7 +94,7 @@ def test_the_watch_sees_the_filter_of_its_shard(sharded: Site) -> None:
         assert verdict(sampler.take()).key == "connector_down"
 
 
-def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Site) -> None:
+def test_an_outdated_shard_count_in_the_definition_blocks_apply_and_the_relay(sharded: Site) -> None:
     outdated = sharded.definition.with_shards(1)
     with sharded.admin() as conn:
         with pytest.raises(Refused, match=r"the live pipeline has 3; .* set postgres.shards: 3"):
@@ -102,7 +104,9 @@ def test_an_outdated_definition_creates_no_slot_and_admits_no_relay(sharded: Sit
 
 
 @pytest.mark.parametrize("column", ["other text", "aggregate_id text", "aggregate_id uuid NOT NULL"])
-def test_a_table_without_a_usable_key(new_site: NewSite, filtering: Stack, column: LiteralString) -> None:
+def test_sharding_rejects_a_table_without_a_non_null_text_aggregate_id(
+    new_site: NewSite, filtering: Stack, column: LiteralString
+) -> None:
     site = new_site(filtering, postgres={"shards": 2})
     with site.admin() as conn:
         conn.execute(f"CREATE TABLE outbox (id uuid PRIMARY KEY, {column})")
@@ -110,7 +114,7 @@ def test_a_table_without_a_usable_key(new_site: NewSite, filtering: Stack, colum
             provision.apply_postgres(Pipeline(conn, site.definition))
 
 
-def test_a_key_with_another_name_and_type(new_site: NewSite, filtering: Stack) -> None:
+def test_sharding_works_with_a_renamed_varchar_key_column(new_site: NewSite, filtering: Stack) -> None:
     columns = {"columns": {"aggregate_id": "Key"}}
     site = new_site(filtering, postgres={"shards": 2}, outbox=columns, record={"headers": []})
     with site.admin() as conn:
@@ -123,7 +127,9 @@ def test_a_key_with_another_name_and_type(new_site: NewSite, filtering: Stack) -
 
 
 @pytest.mark.slow
-def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack]) -> None:
+def test_sharding_is_rejected_on_postgres_14(
+    new_site: NewSite, postgres_server: Callable[[int], Stack]
+) -> None:
     site = new_site(postgres_server(14), postgres={"shards": 2})
     expected = "row filters of PostgreSQL 15, but the server is 14"
     with site.admin() as conn, pytest.raises(Failed, match=expected):
@@ -132,7 +138,7 @@ def test_postgresql_14(new_site: NewSite, postgres_server: Callable[[int], Stack
 
 @pytest.mark.slow
 @pytest.mark.parametrize("partition", ["none", "daily"])
-def test_a_cutover_gives_each_row_to_one_slot(
+def test_a_reshard_cutover_assigns_each_row_to_exactly_one_slot(
     new_site: NewSite, filtering: Stack, stack: Stack, partition: str
 ) -> None:
     kafka = {"client": {"bootstrap.servers": stack.environ["OUTBOX_KAFKA_BOOTSTRAP"]}}

@@ -135,21 +135,23 @@ def refused(pipeline: Pipeline, blocked: str, *, every_command: bool) -> None:
 
 
 @pytest.mark.parametrize("kind", EARLY)
-def test_a_squatted_outbox_is_refused(attacked: Pipeline, kind: str) -> None:
+def test_commands_reject_an_outbox_created_by_an_untrusted_role(attacked: Pipeline, kind: str) -> None:
     squat(attacked, EARLY[kind])
     refused(attacked, "belongs to role", every_command=LONG or kind == "view")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", LATE)
-def test_a_squatted_name_beside_the_outbox_is_refused(attacked: Pipeline, kind: str) -> None:
+def test_commands_reject_auxiliary_tables_created_by_an_untrusted_role(attacked: Pipeline, kind: str) -> None:
     provisioned(attacked)
     squat(attacked, LATE[kind])
     refused(attacked, "belongs to role", every_command=LONG or kind == "trigger")
 
 
 @pytest.mark.parametrize("kind", ON_OURS)
-def test_code_of_another_role_on_our_table_is_refused(attacked: Pipeline, kind: str) -> None:
+def test_commands_reject_an_outbox_with_code_attached_by_an_untrusted_role(
+    attacked: Pipeline, kind: str
+) -> None:
     provisioned(attacked)
     with attacked.site.database.connect() as conn:
         conn.execute(ON_OURS[kind])
@@ -175,7 +177,7 @@ def test_functions_that_shadow_postgresqls_own_are_not_called(attacked: Pipeline
     assert attacked.sql("SELECT count(*) FROM public.proof") == [(0,)]
 
 
-def test_triggers_of_trusted_owners_are_let_be(attacked: Pipeline) -> None:
+def test_outbox_triggers_of_trusted_owners_are_allowed(attacked: Pipeline) -> None:
     provisioned(attacked)
     with attacked.site.database.connect() as conn:
         conn.execute(
@@ -189,7 +191,7 @@ def test_triggers_of_trusted_owners_are_let_be(attacked: Pipeline) -> None:
     assert attacked.sql("SELECT who FROM public.proof") == [("mine",)]
 
 
-def test_an_owner_whose_rights_the_session_has_is_trusted(attacked: Pipeline) -> None:
+def test_a_table_owned_by_a_less_privileged_role_is_not_trusted(attacked: Pipeline) -> None:
     """As a service's own role, which owns its tables and runs outboxctl itself."""
     definition = attacked.site.definition
     with attacked.site.database.connect() as conn:
@@ -201,7 +203,7 @@ def test_an_owner_whose_rights_the_session_has_is_trusted(attacked: Pipeline) ->
         assert trust.find_untrusted_of_outbox(conn, definition.outbox.table) != []
 
 
-def test_a_squatted_inbox_is_refused(attacked: Pipeline) -> None:
+def test_inbox_commands_reject_tables_created_by_an_untrusted_role(attacked: Pipeline) -> None:
     squat(attacked, "CREATE TABLE public.inbox_journal (action text, before uuid, detail text);")
     dsn = attacked.site.database.conninfo
     for command in (
@@ -217,7 +219,7 @@ def test_a_squatted_inbox_is_refused(attacked: Pipeline) -> None:
     assert attacked.sql("SELECT count(*) FROM pg_class WHERE relname = 'inbox'") == [(0,)]
 
 
-def test_an_audit_reads_no_inbox_of_a_stranger(attacked: Pipeline) -> None:
+def test_audit_rejects_an_inbox_created_by_an_untrusted_role(attacked: Pipeline) -> None:
     provisioned(attacked)
     squat(attacked, "CREATE TABLE public.inbox (consumer text, event_id uuid, received_at timestamptz);")
     answer = attacked.run("audit", "--settle", "0", "--inbox", from_file(attacked.site.database.conninfo))

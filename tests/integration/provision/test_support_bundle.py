@@ -14,7 +14,7 @@ SECRET = "hunter2-in-the-bundle"
 
 
 @pytest.mark.slow
-def test_a_live_pipeline(own_pipeline: Pipeline) -> None:
+def test_the_support_bundle_of_a_live_pipeline_is_complete_and_hides_secrets(own_pipeline: Pipeline) -> None:
     assert own_pipeline.run("apply", "--no-wait").code == 0
     name = own_pipeline.site.definition.connect.connector
     with own_pipeline.client() as client:
@@ -47,7 +47,7 @@ def test_every_secret_of_a_definition_is_masked(tmp_path: Path) -> None:
     assert definition["postgres"]["connector"]["password"] == "${env:X}"
 
 
-def test_a_part_that_fails_holds_its_error(tmp_path: Path) -> None:
+def test_the_support_bundle_includes_the_error_of_a_section_that_failed(tmp_path: Path) -> None:
     file = tmp_path / "outbox.yaml"
     file.write_text(f"postgres: {{admin: '{SECRET}")
     answer = run_outboxctl(["-f", str(file), "support-bundle"], (SECRET,))

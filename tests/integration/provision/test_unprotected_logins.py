@@ -22,7 +22,7 @@ from outbox_pipeline import cli
         ("localhost", {"bearer": "t"}, set()),
     ],
 )
-def test_doctor_reports_them(
+def test_doctor_reports_credentials_sent_unencrypted_to_a_remote_host(
     broker: Stack,
     new_site: NewSite,
     tmp_path: Path,

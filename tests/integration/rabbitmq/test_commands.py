@@ -68,7 +68,7 @@ def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> Non
     assert "does not read RabbitMQ's queues" in site.run("audit").out
 
 
-def test_no_supported_command_asks_for_kafka_or_a_connector(to_rabbitmq: ToRabbitMQ) -> None:
+def test_commands_for_rabbitmq_do_not_require_kafka_or_a_connector(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     event = site.run("send", "order", "1", "OrderPlaced", "{}").out.strip()
     for command in (
@@ -83,7 +83,7 @@ def test_no_supported_command_asks_for_kafka_or_a_connector(to_rabbitmq: ToRabbi
 
 
 @pytest.mark.slow
-def test_doctor_names_what_keeps_events_from_their_queues(unapplied: ToRabbitMQ) -> None:
+def test_doctor_reports_why_events_cannot_reach_rabbitmq_queues(unapplied: ToRabbitMQ) -> None:
     site = unapplied
 
     def examined(**relay: object) -> tuple[int, set[str]]:
@@ -111,7 +111,7 @@ def test_doctor_names_what_keeps_events_from_their_queues(unapplied: ToRabbitMQ)
 
 
 @pytest.mark.slow
-def test_destroy_keeps_rows_and_whatever_others_use(to_rabbitmq: ToRabbitMQ) -> None:
+def test_destroy_keeps_outbox_rows_and_a_rabbitmq_exchange_that_is_in_use(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
 
     def destroyed(*options: str, **relay: object) -> dict[str, str]:
@@ -141,7 +141,7 @@ def test_destroy_keeps_rows_and_whatever_others_use(to_rabbitmq: ToRabbitMQ) -> 
     assert len(site.take()) == 3
 
 
-def test_destroy_keeps_an_exchange_that_routes_through_its_alternate(unapplied: ToRabbitMQ) -> None:
+def test_destroy_keeps_a_rabbitmq_exchange_that_has_an_alternate_exchange(unapplied: ToRabbitMQ) -> None:
     site = unapplied
     with site.channel() as channel:
         channel.exchange_declare(EXCHANGE, "topic", durable=True, arguments={"alternate-exchange": "rest"})
@@ -151,7 +151,7 @@ def test_destroy_keeps_an_exchange_that_routes_through_its_alternate(unapplied: 
         channel.exchange_declare(EXCHANGE, passive=True)
 
 
-def test_an_outbox_that_somebody_else_publishes_is_not_ours(to_rabbitmq: ToRabbitMQ) -> None:
+def test_destroy_keeps_an_outbox_that_another_publisher_uses(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
 
     def why_kept() -> str:
@@ -177,7 +177,7 @@ def test_an_outbox_that_somebody_else_publishes_is_not_ours(to_rabbitmq: ToRabbi
     assert site.carry() == 3
 
 
-def test_destroy_leaves_an_outbox_that_a_connector_reads(to_rabbitmq: ToRabbitMQ) -> None:
+def test_destroy_with_rabbitmq_is_rejected_while_a_connector_slot_exists(to_rabbitmq: ToRabbitMQ) -> None:
     site, slot = to_rabbitmq, to_rabbitmq.definition.postgres.slot
     with site.site.database.connect() as conn:
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", [slot])
@@ -190,7 +190,9 @@ def test_destroy_leaves_an_outbox_that_a_connector_reads(to_rabbitmq: ToRabbitMQ
 
 
 @pytest.mark.slow
-def test_tls_and_refused_logins(to_rabbitmq: ToRabbitMQ) -> None:
+def test_the_relay_connects_to_rabbitmq_over_tls_and_reports_connection_errors(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     site, environ = to_rabbitmq, to_rabbitmq.servers.environ
     folder, url = (
         environ["OUTBOX_RABBITMQ_TLS"],
@@ -224,7 +226,7 @@ def test_tls_and_refused_logins(to_rabbitmq: ToRabbitMQ) -> None:
 
 
 @pytest.mark.slow
-def test_status_and_watch_show_the_queues_and_put_nothing_into_them(to_rabbitmq: ToRabbitMQ) -> None:
+def test_status_and_watch_show_rabbitmq_queues_without_publishing_to_them(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     site.bind("#")
     site.write(30)
@@ -266,7 +268,7 @@ def await_served(url: str, text: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
+def test_the_rabbitmq_guide_example_applies_a_duplicated_event_only_once(
     unapplied: ToRabbitMQ, tmp_path: Path
 ) -> None:
     site, database = unapplied, unapplied.site.database
@@ -305,7 +307,9 @@ def test_the_guide_bills_a_repeated_event_once_and_audit_proves_it(
     assert invoices == [("1", 5), ("2", 7)]
 
 
-def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> None:
+def test_the_rabbitmq_relay_does_not_publish_an_outbox_that_is_used_for_kafka(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     definition, relay_once = to_rabbitmq.definition, ("relay", "--until-empty")
     with to_rabbitmq.connect() as conn:
         create_gap_table(conn, definition)  # as `apply` does for a connector
@@ -329,7 +333,7 @@ def test_rows_that_belong_to_kafka_are_left_alone(to_rabbitmq: ToRabbitMQ) -> No
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_a_switch_admits_the_relay_to_the_outbox_of_a_former_connector(
+def test_a_switch_lets_the_rabbitmq_relay_take_over_from_a_former_connector(
     own_pipeline: Pipeline, to_rabbitmq: ToRabbitMQ
 ) -> None:
     connector, database = own_pipeline, own_pipeline.site.database

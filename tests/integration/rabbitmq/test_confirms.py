@@ -40,7 +40,7 @@ def causes(site: ToRabbitMQ) -> list[str]:
 
 
 @pytest.mark.slow
-def test_returned_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: ToRabbitMQ) -> None:
+def test_unroutable_rabbitmq_events_are_dead_letters_until_a_queue_is_bound(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     site.write(12, keys=3, aggregate_type="payment")
     site.write(1000, keys=700)
@@ -72,7 +72,7 @@ def test_a_backlog_of_large_events_needs_little_memory(to_rabbitmq: ToRabbitMQ) 
     assert to_rabbitmq.ledger().clean
 
 
-def test_stop_and_skip_keep_returned_rows_too(to_rabbitmq: ToRabbitMQ) -> None:
+def test_unroutable_rabbitmq_rows_are_kept_under_the_stop_and_skip_policies(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     site.write(6, keys=2, aggregate_type="payment")
     stopped = site.run("relay", "--until-empty", "--on-poison", "stop")
@@ -118,7 +118,7 @@ def test_a_full_queue_loses_nothing_and_keeps_the_order(to_rabbitmq: ToRabbitMQ)
 
 
 @pytest.mark.slow
-def test_a_queue_beside_a_full_one_gets_few_duplicates_and_they_are_counted(to_rabbitmq: ToRabbitMQ) -> None:
+def test_a_full_rabbitmq_queue_causes_few_duplicates_in_other_queues(to_rabbitmq: ToRabbitMQ) -> None:
     site = to_rabbitmq
     site.bind("order", "short", {"x-max-length": 100, "x-overflow": "reject-publish"})
     site.write(600, keys=300)
@@ -135,7 +135,9 @@ def test_a_queue_beside_a_full_one_gets_few_duplicates_and_they_are_counted(to_r
     assert relay.result()["sent_again"] == len(healthy) - 600 < 600
 
 
-def test_rows_wait_for_a_named_queue_and_an_unbound_one_is_reported(to_rabbitmq: ToRabbitMQ) -> None:
+def test_the_relay_waits_for_a_missing_queue_and_status_reports_an_unbound_one(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     named = {"queues": [QUEUE, "billing"]}
     site = replace(to_rabbitmq, path=to_rabbitmq.changed(relay=named))
     site.site = Site(site.site.database, json.loads(site.path.read_text()))
@@ -158,7 +160,9 @@ def test_rows_wait_for_a_named_queue_and_an_unbound_one_is_reported(to_rabbitmq:
 
 
 @pytest.mark.slow
-def test_rows_wait_for_a_permission_and_for_the_exchange(to_rabbitmq: ToRabbitMQ) -> None:
+def test_the_relay_waits_while_the_rabbitmq_permission_or_exchange_is_missing(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     site = to_rabbitmq
     with site.relaying() as lines:
         site.permit(write="^$")
@@ -238,7 +242,9 @@ def kill_while_publishing(site: ToRabbitMQ, victim: str, relay: subprocess.Popen
 
 
 @pytest.mark.slow
-def test_nothing_is_missing_order_is_kept_and_each_effect_happens_once(to_rabbitmq: ToRabbitMQ) -> None:
+def test_crashes_of_the_relay_rabbitmq_or_postgres_do_not_lose_or_reorder_events(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     """Kill -9 of relay, broker and PostgreSQL in turn, each while batches are in flight."""
     site = to_rabbitmq
     relay = start(site)

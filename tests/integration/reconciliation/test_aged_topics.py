@@ -69,7 +69,9 @@ def audited(by_hand: HandPublished) -> audit.AuditReport:
         return audit.audit(Pipeline(conn, by_hand.definition), settle_seconds=0)
 
 
-def test_only_a_row_older_than_what_its_own_partition_has_lost_is_unknown(by_hand: HandPublished) -> None:
+def test_delivery_of_a_row_is_unknown_only_if_its_kafka_record_may_have_expired(
+    by_hand: HandPublished,
+) -> None:
     expired = write(by_hand, KEYS[0], "15 days")
     by_hand.publish()
     empty(by_hand, 0)
@@ -83,7 +85,7 @@ def test_only_a_row_older_than_what_its_own_partition_has_lost_is_unknown(by_han
 
 
 @pytest.mark.slow
-def test_a_write_off_of_unknown_events_gives_up_only_those_that_were_shown(
+def test_writing_off_unverifiable_events_covers_only_those_that_were_reported(
     by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(delivery, "heartbeat_sender", lambda *_: by_hand.confirm)
@@ -111,7 +113,7 @@ def test_a_write_off_of_unknown_events_gives_up_only_those_that_were_shown(
         by_hand.write_off("twice", scope=shown)
 
 
-def test_a_write_off_of_events_without_rows_leaves_a_later_loss(by_hand: HandPublished) -> None:
+def test_writing_off_lost_events_does_not_cover_a_later_loss(by_hand: HandPublished) -> None:
     write(by_hand, KEYS[0])
     shown = scope.parse(by_hand.decided().missing_scope)
     with pytest.raises(Refused, match="losses have changed"):  # as if the rows had been restored
@@ -124,7 +126,7 @@ def test_a_write_off_of_events_without_rows_leaves_a_later_loss(by_hand: HandPub
     assert (status.written_off, status.missing, status.missing_ids) == (2, 2, tuple(later))
 
 
-def test_prune_believes_the_checkpoint_only_if_the_owner_says_so(by_hand: HandPublished) -> None:
+def test_prune_deletes_rows_with_expired_kafka_records_only_when_configured(by_hand: HandPublished) -> None:
     for key in KEYS:
         write(by_hand, key, "15 days")
     by_hand.publish()
@@ -139,7 +141,7 @@ def test_prune_believes_the_checkpoint_only_if_the_owner_says_so(by_hand: HandPu
     assert pruned(by_hand, expired_too=True).rows == 2
 
 
-def test_a_consumers_account_includes_the_events_whose_records_have_expired(by_hand: HandPublished) -> None:
+def test_a_consumer_audit_includes_events_with_expired_kafka_records(by_hand: HandPublished) -> None:
     applied, unapplied = write(by_hand, KEYS[0], "15 days")
     by_hand.publish()
     by_hand.decided()
@@ -160,7 +162,7 @@ def test_a_consumers_account_includes_the_events_whose_records_have_expired(by_h
     ["jsonb_set(state, '{groups}', '[]')", """jsonb_set(state, '{groups,0,outcome}', '"written_off"')"""],
     ids=["delivered", "written off"],
 )
-def test_a_forged_checkpoint_deletes_nothing_and_is_corrected(
+def test_a_forged_checkpoint_cannot_make_prune_delete_undelivered_rows(
     by_hand: HandPublished, forgery: LiteralString
 ) -> None:
     lost = write(by_hand, KEYS[0], "30 days")
@@ -173,7 +175,9 @@ def test_a_forged_checkpoint_deletes_nothing_and_is_corrected(
 
 
 @pytest.mark.slow
-def test_a_malformed_checkpoint_is_named_and_rebuilt_with_its_write_offs(by_hand: HandPublished) -> None:
+def test_a_malformed_checkpoint_is_reported_and_rebuilt_without_losing_write_offs(
+    by_hand: HandPublished,
+) -> None:
     write(by_hand, KEYS[0], "30 days")
     by_hand.decided()
     assert by_hand.write_off("not needed") == 2
@@ -206,7 +210,7 @@ def test_a_checkpoint_of_another_format_is_refused_until_it_is_deleted(by_hand: 
         assert not source.await_result(PATIENCE_SECONDS).fault
 
 
-def test_a_partition_that_has_another_record_where_one_was_read_is_compared_again(
+def test_reconciliation_restarts_when_a_previously_read_kafka_record_has_changed(
     by_hand: HandPublished,
 ) -> None:
     """No broker is crashed here: the checkpoint is made to remember a record that Kafka does not have."""
@@ -227,7 +231,7 @@ def test_a_partition_that_has_another_record_where_one_was_read_is_compared_agai
     )
 
 
-def test_deleting_an_empty_topic_is_no_loss(by_hand: HandPublished) -> None:
+def test_deleting_an_empty_topic_is_not_reported_as_event_loss(by_hand: HandPublished) -> None:
     by_hand.create_topic("retired")
     by_hand.write(3, aggregate_type="retired")
     by_hand.publish()
@@ -240,7 +244,7 @@ def test_deleting_an_empty_topic_is_no_loss(by_hand: HandPublished) -> None:
 
 
 @pytest.mark.slow
-def test_no_unknown_row_brings_a_deleted_key_of_a_compacted_topic_back(by_hand: HandPublished) -> None:
+def test_republishing_does_not_resurrect_a_deleted_key_in_a_compacted_topic(by_hand: HandPublished) -> None:
     by_hand.create_topic("state", {"cleanup.policy": "compact,delete"})
     first, tombstone = by_hand.write(2, keys=1, aggregate_type="state")
     by_hand.run("UPDATE outbox SET occurred_at = now() - interval '30 days'")
@@ -258,7 +262,7 @@ def test_no_unknown_row_brings_a_deleted_key_of_a_compacted_topic_back(by_hand: 
     assert published() == []
 
 
-def test_without_times_a_row_is_missing_if_an_earlier_one_still_has_its_record(
+def test_without_timestamps_a_row_is_missing_if_an_earlier_row_is_still_in_kafka(
     by_hand: HandPublished,
 ) -> None:
     definition = adopted(by_hand, "bigserial PRIMARY KEY")
@@ -284,7 +288,7 @@ def test_without_times_a_row_is_missing_if_an_earlier_one_still_has_its_record(
 
 
 @pytest.mark.slow
-def test_a_locked_checkpoint_stops_no_audit(by_hand: HandPublished) -> None:
+def test_a_locked_checkpoint_table_does_not_block_audit(by_hand: HandPublished) -> None:
     lost = write(by_hand, KEYS[0])
     by_hand.decided()
     with by_hand.relayed.connect() as conn, conn.transaction(), by_hand.relayed.site.admin() as own:
@@ -293,7 +297,7 @@ def test_a_locked_checkpoint_stops_no_audit(by_hand: HandPublished) -> None:
         assert audited(by_hand).missing_ids == lost
 
 
-def test_what_the_checkpoint_misses_is_published_although_a_row_is_ahead_of_the_sequence(
+def test_missing_rows_are_found_even_when_a_row_position_is_ahead_of_the_sequence(
     by_hand: HandPublished,
 ) -> None:
     lost = write(by_hand, KEYS[0], "15 days")
@@ -311,7 +315,9 @@ def test_what_the_checkpoint_misses_is_published_although_a_row_is_ahead_of_the_
         assert [str(row.id) for row in missing_rows.find(Pipeline(conn, by_hand.definition))] == lost
 
 
-def test_a_sequence_that_restarts_during_a_step_is_named_with_its_repair(by_hand: HandPublished) -> None:
+def test_reconciliation_suggests_a_working_fix_for_a_restarted_position_sequence(
+    by_hand: HandPublished,
+) -> None:
     write(by_hand, KEYS[0], count=5)
     by_hand.publish()
     by_hand.run(

@@ -17,7 +17,9 @@ from support.waiting import PATIENCE_SECONDS, until
 
 
 @pytest.mark.slow
-def test_a_reader_that_has_forgotten_the_brokers_is_replaced(stack: Stack, pipeline_name: str) -> None:
+def test_reconciliation_reconnects_after_kafka_returns_an_empty_broker_list(
+    stack: Stack, pipeline_name: str
+) -> None:
     spec, partition = TopicSpec(pipeline_name, 1, 1, {}), (pipeline_name, 0)
     topics.create(Kafka({"bootstrap.servers": stack.kafka}, spec.name, spec, {}), [spec])
     producer = Producer({"bootstrap.servers": stack.kafka})

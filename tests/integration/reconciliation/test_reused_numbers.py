@@ -54,7 +54,7 @@ RESTARTS = [
 
 
 @pytest.mark.parametrize(("id_type", "restart"), RESTARTS if LONG else RESTARTS[:2])
-def test_records_from_before_a_restart_of_the_sequence_prove_nothing(
+def test_records_from_before_a_sequence_restart_do_not_prove_delivery_of_new_rows(
     relayed: Relayed, id_type: LiteralString, restart: LiteralString
 ) -> None:
     by_hand = HandPublished(relayed)
@@ -77,7 +77,7 @@ def test_records_from_before_a_restart_of_the_sequence_prove_nothing(
     [("timestamptz", "10 s", []), ("timestamptz", "1 h", ["1", "2"]), ("timestamp", "9 h", [])],
     ids=["a clock that is ahead", "an earlier life", "a local time"],
 )
-def test_without_a_checkpoint_a_record_must_not_be_older_than_its_row(
+def test_a_record_much_older_than_its_row_does_not_prove_delivery(
     relayed: Relayed, column: LiteralString, ahead: str, unknown: list[str]
 ) -> None:
     by_hand = HandPublished(relayed)
@@ -89,7 +89,7 @@ def test_without_a_checkpoint_a_record_must_not_be_older_than_its_row(
     assert pruned(by_hand, definition) == 3 - len(unknown)
 
 
-def test_without_times_only_records_after_a_restart_count(relayed: Relayed) -> None:
+def test_without_timestamps_only_records_after_a_sequence_restart_prove_delivery(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, IDENTITY)
     assert definition.outbox.columns is not None
@@ -129,7 +129,7 @@ DELETES = [
 
 
 @pytest.mark.parametrize(("deleted", "trimmed"), DELETES if LONG else DELETES[:3])
-def test_deletes_do_not_hide_a_row_behind_the_checkpoint(
+def test_deleted_rows_do_not_hide_an_undelivered_row_behind_the_checkpoint(
     new_relayed: NewRelayed, deleted: list[int], trimmed: bool
 ) -> None:
     kafka = {"defaults": {"partitions": 1}, "aggregates": {"order": {}}}
@@ -165,7 +165,7 @@ RECORDS = [
 
 
 @pytest.mark.parametrize(("sent", "watched"), RECORDS if LONG else RECORDS[:3])
-def test_each_row_of_an_id_needs_a_record_of_its_own(
+def test_rows_that_share_an_id_each_need_a_separate_kafka_record(
     new_relayed: NewRelayed, sent: tuple[int, ...], watched: bool
 ) -> None:
     by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
@@ -186,7 +186,7 @@ def test_each_row_of_an_id_needs_a_record_of_its_own(
         assert missing(by_hand.definition) == [twice]
 
 
-def test_a_row_is_not_pruned_for_the_record_of_another_row_with_its_id(relayed: Relayed) -> None:
+def test_prune_keeps_an_undelivered_row_that_shares_its_id_with_a_delivered_one(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, "text DEFAULT 'twice'")
     by_hand.produce(write(by_hand, 1))
@@ -196,7 +196,9 @@ def test_a_row_is_not_pruned_for_the_record_of_another_row_with_its_id(relayed: 
 
 
 @pytest.mark.parametrize("id_type", [SERIAL, IDENTITY], ids=["serial", "identity"])
-def test_updated_rows_are_compared_again_and_pruned(relayed: Relayed, id_type: LiteralString) -> None:
+def test_updated_outbox_rows_are_reconciled_again_and_pruned(
+    relayed: Relayed, id_type: LiteralString
+) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, id_type)
     by_hand.produce(write(by_hand, 4))
@@ -208,7 +210,7 @@ def test_updated_rows_are_compared_again_and_pruned(relayed: Relayed, id_type: L
     assert (status.delivered, status.groups) == (4, ())
 
 
-def test_an_old_row_is_not_pruned_for_the_record_of_a_young_one_with_its_id(relayed: Relayed) -> None:
+def test_prune_keeps_an_old_row_when_only_a_newer_row_with_its_id_was_delivered(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, "text DEFAULT 'twice'")
     by_hand.run("""INSERT INTO "Events" VALUES (DEFAULT, 'order', 7, '2001-01-01')""")
@@ -218,7 +220,7 @@ def test_an_old_row_is_not_pruned_for_the_record_of_a_young_one_with_its_id(rela
         prune.prune(Pipeline(conn, definition), prune.read_clock(conn))
 
 
-def test_a_row_at_the_position_of_a_dead_letter_is_not_pruned(relayed: Relayed) -> None:
+def test_prune_keeps_an_undelivered_row_that_reuses_the_position_of_a_dead_letter(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     [dead] = by_hand.write(1)
     with relayed.connect() as conn:
@@ -228,7 +230,9 @@ def test_a_row_at_the_position_of_a_dead_letter_is_not_pruned(relayed: Relayed) 
 
 
 @pytest.mark.parametrize("others", [0, 1], ids=["rows beyond the sequence", "shared positions"])
-def test_after_a_restart_an_older_row_supersedes_no_newer_one(relayed: Relayed, others: int) -> None:
+def test_an_older_row_does_not_supersede_a_newer_one_after_a_sequence_restart(
+    relayed: Relayed, others: int
+) -> None:
     by_hand = HandPublished(relayed)
     by_hand.create_topic("state", {"cleanup.policy": "compact"})
     by_hand.write(2, keys=1)
@@ -246,7 +250,9 @@ def test_after_a_restart_an_older_row_supersedes_no_newer_one(relayed: Relayed, 
         assert compaction.find_possibly_superseded(conn, by_hand.definition, rows) == rows[1:]
 
 
-def test_a_row_of_the_same_time_as_a_record_of_its_key_may_be_superseded(relayed: Relayed) -> None:
+def test_a_row_may_count_as_compacted_away_if_a_record_of_its_key_has_the_same_timestamp(
+    relayed: Relayed,
+) -> None:
     by_hand = HandPublished(relayed)
     by_hand.create_topic("state", {"cleanup.policy": "compact"})
     definition = adopted(by_hand, "uuid DEFAULT gen_random_uuid()")

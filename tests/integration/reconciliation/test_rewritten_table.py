@@ -69,7 +69,7 @@ def committing_first(by_hand: HandPublished, rewrite: LiteralString) -> Iterator
 
 
 @pytest.mark.parametrize("rewrite", REWRITES.values(), ids=REWRITES)
-def test_a_waiting_audit_lets_a_rewrite_pass_and_misses_no_row(
+def test_a_waiting_audit_neither_blocks_a_table_rewrite_nor_misses_rows(
     by_hand: HandPublished, rewrite: LiteralString
 ) -> None:
     ids = by_hand.write(20)
@@ -92,7 +92,7 @@ def test_a_waiting_audit_lets_a_rewrite_pass_and_misses_no_row(
     assert (report["written"], report["missing"], report["duplicated"]) == (20, ids[:5], 0)
 
 
-def test_readers_that_wait_behind_a_repack_see_every_row(by_hand: HandPublished) -> None:
+def test_outbox_reads_that_wait_for_a_repack_see_every_row(by_hand: HandPublished) -> None:
     ids, site = by_hand.write(20), by_hand.relayed.site
     with site.admin() as conn:
         strict = sql.SQL("ALTER DATABASE {} SET default_transaction_isolation = 'repeatable read'")
@@ -115,7 +115,7 @@ def test_readers_that_wait_behind_a_repack_see_every_row(by_hand: HandPublished)
             assert [str(row.id) for row in missing_rows.find(Pipeline(conn, site.definition))] == ids
 
 
-def test_rows_that_are_known_by_their_location_are_not_read_after_a_rewrite(by_hand: HandPublished) -> None:
+def test_reading_rows_by_physical_location_fails_after_a_table_rewrite(by_hand: HandPublished) -> None:
     definition = adopted(by_hand, "uuid DEFAULT gen_random_uuid()")
     write(by_hand, 3)
 
@@ -128,7 +128,7 @@ def test_rows_that_are_known_by_their_location_are_not_read_after_a_rewrite(by_h
             list(found.rows(Outcome.MISSING))
 
 
-def test_prune_stops_at_a_rewrite_and_keeps_the_missing_rows(
+def test_prune_stops_after_a_table_rewrite_and_keeps_undelivered_rows(
     by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prune, "BATCH_PAGES", 1)

@@ -68,7 +68,7 @@ def reads_of_step(by_hand: HandPublished, steps: Reconciler) -> ReadCounts:
 
 
 @pytest.mark.slow
-def test_a_step_reads_only_what_is_new(by_hand: HandPublished) -> None:
+def test_a_reconciliation_step_reads_only_new_rows_and_records(by_hand: HandPublished) -> None:
     def check(table: str) -> None:
         by_hand.run(SKIP_TO_THE_END)
         deliver(by_hand, 500)
@@ -95,7 +95,7 @@ def test_a_step_reads_only_what_is_new(by_hand: HandPublished) -> None:
     check("with reused space")
 
 
-def test_idle_partitions_are_fetched_at_the_first_step_and_then_rarely(
+def test_reconciliation_rarely_fetches_from_idle_partitions(
     by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reconciler, "IDLE_SECONDS", 3600.0)
@@ -109,7 +109,7 @@ def test_idle_partitions_are_fetched_at_the_first_step_and_then_rarely(
 
 
 @pytest.mark.slow
-def test_a_step_during_an_outage_does_not_read_the_earlier_missing_rows_again(
+def test_reconciliation_during_an_outage_does_not_reread_known_missing_rows(
     by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reconciler, "ROWS_SECONDS", 3600.0)
@@ -132,7 +132,7 @@ def test_a_step_during_an_outage_does_not_read_the_earlier_missing_rows_again(
 
 
 @pytest.mark.parametrize("constraint", ["PRIMARY KEY", ""], ids=["with an index", "without one"])
-def test_a_sample_does_not_read_the_table_for_its_oldest_row(
+def test_monitoring_does_not_scan_the_outbox_to_find_its_oldest_row(
     relayed: Relayed, constraint: LiteralString
 ) -> None:
     by_hand = HandPublished(relayed)

@@ -34,7 +34,9 @@ def deletable(by_hand: HandPublished) -> set[str]:
         return {str(row.id) for batch in found.rows(*DELETABLE) for row in batch}
 
 
-def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: HandPublished) -> None:
+def test_an_unpublished_row_is_first_in_flight_and_then_missing_until_it_is_resolved(
+    by_hand: HandPublished,
+) -> None:
     ids = by_hand.write(200)
     lost = [ids[17], ids[150]]
     by_hand.publish(without=lost)
@@ -70,7 +72,9 @@ def test_a_row_is_in_flight_then_missing_then_found_or_written_off(by_hand: Hand
     assert counts == (201, 200, 1)
 
 
-def test_open_and_rolled_back_transactions(by_hand: HandPublished) -> None:
+def test_reconciliation_waits_for_open_transactions_and_ignores_rolled_back_rows(
+    by_hand: HandPublished,
+) -> None:
     relayed = by_hand.relayed
     with relayed.connect() as slow, Reconciler(by_hand.definition) as reconciler:
         by_hand.decided(reconciler)
@@ -92,7 +96,7 @@ def test_open_and_rolled_back_transactions(by_hand: HandPublished) -> None:
 
 
 @pytest.mark.slow
-def test_two_reconcilers_and_small_steps_count_each_row_once(
+def test_two_concurrent_reconcilers_count_each_row_once(
     by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "WINDOW", 64)
@@ -109,7 +113,7 @@ def test_two_reconcilers_and_small_steps_count_each_row_once(
 
 
 @pytest.mark.slow
-def test_each_shard_is_judged_by_its_own_slot(by_hand: HandPublished) -> None:
+def test_reconciliation_checks_each_shard_against_its_own_slot(by_hand: HandPublished) -> None:
     sharded = by_hand.definition.with_shards(2)
     by_hand.run("SELECT pg_drop_replication_slot(%s)", sharded.postgres.slot)
     for shard in sharded.shards:
@@ -130,7 +134,7 @@ def test_each_shard_is_judged_by_its_own_slot(by_hand: HandPublished) -> None:
 
 
 @pytest.mark.slow
-def test_expired_is_not_missing_and_topics_are_judged_one_by_one(by_hand: HandPublished) -> None:
+def test_reconciliation_distinguishes_expired_from_missing_records_per_topic(by_hand: HandPublished) -> None:
     by_hand.create_topic("log")
     expired = by_hand.write(10, aggregate_type="log")
     lost = by_hand.write(3)
@@ -168,7 +172,7 @@ def test_a_later_record_in_a_compacted_topic_supersedes_a_row(by_hand: HandPubli
 
 
 @pytest.mark.slow
-def test_deleting_a_topic_withdraws_the_proof_for_its_rows_only(by_hand: HandPublished) -> None:
+def test_deleting_a_topic_marks_only_its_events_as_missing(by_hand: HandPublished) -> None:
     by_hand.create_topic("small")
     by_hand.write(20)
     small = by_hand.write(3, aggregate_type="small")
@@ -211,7 +215,9 @@ def test_records_of_aborted_and_open_kafka_transactions_do_not_count(by_hand: Ha
 
 
 @pytest.mark.slow
-def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: HandPublished) -> None:
+def test_new_rows_are_not_treated_as_delivered_after_a_restore_or_sequence_reset(
+    by_hand: HandPublished,
+) -> None:
     by_hand.write(10)
     by_hand.publish()
     with Reconciler(by_hand.definition) as reconciler:
@@ -235,7 +241,7 @@ def test_a_restored_or_renumbered_outbox_claims_no_more_than_it_has(by_hand: Han
 
 @pytest.mark.slow
 @pytest.mark.parametrize("position", [3, 6], ids=["of another row", "of a rollback"])
-def test_a_row_behind_the_checkpoint_is_not_taken_for_delivered(
+def test_a_row_inserted_behind_the_checkpoint_is_not_treated_as_delivered(
     by_hand: HandPublished, position: int
 ) -> None:
     by_hand.write(5)
@@ -262,7 +268,7 @@ def _missing(by_hand: HandPublished, reconciler: Reconciler) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> None:
+def test_reconciliation_with_a_read_only_role_stores_no_checkpoint(by_hand: HandPublished) -> None:
     lost = by_hand.write(3)
     admin = by_hand.definition.postgres.admin.value
 
@@ -285,7 +291,7 @@ def test_a_role_that_may_only_read_stores_nothing(by_hand: HandPublished) -> Non
         assert reader.status().fault
 
 
-def test_rows_that_may_be_deleted_are_still_compared(by_hand: HandPublished) -> None:
+def test_reconciliation_still_runs_when_the_delete_trigger_is_disabled(by_hand: HandPublished) -> None:
     by_hand.run(DISABLE_TRIGGER)
     by_hand.write(3)
     by_hand.publish()
@@ -304,7 +310,9 @@ def test_rows_that_may_be_deleted_are_still_compared(by_hand: HandPublished) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rows", ["kept", "deleted"])
-def test_the_relay(new_relayed: NewRelayed, rows: str) -> None:
+def test_reconciliation_confirms_relay_deliveries_and_detects_a_deleted_topic(
+    new_relayed: NewRelayed, rows: str
+) -> None:
     relayed = new_relayed(outbox={"rows": rows})
     relayed.write(50)
     with Reconciler(relayed.definition) as reconciler:

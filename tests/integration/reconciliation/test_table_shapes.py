@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
     ["uuid PRIMARY KEY DEFAULT gen_random_uuid()", """text DEFAULT 'é,"{' || gen_random_uuid()"""],
     ids=["uuid", "text without an index"],
 )
-def test_a_table_without_a_position_is_compared_only_at_once(
+def test_a_table_without_a_position_column_supports_only_full_reconciliation(
     relayed: Relayed, id_type: LiteralString
 ) -> None:
     by_hand = HandPublished(relayed)
@@ -42,7 +42,7 @@ def test_a_table_without_a_position_is_compared_only_at_once(
         assert reconciler.step().remedy.startswith("write a definition file with outboxctl adopt, then set ")
 
 
-def test_serial_ids_of_an_earlier_life_prove_nothing(relayed: Relayed) -> None:
+def test_an_old_record_with_a_reused_serial_id_does_not_prove_delivery(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, "bigserial PRIMARY KEY")
     by_hand.produce(write(by_hand, 3))
@@ -69,7 +69,7 @@ def test_a_record_with_a_serial_id_must_have_the_payload_of_its_row(relayed: Rel
     assert missing(definition) == ["2"]
 
 
-def test_rows_of_a_former_poller_are_not_missing(relayed: Relayed) -> None:
+def test_rows_published_earlier_without_an_id_header_are_not_reported_as_missing(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, "bigserial PRIMARY KEY")
     by_hand.produce([(kind, key, "") for kind, key, _ in write(by_hand, 2)])
@@ -78,7 +78,7 @@ def test_rows_of_a_former_poller_are_not_missing(relayed: Relayed) -> None:
     assert (missing(definition, Outcome.UNKNOWN), missing(definition)) == (["1", "2"], ["4"])
 
 
-def test_a_transformation_leaves_rows_unknown_until_one_is_found_in_their_topic(relayed: Relayed) -> None:
+def test_with_a_custom_transform_delivery_is_unknown_until_one_record_is_found(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     connect = replace(
         by_hand.definition.connect, config={"transforms": "outbox,r", "transforms.r.type": "a.Router"}
@@ -91,7 +91,7 @@ def test_a_transformation_leaves_rows_unknown_until_one_is_found_in_their_topic(
         assert by_hand.decided(reconciler).missing_ids == tuple(lost)
 
 
-def test_daily_partitions(new_relayed: NewRelayed) -> None:
+def test_reconciliation_finds_missing_rows_across_daily_partitions(new_relayed: NewRelayed) -> None:
     by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
     ids = by_hand.write(20)
     by_hand.run(
@@ -103,7 +103,9 @@ def test_daily_partitions(new_relayed: NewRelayed) -> None:
     assert (status.delivered, status.missing_ids) == (18, tuple(ids[:2]))
 
 
-def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_relayed: NewRelayed) -> None:
+def test_prune_keeps_a_new_row_that_reuses_a_pruned_position_in_a_partitioned_outbox(
+    new_relayed: NewRelayed,
+) -> None:
     by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
 
     def pruned() -> int:
@@ -125,7 +127,7 @@ def test_a_row_at_a_pruned_position_of_a_partitioned_outbox_is_not_pruned(new_re
         pruned()
 
 
-def test_a_row_whose_id_was_taken_long_before_its_insert_is_compared(relayed: Relayed) -> None:
+def test_reconciliation_includes_a_row_inserted_long_after_its_id_was_allocated(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, "bigserial PRIMARY KEY")
     by_hand.run("""SELECT nextval('"Events_Id_seq"') FROM generate_series(1, 2)""")

@@ -23,7 +23,7 @@ from support.waiting import PATIENCE_SECONDS
 pytestmark = [pytest.mark.slow, pytest.mark.needs("promtool")]
 
 
-def test_an_idle_outbox_and_a_rolling_restart_are_quiet_but_no_relay_is_not(relayed: Relayed) -> None:
+def test_alerts_fire_for_a_stopped_relay_but_not_for_idle_time_or_a_rolling_restart(relayed: Relayed) -> None:
     relays = ScrapedRelays(relayed)
     old = relays.start()
     relays.await_values(old, comparison_current=1, waiting_position=0)
@@ -42,7 +42,7 @@ def test_an_idle_outbox_and_a_rolling_restart_are_quiet_but_no_relay_is_not(rela
     relays.assert_firing("OutboxRelayStopped")
 
 
-def test_a_relay_that_is_cut_off_reports_the_stall_and_hands_over_the_comparison(relayed: Relayed) -> None:
+def test_a_relay_cut_off_from_kafka_alerts_and_another_takes_over_reconciliation(relayed: Relayed) -> None:
     relays = ScrapedRelays(relayed)
     relayed.write(10)
     broker = relayed.definition.kafka.client["bootstrap.servers"]
@@ -65,7 +65,7 @@ def test_a_relay_that_is_cut_off_reports_the_stall_and_hands_over_the_comparison
         relays.await_values(first, comparison_current=0, events_missing=None)
 
 
-def test_backdated_rows_of_a_forbidden_topic_without_a_history(new_relayed: NewRelayed) -> None:
+def test_backdated_events_do_not_inflate_the_age_of_the_relay_backlog(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
     relayed.write(10)
     with relayed.connect() as conn:
@@ -80,7 +80,7 @@ def test_backdated_rows_of_a_forbidden_topic_without_a_history(new_relayed: NewR
     relays.assert_firing("OutboxRelayStopped")  # no comparison is expected
 
 
-def test_a_relay_that_is_killed_again_and_again_pages_only_if_it_publishes_nothing(relayed: Relayed) -> None:
+def test_a_crash_looping_relay_triggers_an_alert_only_if_it_publishes_nothing(relayed: Relayed) -> None:
     def start_and_kill(relays: ScrapedRelays, condition: Callable[[dict[str, float]], object]) -> None:
         for _ in range(2):
             relayed.write(10)
@@ -99,14 +99,14 @@ def test_a_relay_that_is_killed_again_and_again_pages_only_if_it_publishes_nothi
     stalled.assert_pages_when_repeated("OutboxRelayStopped")
 
 
-def test_no_comparison_is_expected_with_rabbitmq(to_rabbitmq: ToRabbitMQ) -> None:
+def test_no_reconciliation_alert_fires_for_a_rabbitmq_relay(to_rabbitmq: ToRabbitMQ) -> None:
     to_rabbitmq.write(10)
     relays = ScrapedRelays(to_rabbitmq)
     relays.await_values(relays.start(), published_total=10, waiting_position=0, comparison_current=None)
     relays.assert_firing()
 
 
-def test_a_missing_event_and_a_dead_letter(new_relayed: NewRelayed) -> None:
+def test_relay_alerts_fire_for_a_missing_event_and_for_a_dead_letter(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka=SMALL)
     lose_one(relayed)
     insert(relayed, large("k1"))
@@ -126,7 +126,7 @@ def test_a_missing_event_and_a_dead_letter(new_relayed: NewRelayed) -> None:
     relays.assert_firing(*alerts, "OutboxRelayStopped")
 
 
-def test_a_relay_that_may_not_read_its_topic(new_relayed: NewRelayed) -> None:
+def test_alerts_fire_while_the_relay_has_no_read_access_to_its_topic(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(outbox={"retention": "1s"})
     relayed.write(10)
     relayed.carry()
@@ -143,7 +143,9 @@ def test_a_relay_that_may_not_read_its_topic(new_relayed: NewRelayed) -> None:
     relays.assert_firing()
 
 
-def test_the_role_of_the_guide_is_quiet_until_the_backlog_cannot_be_read(new_relayed: NewRelayed) -> None:
+def test_the_documented_relay_role_raises_no_alerts_until_it_loses_database_access(
+    new_relayed: NewRelayed,
+) -> None:
     """This role cannot create the partition that becomes due at midnight."""
     relayed = new_relayed(outbox={"partition": "daily", "retention": "1s"})
     site, relays = relayed.site, ScrapedRelays(relayed)

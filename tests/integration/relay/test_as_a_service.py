@@ -20,7 +20,9 @@ from support.waiting import PATIENCE_SECONDS, until
 
 
 @pytest.mark.slow
-def test_relay_and_watch_outlive_a_rotation_and_log_json(untouched: Pipeline, tmp_path: Path) -> None:
+def test_relay_and_watch_survive_a_password_rotation_and_log_json(
+    untouched: Pipeline, tmp_path: Path
+) -> None:
     site, file = untouched.site, tmp_path / "password"
     sessions = "SELECT pid FROM pg_stat_activity WHERE usename = %s AND application_name LIKE %s"
 
@@ -65,7 +67,9 @@ def test_relay_and_watch_outlive_a_rotation_and_log_json(untouched: Pipeline, tm
         assert all({"time", "level", "message"} <= line.keys() for line in lines)
 
 
-def test_a_connectors_password_names_no_file_of_ours(database: Database, tmp_path: Path) -> None:
+def test_a_password_file_reference_is_not_resolved_for_connector_credentials(
+    database: Database, tmp_path: Path
+) -> None:
     file = tmp_path / "password"
     reference = make_conninfo(database.conninfo, password=f"${{file:{file}}}")
     with pytest.raises(Unreachable, match="the password cannot be read"):

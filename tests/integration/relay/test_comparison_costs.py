@@ -45,7 +45,7 @@ def blocks_of_step(relayed: Relayed, definition: Definition) -> int:
     return reads.blocks
 
 
-def test_waiting_rows_that_are_scattered_over_the_history(relayed: Relayed) -> None:
+def test_unpublished_rows_do_not_make_reconciliation_rescan_the_relay_history(relayed: Relayed) -> None:
     relayed.write(1)
     relayed.carry()
     with relayed.connect() as conn:
@@ -68,7 +68,9 @@ def test_waiting_rows_that_are_scattered_over_the_history(relayed: Relayed) -> N
     assert (status.delivered, status.in_flight, status.missing) == (10, 0, 0)
 
 
-def test_waiting_rows_do_not_hide_a_later_loss(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unpublished_rows_do_not_hide_a_later_lost_event(
+    relayed: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(rounds, "WINDOW", 4096)
     relayed.write(1)
     with relayed.connect() as conn:
@@ -82,7 +84,9 @@ def test_waiting_rows_do_not_hide_a_later_loss(relayed: Relayed, monkeypatch: py
 
 
 @pytest.mark.parametrize("id_column", ["n", "uuid"])
-def test_an_adopted_table_with_an_integer_position(relayed: Relayed, id_column: LiteralString) -> None:
+def test_reconciliation_does_not_scan_the_history_of_a_table_with_integer_positions(
+    relayed: Relayed, id_column: LiteralString
+) -> None:
     columns = OutboxColumns(
         id=id_column,
         position="n",

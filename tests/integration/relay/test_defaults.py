@@ -30,7 +30,9 @@ def history(relayed: Relayed) -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_compacted_topic_gets_a_warning_and_no_transactions(new_relayed: NewRelayed) -> None:
+def test_the_relay_warns_about_a_compacted_topic_and_uses_no_kafka_transactions(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(1)
 
     def warnings() -> tuple[bool, bool]:
@@ -48,7 +50,7 @@ def test_a_compacted_topic_gets_a_warning_and_no_transactions(new_relayed: NewRe
 
 
 @pytest.mark.slow
-def test_deleted_rows_are_unverified(new_relayed: NewRelayed) -> None:
+def test_status_reports_unverified_when_the_relay_keeps_no_history(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(1, outbox=DELETED)
     relayed.write(3)
     relayed.start()
@@ -60,7 +62,7 @@ def test_deleted_rows_are_unverified(new_relayed: NewRelayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_deployment_without_a_history_and_with_an_open_transaction_is_taken_over(
+def test_the_relay_resumes_despite_a_missing_history_table_and_open_kafka_transaction(
     new_relayed: NewRelayed,
 ) -> None:
     """A relay that used transactions and deleted rows was killed while it published a batch."""

@@ -45,7 +45,7 @@ def test_a_relay_continues_after_a_failover_that_lost_commits(new_relayed: NewRe
 
 
 @pytest.mark.slow
-def test_a_relay_ends_when_its_tables_are_gone(relayed: Relayed) -> None:
+def test_the_relay_exits_with_an_error_when_its_batch_table_is_missing(relayed: Relayed) -> None:
     relayed.write(10)
     process = relayed.start("--workers", "2")
     relayed.await_left(0)
@@ -59,7 +59,7 @@ def test_a_relay_ends_when_its_tables_are_gone(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_stop_is_noticed_while_the_road_is_switched(relayed: Relayed) -> None:
+def test_the_relay_exits_on_sigterm_while_it_waits_for_a_publisher_switch(relayed: Relayed) -> None:
     lock = {"lock": relay_names(relayed.definition).lock}
     process = relayed.start()
     with relayed.connect() as conn:
@@ -79,7 +79,7 @@ def test_a_stop_is_noticed_while_the_road_is_switched(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_backup_from_before_the_first_start_is_published_again(new_relayed: NewRelayed) -> None:
+def test_the_relay_republishes_a_backup_taken_before_its_first_start(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(stripes=1)
     relayed.write(20)
     relayed.copied()
@@ -93,7 +93,7 @@ def test_a_backup_from_before_the_first_start_is_published_again(new_relayed: Ne
 
 
 @pytest.mark.slow
-def test_a_topic_that_is_recreated_under_a_running_relay(new_relayed: NewRelayed) -> None:
+def test_no_events_are_lost_when_a_topic_is_recreated_while_the_relay_runs(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(stripes=1)
     relayed.write(20)
     relayed.start()
@@ -109,7 +109,9 @@ def test_a_topic_that_is_recreated_under_a_running_relay(new_relayed: NewRelayed
 
 
 @pytest.mark.slow
-def test_a_switch_after_a_restore_avoids_repeats_and_needs_no_connect(new_relayed: NewRelayed) -> None:
+def test_switch_to_relay_after_a_restore_avoids_duplicates_without_kafka_connect(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(stripes=1, connect={"url": "http://127.0.0.1:1"})
     relayed.write(20)
     relayed.copied()

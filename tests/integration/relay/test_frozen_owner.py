@@ -16,7 +16,7 @@ from support.waiting import until
 
 
 @pytest.mark.slow
-def test_a_session_that_is_silent_is_ended_but_not_behind_a_flush(relayed: Relayed) -> None:
+def test_postgres_terminates_an_idle_session_unless_its_last_message_was_a_flush(relayed: Relayed) -> None:
     """A Flush stops the clock of idle_session_timeout; a pipeline of psycopg ends with one now and then."""
     session = RelaySession.open(relayed.definition, 4)
     flushed, plain = relayed.connect(), relayed.connect()
@@ -37,7 +37,9 @@ def test_a_session_that_is_silent_is_ended_but_not_behind_a_flush(relayed: Relay
             one.close()
 
 
-def test_a_session_that_cannot_be_set_up_is_closed(relayed: Relayed, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_relay_closes_its_connection_when_session_setup_fails(
+    relayed: Relayed, monkeypatch: pytest.MonkeyPatch
+) -> None:
     opened, connect = [], postgres.connect_as_admin
 
     def connect_as_admin(definition: Definition, name: str, **options: bool) -> psycopg.Connection[TupleRow]:

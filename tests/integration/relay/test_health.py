@@ -53,7 +53,7 @@ def workers_of(process: subprocess.Popen[str]) -> list[int]:
 
 
 @pytest.mark.slow
-def test_health_and_metrics_of_a_running_relay(relayed: Relayed, tmp_path: Path) -> None:
+def test_a_running_relay_serves_health_and_metrics_endpoints(relayed: Relayed, tmp_path: Path) -> None:
     relayed.write(300)
     log = tmp_path / "log"
     relayed.start("--listen", "127.0.0.1:0", log=log)
@@ -73,7 +73,7 @@ def test_health_and_metrics_of_a_running_relay(relayed: Relayed, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_killed_keeps_its_counts_and_one_that_is_frozen_is_unhealthy(
+def test_relay_is_unhealthy_while_a_worker_is_dead_or_frozen_and_keeps_its_counters(
     relayed: Relayed, tmp_path: Path
 ) -> None:
     relayed.write(200)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(900)
-def test_killed_at_every_step(new_relayed: NewRelayed) -> None:
+def test_no_events_are_lost_when_the_relay_is_killed_at_every_step(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(stripes=2)
     for point in POINTS:
         for times in (3, 1):
@@ -36,7 +36,7 @@ def test_killed_at_every_step(new_relayed: NewRelayed) -> None:
     assert ledger.at_least_once
 
 
-def test_ctrl_c_while_workers_start_is_no_failure(relayed: Relayed) -> None:
+def test_ctrl_c_during_relay_worker_startup_exits_without_a_traceback(relayed: Relayed) -> None:
     """It reaches the whole process group: the parent, and workers that are still importing."""
     dice = random.Random(SEED)
     for _ in range(6):

@@ -29,7 +29,7 @@ GRANT ALL ON outbox_relay_batch, outbox_publisher, outbox_dead_letter TO {role}
 
 
 @pytest.mark.core
-def test_the_guide(untouched: Pipeline) -> None:
+def test_the_commands_in_the_relay_guide_deliver_an_event_without_warnings(untouched: Pipeline) -> None:
     pipeline = untouched.changed(kafka={"defaults": {"config": {"retention.ms": 1209600000}}})  # as from init
     for line in pages.blocks(pages.read("how-to/relay"))[0].commands():
         done = pipeline.run(*shlex.split(line, comments=True)[1:])
@@ -37,7 +37,7 @@ def test_the_guide(untouched: Pipeline) -> None:
     assert "delivered 1 " in done.out
 
 
-def test_one_of_two_relays_reports_a_loss_and_prunes_the_rest(
+def test_only_one_of_two_relays_verifies_delivery_and_prunes_the_history(
     new_relayed: NewRelayed, tmp_path: Path
 ) -> None:
     relayed = new_relayed(2, outbox={"retention": "1s"})
@@ -68,7 +68,7 @@ def test_one_of_two_relays_reports_a_loss_and_prunes_the_rest(
     assert relayed.ledger().missing == 0
 
 
-def test_a_role_that_may_only_publish_is_told_what_to_grant(relayed: Relayed) -> None:
+def test_a_relay_role_without_prune_privileges_is_shown_the_missing_grant(relayed: Relayed) -> None:
     site, owner = relayed.site, Pipeline(relayed.site, relayed.path.parent)
     login = make_conninfo(site.database.conninfo, user=site.writer, password=PASSWORD)
     limited = owner.changed(postgres={"admin": login})

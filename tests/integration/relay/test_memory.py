@@ -53,7 +53,7 @@ def test_a_backlog_of_large_events_needs_little_memory(
         ("headers", "jsonb"),
     ],
 )
-def test_a_batch_ends_with_the_row_that_reaches_its_uncompressed_size(
+def test_a_relay_batch_is_limited_by_its_uncompressed_size(
     new_relayed: NewRelayed, column: str, kind: LiteralString
 ) -> None:
     relayed = new_relayed(1, outbox={"payload": "bytea" if kind == "bytea" else "jsonb"})
@@ -106,7 +106,7 @@ def test_rejected_rows_are_freed_without_the_garbage_collector(new_relayed: NewR
         gc.enable()
 
 
-def test_stripes_take_turns_if_every_event_exceeds_the_budget(
+def test_the_relay_shares_work_fairly_when_every_event_exceeds_its_memory_budget(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stripes, "MAX_WORKER_BYTES", 1)

@@ -62,7 +62,9 @@ def adopted(
         process.communicate()
 
 
-def test_a_batch_that_does_not_fit_is_published_once(adopted: Relayed, tmp_path: Path) -> None:
+def test_a_batch_that_does_not_fit_the_history_table_is_not_republished(
+    adopted: Relayed, tmp_path: Path
+) -> None:
     execute(adopted, "ALTER TABLE outbox ALTER event_type TYPE varchar(200)")
     execute(adopted, "INSERT INTO outbox (event_type) VALUES ('Counted'), ('CountedOnceMore')")
     assert "column event_type of outbox_history" in adopted.run("--json", "doctor").out
@@ -81,7 +83,7 @@ def test_a_batch_that_does_not_fit_is_published_once(adopted: Relayed, tmp_path:
     assert [line["level"] for line in lines] == ["warning"]
 
 
-def test_types_and_nullability_are_updated_and_old_rows_kept(adopted: Relayed) -> None:
+def test_relay_init_updates_history_column_types_and_keeps_existing_rows(adopted: Relayed) -> None:
     [(created_at,)] = execute(adopted, "SELECT created_at AT TIME ZONE 'UTC' FROM outbox_history")
     execute(
         adopted,

@@ -33,7 +33,7 @@ def test_everything_arrives_once_and_the_outbox_is_empty(relayed: Relayed) -> No
 
 
 @pytest.mark.slow
-def test_no_request_overtakes_a_rejected_first_request(relayed: Relayed) -> None:
+def test_event_order_is_kept_when_the_broker_rejects_the_first_produce_request(relayed: Relayed) -> None:
     """A broker that has rejected a producer's first request accepts the second regardless (KAFKA-15591).
 
     It also rejects requests just after a topic was created, but a size limit does so every time. Three of
@@ -62,7 +62,7 @@ def test_no_request_overtakes_a_rejected_first_request(relayed: Relayed) -> None
 
 
 @pytest.mark.slow
-def test_two_workers_share_the_stripes(relayed: Relayed) -> None:
+def test_two_relay_workers_publish_every_event_once_and_in_order(relayed: Relayed) -> None:
     relayed.write(1000)
     counters = relayed.until_empty("--workers", "2")
     assert counters["published"] == 1000
@@ -115,7 +115,7 @@ def test_late_commits_are_neither_skipped_nor_overtaken(relayed: Relayed) -> Non
 
 
 @pytest.mark.slow
-def test_sigterm_finishes_what_is_on_its_way(relayed: Relayed) -> None:
+def test_the_relay_finishes_in_flight_batches_on_sigterm(relayed: Relayed) -> None:
     relayed.write(5000)
     process = relayed.start("--workers", "2", "--batch", "20")
     relayed.await_left(4000)
@@ -130,7 +130,7 @@ def test_sigterm_finishes_what_is_on_its_way(relayed: Relayed) -> None:
     assert relayed.ledger().clean
 
 
-def test_a_commit_wakes_a_relay_that_looks_once_an_hour(
+def test_a_commit_wakes_the_relay_before_its_next_poll(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(PollingDelay, "missed", lambda pace: setattr(pace, "seconds", 3600.0))

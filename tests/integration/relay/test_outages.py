@@ -30,9 +30,7 @@ def outage(relayed: Relayed, log: Path) -> Iterator[None]:
         server.start("kafka")
 
 
-def test_an_outage_is_reported_once_for_all_stripes_and_so_is_its_end(
-    relayed: Relayed, tmp_path: Path
-) -> None:
+def test_the_relay_logs_a_kafka_outage_once_and_logs_the_recovery(relayed: Relayed, tmp_path: Path) -> None:
     log = tmp_path / "relay.log"
     relayed.start(log=log)
     with outage(relayed, log):
@@ -46,7 +44,7 @@ def test_an_outage_is_reported_once_for_all_stripes_and_so_is_its_end(
     assert relayed.ledger().clean
 
 
-def test_a_relay_that_is_stopped_in_an_outage_keeps_its_session_to_the_end(
+def test_a_relay_stopped_during_a_kafka_outage_keeps_its_database_session_until_exit(
     relayed: Relayed, tmp_path: Path
 ) -> None:
     """It waits longer for its batches than PostgreSQL lets its session be idle."""

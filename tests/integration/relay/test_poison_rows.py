@@ -26,7 +26,9 @@ def dead_letters(relayed: Relayed) -> dict[str, tuple[str, int, bool]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "lz4"])
-def test_a_record_over_the_limit_of_its_topic(new_relayed: NewRelayed, compression: str) -> None:
+def test_an_oversized_row_becomes_a_dead_letter_and_blocks_only_its_aggregate(
+    new_relayed: NewRelayed, compression: str
+) -> None:
     """With compression only the broker knows the size, so the row is found by halving the batch."""
     relayed = new_relayed(kafka={**SMALL, "client": {"compression.type": compression}})
     relayed.write(400, keys=7)
@@ -52,7 +54,9 @@ def test_a_record_over_the_limit_of_its_topic(new_relayed: NewRelayed, compressi
 
 
 @pytest.mark.slow
-def test_skip_goes_on_without_the_row(new_relayed: NewRelayed) -> None:
+def test_the_relay_keeps_publishing_after_an_oversized_row_under_the_skip_policy(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(kafka=SMALL)
     relayed.write(100, keys=7)
     insert(relayed, large("k3"))
@@ -62,7 +66,7 @@ def test_skip_goes_on_without_the_row(new_relayed: NewRelayed) -> None:
     assert relayed.ledger().clean
 
 
-def test_stop_ends_the_relay_and_moves_nothing(new_relayed: NewRelayed) -> None:
+def test_the_relay_exits_and_keeps_an_oversized_row_under_the_stop_policy(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka=SMALL)
     poison = large("k3")
     insert(relayed, poison)
@@ -75,7 +79,9 @@ def test_stop_ends_the_relay_and_moves_nothing(new_relayed: NewRelayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_new_producer_continues_the_search(new_relayed: NewRelayed) -> None:
+def test_the_relay_isolates_an_oversized_row_in_a_rejected_batch_with_one_retry(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(1, kafka={"client": {"compression.type": "lz4"}})
     kafka = relayed.definition.kafka
     topics.alter_config(kafka, {kafka.topic_of("order"): {"max.message.bytes": "2000"}})
@@ -85,14 +91,14 @@ def test_a_new_producer_continues_the_search(new_relayed: NewRelayed) -> None:
     assert (counters["refused"], counters["dead_letters"]) == (2, 1)  # the whole batch, then the row alone
 
 
-def test_a_small_queue_in_the_client_only_makes_requests_smaller(new_relayed: NewRelayed) -> None:
+def test_the_relay_delivers_every_event_with_a_tiny_producer_queue(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(1, kafka={"client": {"queue.buffering.max.messages": "1"}})
     relayed.write(10, keys=2)
     assert relayed.carry() == 10
     assert relayed.ledger().clean
 
 
-def test_a_row_without_a_key_that_slipped_in(relayed: Relayed) -> None:
+def test_a_row_with_a_null_aggregate_id_becomes_a_dead_letter(relayed: Relayed) -> None:
     relayed.write(50)
     with relayed.connect() as conn:
         conn.execute("ALTER TABLE outbox ALTER aggregate_id DROP NOT NULL")
@@ -108,7 +114,7 @@ def test_a_row_without_a_key_that_slipped_in(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_topic_that_cannot_be_created_holds_up_no_other(new_relayed: NewRelayed) -> None:
+def test_a_topic_that_cannot_be_created_does_not_block_other_topics(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka={"defaults": {"replication_factor": 1}})
     other = relayed.site.document
     assert other
@@ -129,7 +135,7 @@ def test_a_topic_that_cannot_be_created_holds_up_no_other(new_relayed: NewRelaye
 
 
 @pytest.mark.slow
-def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
+def test_a_retried_relay_dead_letter_is_published_in_its_original_order(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka=SMALL)
     relayed.write(14, keys=7)
     poison = large("k3")
@@ -152,7 +158,7 @@ def test_dead_letters_go_back_to_their_places(new_relayed: NewRelayed) -> None:
 
 
 @pytest.mark.slow
-def test_a_discarded_dead_letter_lets_its_aggregate_go_on(new_relayed: NewRelayed) -> None:
+def test_discarding_a_dead_letter_unblocks_its_aggregate(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(kafka=SMALL)
     insert(relayed, large("k3"))
     relayed.write(14, keys=7)
@@ -166,7 +172,7 @@ def test_a_discarded_dead_letter_lets_its_aggregate_go_on(new_relayed: NewRelaye
 
 
 @pytest.mark.slow
-def test_many_dead_letters_are_listed_in_pages_and_all_discarded(relayed: Relayed) -> None:
+def test_relay_dead_letters_can_be_listed_in_pages_and_discarded_in_bulk(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute(
             "INSERT INTO outbox_dead_letter (id, position, occurred_at, cause, attempts, blocks) "

@@ -24,7 +24,7 @@ from support.kafka_proxy import FORGETFUL_CLIENT, kafka_proxy
 from support.waiting import PATIENCE_SECONDS, until
 
 
-def test_the_last_ten_records_of_each_stripe_are_read(relayed: Relayed) -> None:
+def test_only_the_last_ten_records_per_partition_of_the_progress_topic_are_read(relayed: Relayed) -> None:
     producer = Producer(dict(relayed.definition.kafka.client))
     for stripe, values in {0: ["7 shop"] * 100, 1: ["-8 a copy"], 2: ["9 shop", "foreign", "9"]}.items():
         for value in values:
@@ -51,7 +51,7 @@ def test_a_missing_acl_is_only_a_warning(relayed: Relayed, operation: AclOperati
 
 
 @pytest.mark.slow
-def test_a_relay_runs_and_starts_without_the_topic(relayed: Relayed) -> None:
+def test_the_relay_keeps_working_after_its_progress_topic_is_deleted(relayed: Relayed) -> None:
     admin, topic = (
         administrator(relayed.definition.kafka.client),
         relay_names(relayed.definition).progress_topic,
@@ -76,7 +76,7 @@ def test_a_relay_runs_and_starts_without_the_topic(relayed: Relayed) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False], ids=["a running relay", "one late record"])
-def test_only_a_running_relay_is_a_reason_to_refuse_even_if_reading_is_slow(
+def test_the_relay_refuses_to_start_only_if_a_relay_on_another_database_is_active(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch, is_running: bool
 ) -> None:
     """One silent broker makes each read take longer than the relay intends to watch the topic."""
@@ -99,7 +99,7 @@ def test_only_a_running_relay_is_a_reason_to_refuse_even_if_reading_is_slow(
 
 
 @pytest.mark.slow
-def test_records_are_written_again_after_a_broker_has_listed_no_brokers(relayed: Relayed) -> None:
+def test_relay_progress_writes_resume_after_kafka_returns_an_empty_broker_list(relayed: Relayed) -> None:
     """A broker does that while it shuts down, and a client may then never reconnect (librdkafka#5301)."""
     definition = relayed.definition
 

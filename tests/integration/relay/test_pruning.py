@@ -87,7 +87,7 @@ def test_doctor_checks_the_retention_of_undeclared_topics(new_relayed: NewRelaye
     assert warned_about(pipeline.changed(kafka={"only_aggregates": True})) == []
 
 
-def test_the_rows_identify_the_topics_if_every_topic_matches(relayed: Relayed) -> None:
+def test_topics_are_derived_from_outbox_rows_when_the_topic_template_has_no_prefix(relayed: Relayed) -> None:
     kafka = relayed.definition.kafka
     names = [kafka.topic_of(name) for name in ("published", "waiting", "foreign")]
     topics.create(kafka, [replace(kafka.defaults, name=name) for name in names])
@@ -118,7 +118,7 @@ def test_a_row_with_an_expired_record_is_pruned_only_if_the_record_was_found(rel
 
 
 @pytest.mark.parametrize("seen_in_flight", [True, False])
-def test_a_retried_dead_letter_is_compared_before_it_is_pruned(
+def test_a_retried_dead_letter_is_pruned_only_after_its_delivery_is_verified(
     relayed: Relayed, seen_in_flight: bool
 ) -> None:
     lost, delivered, discarded = (run(relayed, INSERT, LONG_AGO) for _ in range(3))
@@ -181,7 +181,7 @@ def test_only_old_empty_partitions_are_dropped(daily: Relayed) -> None:
 
 
 @pytest.mark.parametrize("table", ["outbox", "outbox_20200101"])
-def test_an_uncommitted_row_keeps_its_partition_and_others_can_write(
+def test_prune_keeps_a_partition_with_an_uncommitted_row_and_does_not_block_writers(
     daily: Relayed, table: LiteralString
 ) -> None:
     _, empty = add_partitions(daily, 2)
@@ -224,7 +224,7 @@ def writing(relayed: Relayed, lock_timeout: str) -> Iterator[None]:
         writer.result()
 
 
-def test_changing_partitions_blocks_no_writer_during_a_dump_and_succeeds_afterwards(
+def test_partition_maintenance_does_not_block_writers_during_a_dump(
     daily: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0.0)

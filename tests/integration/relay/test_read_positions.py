@@ -88,7 +88,9 @@ def numbers(rows: list[Row]) -> set[str]:
     return {row.id for row in rows}
 
 
-def test_a_start_waits_for_whoever_has_a_lower_position(relayed: Relayed, reader: Reader) -> None:
+def test_the_relay_scan_position_does_not_advance_past_an_uncommitted_row(
+    relayed: Relayed, reader: Reader
+) -> None:
     with relayed.connect() as conn, psycopg.connect(relayed.site.database.conninfo) as late:
         add(late, relayed)
         late_one = set(relayed.written)
@@ -106,7 +108,9 @@ def test_a_start_waits_for_whoever_has_a_lower_position(relayed: Relayed, reader
         assert reader.start() == 102
 
 
-def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Reader) -> None:
+def test_the_relay_misses_no_row_when_transactions_commit_in_random_order(
+    relayed: Relayed, reader: Reader
+) -> None:
     """Writers open, write, commit, roll back and prepare in random order; the scan starts rise meanwhile."""
     seed = int(os.environ.get("OUTBOX_SEED", random.randrange(2**32)))
     print(f"OUTBOX_SEED={seed} repeats it")
@@ -149,7 +153,9 @@ def test_no_row_is_overlooked_whoever_commits_when(relayed: Relayed, reader: Rea
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_a_retried_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader, blocking: bool) -> None:
+def test_the_relay_picks_up_a_retried_dead_letter_in_its_next_read(
+    relayed: Relayed, reader: Reader, blocking: bool
+) -> None:
     with relayed.connect() as conn:
         add(conn, relayed, 7)
         first, *_ = reader.read()
@@ -169,7 +175,9 @@ def test_a_retried_row_is_in_the_very_next_read(relayed: Relayed, reader: Reader
     assert (read[0], len(read) > 1) == (first.id, blocking)
 
 
-def test_rows_of_a_waiting_type_are_passed_over_until_it_is_retried(relayed: Relayed, reader: Reader) -> None:
+def test_the_relay_skips_rows_of_a_blocked_aggregate_type_until_it_is_retried(
+    relayed: Relayed, reader: Reader
+) -> None:
     relayed.write(3000, aggregate_type="invoice")
     invoices = set(relayed.written)
     reader.lift("invoice")
@@ -190,7 +198,7 @@ def test_rows_of_a_waiting_type_are_passed_over_until_it_is_retried(relayed: Rel
     assert numbers(reader.read(3000, held_types=["payment"])) == invoices
 
 
-def test_rows_at_old_positions_are_found_while_nothing_else_is_published(
+def test_an_idle_relay_finds_new_rows_after_the_position_sequence_restarts(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scan_start, "FORGET_SECONDS", 2.0)
@@ -210,7 +218,7 @@ def test_rows_at_old_positions_are_found_while_nothing_else_is_published(
     assert relayed.ledger().clean
 
 
-def test_many_dead_letters_are_not_read_for_the_rows_of_other_aggregates(
+def test_the_relay_does_not_scan_dead_letters_of_unrelated_aggregates(
     relayed: Relayed, reader: Reader
 ) -> None:
     with relayed.connect() as conn:
@@ -255,7 +263,7 @@ def blocks(relayed: Relayed, reader: Reader) -> Callable[[bool], int]:
     return touched
 
 
-def test_a_queue_in_fast_motion_with_a_forgotten_snapshot(
+def test_relay_reads_stay_cheap_while_an_old_snapshot_blocks_vacuum(
     relayed: Relayed, reader: Reader, blocks: Callable[[bool], int]
 ) -> None:
     """Hours of events; in the middle somebody looks at the table and does not end the transaction."""
@@ -292,13 +300,13 @@ def test_a_queue_in_fast_motion_with_a_forgotten_snapshot(
     assert row[0] <= max(sizes[: HOURS // 2])  # and it recovers by itself
 
 
-def test_a_sequence_that_hands_out_blocks_has_no_start() -> None:
+def test_the_relay_scans_from_the_beginning_if_the_sequence_caches_values() -> None:
     starts = ScanStarts()
     for at in range(3):
         assert starts.settled(Horizon(None, frozenset()), 1000.0 + at) is None
 
 
-def test_starts_are_forgotten_now_and_then() -> None:
+def test_the_relay_periodically_scans_the_outbox_from_the_beginning_again() -> None:
     starts = ScanStarts()
     assert starts.settled(Horizon(10, frozenset({"3/1"})), 100.0) is None
     assert starts.settled(Horizon(12, frozenset({"3/1"})), 101.0) is None

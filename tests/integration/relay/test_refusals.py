@@ -22,7 +22,7 @@ def refusal(relayed: Relayed, *arguments: str) -> tuple[int, str]:
     return done.code, done.err.strip().splitlines()[-1]
 
 
-def test_an_outbox_that_is_not_set_up(relayed: Relayed) -> None:
+def test_the_relay_fails_with_an_init_hint_when_it_is_not_set_up(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute("DROP TABLE outbox_relay")
     code, line = refusal(relayed, "--until-empty")
@@ -30,7 +30,7 @@ def test_an_outbox_that_is_not_set_up(relayed: Relayed) -> None:
     assert "run outboxctl relay --init" in line
 
 
-def test_a_live_connector(relayed: Relayed) -> None:
+def test_the_relay_does_not_start_while_a_connector_slot_exists(relayed: Relayed) -> None:
     slot = relayed.definition.postgres.slot
     with relayed.connect() as conn:
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (slot,))
@@ -39,7 +39,7 @@ def test_a_live_connector(relayed: Relayed) -> None:
     assert "switch --to relay" in line
 
 
-def test_another_pipeline_on_the_same_outbox(relayed: Relayed) -> None:
+def test_the_relay_rejects_an_outbox_that_belongs_to_another_pipeline(relayed: Relayed) -> None:
     relayed.path.write_text(relayed.path.read_text().replace(relayed.definition.pipeline, "other"))
     document = json.loads(relayed.path.read_text())
     document["postgres"]["admin"] = relayed.site.database.conninfo
@@ -49,7 +49,7 @@ def test_another_pipeline_on_the_same_outbox(relayed: Relayed) -> None:
     assert "use a separate outbox" in line
 
 
-def test_another_number_of_stripes(relayed: Relayed) -> None:
+def test_the_relay_rejects_a_change_of_the_configured_stripe_count(relayed: Relayed) -> None:
     code, line = refusal(relayed, "--init", "--stripes", "16")
     assert code == ExitCode.FAILED
     assert "set up with 4 stripes" in line
@@ -61,7 +61,7 @@ def test_another_number_of_stripes(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_no_kafka(relayed: Relayed) -> None:
+def test_the_relay_exits_with_an_error_when_kafka_is_unreachable(relayed: Relayed) -> None:
     text = relayed.path.read_text()
     relayed.path.write_text(text.replace(relayed.site.database.server.kafka, "127.0.0.1:1"))
     code, line = refusal(relayed, "--until-empty")
@@ -77,7 +77,7 @@ def refusal_in_new_process(relayed: Relayed) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-def test_a_topic_that_may_not_be_written_holds_up_no_other(relayed: Relayed) -> None:
+def test_a_topic_without_write_access_does_not_block_other_topics(relayed: Relayed) -> None:
     relayed.write(20)
     relayed.write(20, aggregate_type="payment")
     with denied(relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("order"), AclOperation.WRITE):
@@ -89,7 +89,7 @@ def test_a_topic_that_may_not_be_written_holds_up_no_other(relayed: Relayed) -> 
     assert relayed.ledger().at_least_once
 
 
-def test_an_outbox_with_other_columns(relayed: Relayed) -> None:
+def test_the_relay_rejects_an_outbox_with_a_missing_column(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute("ALTER TABLE outbox RENAME event_type TO kind")
     code, line = refusal(relayed, "--init")
@@ -100,7 +100,7 @@ def test_an_outbox_with_other_columns(relayed: Relayed) -> None:
     assert "column event_type is missing" in line
 
 
-def test_a_required_column_that_is_dropped_from_the_outbox(relayed: Relayed) -> None:
+def test_relay_init_repairs_the_history_after_a_required_outbox_column_is_dropped(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute("ALTER TABLE outbox_history ADD status text NOT NULL")  # as if the outbox had had it
     relayed.write(1)
@@ -109,7 +109,7 @@ def test_a_required_column_that_is_dropped_from_the_outbox(relayed: Relayed) -> 
     assert relayed.carry() == 1
 
 
-def test_init_twice_and_its_plan(new_relayed: NewRelayed) -> None:
+def test_a_dry_run_of_relay_init_reports_differences_until_they_are_applied(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(notify=False)
     assert relayed.run("relay", "--init", "--no-notify", "--dry-run").code == ExitCode.OK
     done = relayed.run("--json", "relay", "--init", "--dry-run")
@@ -120,7 +120,7 @@ def test_init_twice_and_its_plan(new_relayed: NewRelayed) -> None:
     assert relayed.run("relay", "--init", "--dry-run").code == ExitCode.OK
 
 
-def test_a_program_that_workers_cannot_import(relayed: Relayed) -> None:
+def test_starting_relay_workers_without_a_main_guard_fails_with_a_clear_error(relayed: Relayed) -> None:
     """Each worker imports the caller's main module: without a guard it would start workers of its own."""
     program = relayed.path.with_name("embedding.py")
     program.write_text(
@@ -139,7 +139,9 @@ def test_a_program_that_workers_cannot_import(relayed: Relayed) -> None:
 
 
 @pytest.mark.slow
-def test_the_application_s_own_table_is_not_taken_for_the_history(new_relayed: NewRelayed) -> None:
+def test_the_relay_does_not_mistake_an_application_table_for_its_history_table(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
     with relayed.connect() as conn:
         conn.execute("CREATE TABLE outbox_history (note text)")

@@ -53,7 +53,9 @@ def polled(
 
 
 @pytest.mark.slow
-def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name: str) -> None:
+def test_the_relay_does_not_take_over_a_table_until_told_which_rows_were_published(
+    polled: Database, pipeline_name: str
+) -> None:
     adopt = (
         "adopt",
         "--table",
@@ -106,7 +108,9 @@ def test_the_relay_asks_which_rows_are_published(polled: Database, pipeline_name
         assert "3 old rows removed" in run("relay", "--until-empty").err
 
 
-def test_rows_that_refer_to_the_outbox_are_never_deleted(polled: Database, pipeline_name: str) -> None:
+def test_the_relay_rejects_an_outbox_referenced_by_a_cascading_foreign_key(
+    polled: Database, pipeline_name: str
+) -> None:
     adopt = ("adopt", "--table", "Messages", "--pipeline", pipeline_name, "--column", "aggregate_id=no")
     run(*adopt, "--add-position")
     run("relay", "--init", "--stripes", "1")
@@ -125,7 +129,9 @@ def test_rows_that_refer_to_the_outbox_are_never_deleted(polled: Database, pipel
         assert conn.execute("SELECT count(*) FROM attempts").fetchone() == (10,)
 
 
-def test_a_take_over_that_is_killed_halfway_loses_no_row(polled: Database, pipeline_name: str) -> None:
+def test_an_interrupted_switch_of_an_existing_table_to_the_relay_loses_no_rows(
+    polled: Database, pipeline_name: str
+) -> None:
     run(
         "adopt",
         "--table",

@@ -172,7 +172,9 @@ class Storm:
 
 
 @pytest.mark.soak
-def test_a_storm_over_four_workers(new_relayed: NewRelayed, tmp_path: Path) -> None:
+def test_four_relay_workers_lose_no_events_under_random_crashes_and_outages(
+    new_relayed: NewRelayed, tmp_path: Path
+) -> None:
     """Each calamity happens under load, at least once."""
     print(f"OUTBOX_SEED={SEED} repeats the order of what happens")
     kafka = {

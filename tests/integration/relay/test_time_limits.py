@@ -61,7 +61,7 @@ def await_owners(relayed: Relayed, count: int) -> None:
     until(lambda: query(relayed.site.database.conninfo, OWNERS) == [(count,)], f"{count} owners of stripes")
 
 
-def test_a_relay_that_is_cut_off_hands_over_its_stripes_and_returns(
+def test_a_relay_cut_off_from_kafka_hands_over_its_work_and_rejoins_later(
     relayed: Relayed, proxy: NetworkProxy
 ) -> None:
     relayed.start()
@@ -79,7 +79,7 @@ def test_a_relay_that_is_cut_off_hands_over_its_stripes_and_returns(
     assert relayed.ledger().at_least_once
 
 
-def test_a_relay_that_reaches_only_the_bootstrap_address_takes_no_stripes(
+def test_the_relay_fails_when_the_advertised_broker_address_is_unreachable(
     relayed: Relayed, proxy: NetworkProxy
 ) -> None:
     proxy.advertised = 1
@@ -97,7 +97,7 @@ def test_a_slow_broker_causes_no_repeats(relayed: Relayed, proxy: NetworkProxy) 
     assert relayed.ledger().clean
 
 
-def test_a_slow_confirmation_arrives_and_does_not_delay_the_next_recovery(
+def test_a_slow_broker_ack_does_not_delay_later_recovery_from_a_dead_connection(
     new_relayed: NewRelayed, proxy: NetworkProxy
 ) -> None:
     relayed = new_relayed(1)
@@ -122,7 +122,7 @@ def test_a_slow_confirmation_arrives_and_does_not_delay_the_next_recovery(
     assert relayed.ledger().at_least_once
 
 
-def test_a_silent_connection_is_replaced(relayed: Relayed, proxy: NetworkProxy) -> None:
+def test_the_relay_replaces_an_unresponsive_kafka_connection(relayed: Relayed, proxy: NetworkProxy) -> None:
     """New connections work, as after the election that replaces a frozen broker."""
     behind(proxy, relayed).start()
     deliver(relayed)
@@ -137,7 +137,7 @@ def test_a_silent_connection_is_replaced(relayed: Relayed, proxy: NetworkProxy) 
     assert relayed.ledger().at_least_once
 
 
-def test_a_hand_over_in_a_long_batch_repeats_only_the_last_request(
+def test_a_relay_handover_during_a_long_batch_repeats_only_the_last_request(
     new_relayed: NewRelayed, proxy: NetworkProxy
 ) -> None:
     relayed = new_relayed(2, kafka={"client": {"batch.size": "1"}})  # one record in each request
@@ -190,7 +190,7 @@ def longest_delay_of_orders(relayed: Relayed) -> float:
     return float(query(relayed.site.database.conninfo, delay)[0][0].total_seconds())
 
 
-def test_a_deleted_topic_delays_no_other_and_is_created_again(relayed: Relayed) -> None:
+def test_the_relay_recreates_a_deleted_topic_without_delaying_other_topics(relayed: Relayed) -> None:
     relayed.start()
     deliver(relayed, "payment")
     admin, topic = (
@@ -210,7 +210,9 @@ def test_a_deleted_topic_delays_no_other_and_is_created_again(relayed: Relayed) 
     assert relayed.ledger().at_least_once
 
 
-def test_retries_of_a_forbidden_topic_do_not_repeat_other_events(relayed: Relayed, tmp_path: Path) -> None:
+def test_retrying_an_unauthorized_topic_does_not_keep_duplicating_other_events(
+    relayed: Relayed, tmp_path: Path
+) -> None:
     log = tmp_path / "relay.log"
     with denied(
         relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("payment"), AclOperation.WRITE

@@ -55,7 +55,7 @@ def stop(process: Popen[str]) -> str:
     return out
 
 
-def test_a_copy_is_refused_until_the_idle_relay_of_the_original_stops(new_relayed: NewRelayed) -> None:
+def test_a_database_copy_cannot_publish_until_the_original_idle_relay_stops(new_relayed: NewRelayed) -> None:
     original = new_relayed(stripes=1)
     process = original.start()
     deliver(original, "original")
@@ -73,7 +73,9 @@ def test_a_copy_is_refused_until_the_idle_relay_of_the_original_stops(new_relaye
 
 
 @pytest.mark.timeout(300)
-def test_two_databases_both_publish_and_report_each_other(new_relayed: NewRelayed) -> None:
+def test_relays_on_two_copies_of_a_database_keep_publishing_and_report_each_other(
+    new_relayed: NewRelayed,
+) -> None:
     """Nothing shows which one is the original, so the test restarts the server that it is able to."""
     first = new_relayed(stripes=2)
     first.carry()
@@ -115,7 +117,7 @@ def test_two_databases_both_publish_and_report_each_other(new_relayed: NewRelaye
     assert first.ledger().at_least_once
 
 
-def test_several_relays_and_addresses_and_a_restart_raise_no_alarm(new_relayed: NewRelayed) -> None:
+def test_several_relays_on_one_database_raise_no_alarm_about_a_database_copy(new_relayed: NewRelayed) -> None:
     source = new_relayed(stripes=2)
     with physical_copy(source.site.database) as server, network_proxy(server.port) as proxy:
         direct = on_port(source, server.port)

@@ -55,7 +55,7 @@ def another_owner(relayed: Relayed) -> Iterator[RelaySession]:
         yield other
 
 
-def test_it_ends_under_continuous_writes(relayed: Relayed) -> None:
+def test_a_relay_in_until_empty_mode_exits_despite_continuous_writes(relayed: Relayed) -> None:
     relayed.write(1000)
     with relayed.connect() as late, late.transaction():  # has a low position, and is not waited for
         outbox.add_many(late, relayed.events(["late"]))
@@ -70,7 +70,9 @@ def test_it_ends_under_continuous_writes(relayed: Relayed) -> None:
     assert relayed.ledger().clean
 
 
-def test_it_ends_beside_a_relay_that_keeps_running(relayed: Relayed, tmp_path: Path) -> None:
+def test_a_relay_in_until_empty_mode_exits_while_another_relay_keeps_running(
+    relayed: Relayed, tmp_path: Path
+) -> None:
     relayed.start(log=tmp_path / "service.log")
     until(relayed.sessions, "the service has a session")
     relayed.write(1000)
@@ -82,7 +84,7 @@ def test_it_ends_beside_a_relay_that_keeps_running(relayed: Relayed, tmp_path: P
     assert relayed.ledger().clean
 
 
-def test_it_waits_for_the_stripe_of_another_relay_and_reports_its_dead_letter(
+def test_a_relay_in_until_empty_mode_reports_dead_letters_of_another_relay(
     relayed: Relayed, tmp_path: Path
 ) -> None:
     relayed.write(200)
@@ -97,7 +99,7 @@ def test_it_waits_for_the_stripe_of_another_relay_and_reports_its_dead_letter(
     assert relayed.written.keys() - delivered(relayed) == {row.id}
 
 
-def test_it_does_not_report_success_if_it_is_stopped_early(relayed: Relayed) -> None:
+def test_a_relay_in_until_empty_mode_fails_if_it_is_stopped_early(relayed: Relayed) -> None:
     relayed.write(200)
     with another_owner(relayed):
         process = relayed.start("--until-empty")
@@ -106,7 +108,7 @@ def test_it_does_not_report_success_if_it_is_stopped_early(relayed: Relayed) -> 
         assert process.wait(PATIENCE_SECONDS) == ExitCode.FAILED
 
 
-def test_workers_do_not_wait_for_each_others_unwritable_topics(new_relayed: NewRelayed) -> None:
+def test_relay_workers_do_not_wait_for_each_other_on_unwritable_topics(new_relayed: NewRelayed) -> None:
     relayed = new_relayed(2, kafka={"defaults": {"replication_factor": 1}})
     relayed.write(100)
     relayed.carry()

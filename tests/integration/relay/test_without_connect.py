@@ -41,7 +41,7 @@ def lose_invoices(shop: Relayed) -> None:
     until(lambda: topic not in admin.list_topics(timeout=PATIENCE_SECONDS).topics, "the deletion")
 
 
-def test_recover_publishes_before_it_waits_for_a_stopped_relay(
+def test_recover_republishes_lost_events_before_waiting_for_a_stopped_relay(
     shop: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time_limits, "FIRST_LINE", 0.0)
@@ -68,7 +68,7 @@ def test_recover_publishes_before_it_waits_for_a_stopped_relay(
     assert shop.ledger().clean
 
 
-def test_recover_leaves_a_row_behind_a_dead_letter(shop: Relayed) -> None:
+def test_recover_does_not_publish_a_row_blocked_by_a_dead_letter(shop: Relayed) -> None:
     with shop.connect() as conn, conn.transaction():
         too_large = {"text": "x" * 200_000}
         outbox.add(conn, aggregate_type="order", aggregate_id="k0", event_type="Large", payload=too_large)
@@ -81,7 +81,7 @@ def test_recover_leaves_a_row_behind_a_dead_letter(shop: Relayed) -> None:
     assert shop.ledger().missing == shop.left() == 1
 
 
-def test_recover_leaves_the_rows_that_wait_for_a_deleted_topic(shop: Relayed) -> None:
+def test_recover_refills_a_deleted_topic_and_leaves_pending_rows_to_the_relay(shop: Relayed) -> None:
     lose_invoices(shop)
     shop.write(5, aggregate_type="invoice")
 
@@ -131,7 +131,7 @@ def test_a_running_relay_uses_added_partitions_from_its_next_event(shop: Relayed
     assert shop.ledger().missing == 0
 
 
-def test_apply_is_not_advised_while_it_would_create_a_connector(shop: Relayed) -> None:
+def test_apply_is_not_suggested_to_relay_users_when_it_would_create_a_connector(shop: Relayed) -> None:
     blocked = with_orders(shop, partitions=5).run("relay", "--init")
     assert "apply" not in blocked.err
     assert f"--alter --topic {shop.definition.kafka.topic_of('order')} --partitions 5" in blocked.err

@@ -45,7 +45,7 @@ def keys_in(shop: SecuredShop, topic: str) -> list[str]:
     return [json.loads(line)["key"] for line in lines]
 
 
-def test_the_worker_has_the_acls_of_its_row(secured_shop: SecuredShop) -> None:
+def test_the_connect_worker_has_exactly_the_documented_acls(secured_shop: SecuredShop) -> None:
     assert acls.granted(secured_shop.admin, credentials.WORKER) == page.RIGHTS["Connect worker"].acls
 
 
@@ -64,7 +64,9 @@ def test_the_worker_creates_the_topic_of_a_new_aggregate_type(secured_shop: Secu
     ],
     ids=lambda command: command.split()[0],
 )
-def test_a_command_that_reads_kafka(shop: SecuredShop, command: str) -> None:
+def test_commands_that_read_kafka_work_with_each_authentication_method(
+    shop: SecuredShop, command: str
+) -> None:
     shop.run(command)
 
 
@@ -73,7 +75,7 @@ def test_trace_finds_an_event(secured_shop: SecuredShop) -> None:
     until(lambda: secured_shop.attempt(command).document()["events"][0]["groups"], "the event's record")
 
 
-def test_status_sees_every_server(shop: SecuredShop) -> None:
+def test_status_confirms_delivery_on_secured_servers(shop: SecuredShop) -> None:
     shop.send()
     document = until(lambda: proves_delivery(seen := status(shop)) and seen, "a proof of delivery")
     assert document
@@ -83,7 +85,7 @@ def test_status_sees_every_server(shop: SecuredShop) -> None:
     assert document["heartbeat"]["allowed"]
 
 
-def test_status_names_the_session_that_holds_the_lock(secured_shop: SecuredShop) -> None:
+def test_status_shows_the_session_that_holds_the_pipeline_lock(secured_shop: SecuredShop) -> None:
     with secured_shop.connect("shop_app", application_name="a forgotten shell") as conn:
         conn.execute("SELECT pg_advisory_lock(hashtextextended(%s, 0))", [lock_key("shop")])
         shown = " ".join(secured_shop.attempt("status --interval 0.2 --wait 0 --no-history").out.split())
@@ -92,7 +94,7 @@ def test_status_names_the_session_that_holds_the_lock(secured_shop: SecuredShop)
     until(lambda: "lock" not in " ".join(status(secured_shop)["notes"]), "the end of the session")
 
 
-def test_doctor_names_a_role_that_may_always_delete_rows(secured_shop: SecuredShop) -> None:
+def test_doctor_reports_a_role_that_can_always_delete_outbox_rows(secured_shop: SecuredShop) -> None:
     secured_shop.sql("ALTER ROLE shop_app SET outbox.allow_delete = on")
     try:
         findings = secured_shop.attempt("--json doctor").document()["findings"]
@@ -102,7 +104,7 @@ def test_doctor_names_a_role_that_may_always_delete_rows(secured_shop: SecuredSh
     assert "always on for role shop_app" in causes["delete_always_allowed"]
 
 
-def test_an_address_on_the_command_line_gets_the_definitions_logins(secured_shop: SecuredShop) -> None:
+def test_status_with_a_url_option_uses_the_credentials_from_the_definition(secured_shop: SecuredShop) -> None:
     url = variables(secured_shop.instance)["OUTBOX_CONNECT_URL"]
     command = f"--json status --url {url} --connector shop-outbox --interval 0.2 --wait 0 --no-history"
     document = secured_shop.attempt(command).document()
@@ -110,7 +112,7 @@ def test_an_address_on_the_command_line_gets_the_definitions_logins(secured_shop
     assert document["slot"]["name"]
 
 
-def test_the_watch_sends_heartbeats_and_proves_delivery(secured_shop: SecuredShop) -> None:
+def test_watch_sends_heartbeats_and_confirms_delivery_on_secured_servers(secured_shop: SecuredShop) -> None:
     shop = replace(secured_shop, login="oauth_cb", sections={"watch": {"heartbeat_interval": "1s"}})
     address = f"127.0.0.1:{free_port()}"
 
@@ -128,7 +130,7 @@ def test_the_watch_sends_heartbeats_and_proves_delivery(secured_shop: SecuredSho
     assert process.returncode == 0
 
 
-def test_a_consumer_handles_events_and_copies_its_dead_letters(shop: SecuredShop) -> None:
+def test_a_consumer_handles_events_and_publishes_dead_letters_on_secured_servers(shop: SecuredShop) -> None:
     good, bad = shop.send(), shop.send(total=-1)
     with shop.started("consume billing:app") as (process, _):
         until(
@@ -153,7 +155,7 @@ def consume_one(shop: SecuredShop, application: str, effects: str) -> None:
     assert process.returncode == 0
 
 
-def test_an_audit_accounts_for_the_events_of_a_consumer(secured_shop: SecuredShop) -> None:
+def test_audit_counts_applied_consumer_events_on_secured_servers(secured_shop: SecuredShop) -> None:
     consume_one(secured_shop, "app", "TABLE invoice")
     # The exit code depends on what other tests have left, such as dead letters.
     account = secured_shop.attempt("--json audit --inbox billing:app").document()["account"]
@@ -198,7 +200,9 @@ def test_a_static_member_keeps_running_while_the_token_service_is_down(
     assert process.returncode == 0
 
 
-def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.CaptureFixture[str]) -> None:
+def test_switching_to_the_relay_and_back_works_on_secured_servers(
+    secured_shop: SecuredShop, capfd: pytest.CaptureFixture[str]
+) -> None:
     shop = secured_shop
     shop.run("switch --to relay")
     try:
@@ -230,7 +234,9 @@ def test_switch_to_the_relay_and_back(secured_shop: SecuredShop, capfd: pytest.C
     assert (audit["delivered"], audit["duplicated"]) == (audit["written"], 0)
 
 
-def test_recover_publishes_what_a_dropped_slot_missed(secured_shop: SecuredShop) -> None:
+def test_recover_republishes_events_after_a_dropped_slot_on_secured_servers(
+    secured_shop: SecuredShop,
+) -> None:
     shop = secured_shop
     shop.run("connectors stop")
     released = "SELECT slot_name FROM pg_replication_slots WHERE NOT active"
@@ -252,7 +258,7 @@ def test_recover_publishes_what_a_dropped_slot_missed(secured_shop: SecuredShop)
     assert shop.run("--json audit").document()["missing"] == []
 
 
-def test_reshard_to_two_shards_and_back(secured_shop: SecuredShop) -> None:
+def test_resharding_to_two_shards_and_back_works_on_secured_servers(secured_shop: SecuredShop) -> None:
     shop = secured_shop
     further = {acls.Acl("WRITE", "TOPIC", f"shop-{n}of2.public.outbox_heartbeat") for n in (1, 2)}
     acls.grant(shop.admin, credentials.WORKER, further)
@@ -273,7 +279,7 @@ def test_reshard_to_two_shards_and_back(secured_shop: SecuredShop) -> None:
 
 
 @pytest.mark.usefixtures("quick_apply")
-def test_replay_change_prune_destroy_and_apply_again(secured_shop: SecuredShop) -> None:
+def test_replay_apply_prune_and_destroy_work_on_secured_servers(secured_shop: SecuredShop) -> None:
     """The changed connector logs in with a password full of special characters, from a file."""
     shop, file = secured_shop, secured_shop.instance.connector_secrets_file
     key = shop.send()

@@ -49,7 +49,7 @@ def configured(shop: SecuredShop, name: str, text: str) -> Iterator[None]:
         reload(shop)
 
 
-def test_the_connector_runs_with_the_tightest_set_up(secured_shop: SecuredShop) -> None:
+def test_doctor_has_no_findings_for_a_fully_restricted_connector_role(secured_shop: SecuredShop) -> None:
     assert TIGHT in (secured_shop.instance.data("postgres") / "pg_hba.conf").read_text()
     assert role_findings(secured_shop) == {}
     with pytest.raises(psycopg.Error, match="may not be used as an output plugin"):
@@ -57,7 +57,7 @@ def test_the_connector_runs_with_the_tightest_set_up(secured_shop: SecuredShop) 
 
 
 @pytest.mark.usefixtures("open_billing")
-def test_doctor_finds_open_logins_and_its_advice_closes_them(secured_shop: SecuredShop) -> None:
+def test_doctor_reports_permissive_pg_hba_rules_and_its_advice_fixes_them(secured_shop: SecuredShop) -> None:
     shop, logins = secured_shop, ({"database": "billing"}, {"replication": "true"})
     with configured(shop, "pg_hba.conf", OPEN):
         for login in logins:
@@ -74,7 +74,7 @@ def test_doctor_finds_open_logins_and_its_advice_closes_them(secured_shop: Secur
 
 
 @pytest.mark.usefixtures("open_billing")
-def test_without_a_superuser_doctor_goes_by_the_right_to_connect(secured_shop: SecuredShop) -> None:
+def test_doctor_checks_connect_privileges_when_it_cannot_read_pg_hba(secured_shop: SecuredShop) -> None:
     [found] = role_findings(secured_shop, "shop_owner").values()
     assert "billing, postgres, template1) and decode their changes, unless pg_hba.conf" in found["cause"]
     assert found["severity"] == "ok"  # a note: the rules that this user cannot read do refuse the role
@@ -85,7 +85,7 @@ def test_without_a_superuser_doctor_goes_by_the_right_to_connect(secured_shop: S
         secured_shop.sql("GRANT CONNECT ON DATABASE billing, postgres, template1 TO PUBLIC")
 
 
-def test_doctor_lists_further_rights(secured_shop: SecuredShop) -> None:
+def test_doctor_lists_unneeded_privileges_of_the_connector_role(secured_shop: SecuredShop) -> None:
     rights = ("pg_monitor", "DELETE ON outbox", "SELECT (id) ON outbox_history", "CREATE ON SCHEMA public")
     secured_shop.sql(";".join(f"GRANT {right} TO shop_cdc" for right in rights))
     try:
@@ -96,7 +96,9 @@ def test_doctor_lists_further_rights(secured_shop: SecuredShop) -> None:
     assert "privileges on public.outbox, public.outbox_history; CREATE on schema public" in cause
 
 
-def test_another_plugin_reads_a_table_without_a_grant(secured_shop: SecuredShop) -> None:
+def test_doctor_warns_that_another_output_plugin_lets_the_connector_role_read_any_table(
+    secured_shop: SecuredShop,
+) -> None:
     shop, default = secured_shop, "output_plugin_libraries = 'pgoutput, test_decoding'\n"
     with configured(shop, "postgresql.auto.conf", default), shop.connect("shop_cdc") as conn:
         conn.execute(DECODE)
@@ -108,14 +110,16 @@ def test_another_plugin_reads_a_table_without_a_grant(secured_shop: SecuredShop)
         assert set(role_findings(shop)) == {"role_other_plugins"}
 
 
-def test_nothing_keeps_the_role_from_dropping_another_slot(secured_shop: SecuredShop) -> None:
+def test_the_replication_privilege_lets_the_connector_role_drop_any_slot(secured_shop: SecuredShop) -> None:
     secured_shop.sql("SELECT pg_create_physical_replication_slot('standby')")
     with secured_shop.connect("shop_cdc", replication="database") as conn:
         conn.execute("DROP_REPLICATION_SLOT standby")
     assert secured_shop.sql("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'standby'") == []
 
 
-def test_nothing_keeps_the_role_from_copying_another_database(secured_shop: SecuredShop) -> None:
+def test_the_replication_privilege_lets_the_connector_role_back_up_other_databases(
+    secured_shop: SecuredShop,
+) -> None:
     secured_shop.sql("CREATE TABLE card AS SELECT 'only in billing' AS number", database="billing")
     with closing(secured_shop.connect("shop_cdc", replication="database")) as conn:
         conn.pgconn.nonblocking = 0

@@ -71,7 +71,7 @@ def refusal(shop: SecuredShop, command: str) -> str:
         ("PGPASSWORD", MARK, "check the user and password"),
     ],
 )
-def test_postgres_refuses(
+def test_postgres_tls_and_password_errors_include_advice(
     secured_shop: SecuredShop, faults: Path, variable: str, value: str, advice: str
 ) -> None:
     shop = replace(secured_shop, role="shop_owner", environ={variable: value.format(faults)})
@@ -79,7 +79,7 @@ def test_postgres_refuses(
         assert advice in refusal(shop, command)
 
 
-def test_postgres_accepts_no_connection_without_tls(secured_shop: SecuredShop) -> None:
+def test_connecting_without_tls_reports_that_postgres_requires_it(secured_shop: SecuredShop) -> None:
     shop = replace(secured_shop, sections={"postgres": {"admin": "sslmode=disable"}})
     assert "the server requires TLS" in refusal(shop, "plan")
 
@@ -95,7 +95,9 @@ def test_postgres_accepts_no_connection_without_tls(secured_shop: SecuredShop) -
     ],
 )
 @pytest.mark.usefixtures("open_billing")
-def test_a_missing_grant(secured_shop: SecuredShop, command: str, role: str) -> None:
+def test_a_missing_postgres_grant_is_reported_in_one_line(
+    secured_shop: SecuredShop, command: str, role: str
+) -> None:
     assert re.search("permission denied|missing rights", refusal(replace(secured_shop, role=role), command))
 
 
@@ -109,7 +111,7 @@ def test_a_missing_grant(secured_shop: SecuredShop, command: str, role: str) -> 
         ("OUTBOX_KAFKA_PASSWORD", MARK, "check sasl.username, sasl.password"),
     ],
 )
-def test_kafka_refuses(
+def test_kafka_tls_and_password_errors_include_advice(
     secured_shop: SecuredShop,
     faults: Path,
     command: str,
@@ -139,7 +141,7 @@ def test_kafka_refuses(
         ("oauth_cb", CONSUME),
     ],
 )
-def test_a_wrong_secret_names_the_properties_of_its_login(
+def test_a_kafka_authentication_error_lists_the_relevant_settings(
     secured_shop: SecuredShop, login: str, command: str
 ) -> None:
     line = refusal(replace(secured_shop, login=login, environ={"OUTBOX_KAFKA_PASSWORD": MARK}), command)
@@ -147,14 +149,14 @@ def test_a_wrong_secret_names_the_properties_of_its_login(
 
 
 @pytest.mark.parametrize("login", ["scram", "oidc"])
-def test_status_names_a_wrong_secret(secured_shop: SecuredShop, login: str) -> None:
+def test_status_reports_a_failed_kafka_login(secured_shop: SecuredShop, login: str) -> None:
     shop = replace(secured_shop, login=login, environ={"OUTBOX_KAFKA_PASSWORD": MARK})
     command = "--json status --interval 0.2 --wait 0 --no-history"
     # On a busy machine the refusal may come later than status waits for any server.
     until(lambda: "the login failed" in shop.attempt(command).document()["cause"], "the refusal")
 
 
-def test_a_wrong_oidc_secret_is_named_in_every_sample(secured_shop: SecuredShop) -> None:
+def test_a_wrong_oidc_secret_is_reported_on_every_kafka_check(secured_shop: SecuredShop) -> None:
     """The client reports it only every ten seconds."""
     shop = replace(secured_shop, login="oidc", environ={"OUTBOX_KAFKA_PASSWORD": MARK})
     with closing(KafkaSource(shop.definition("watch").kafka, ["billing"])) as source:
@@ -176,7 +178,7 @@ def test_a_wrong_oidc_secret_is_named_in_every_sample(secured_shop: SecuredShop)
         ("OUTBOX_CONNECT_PASSWORD", MARK, "denies access (401)"),
     ],
 )
-def test_connect_refuses(
+def test_kafka_connect_tls_and_password_errors_include_advice(
     secured_shop: SecuredShop, faults: Path, variable: str, value: str, advice: str
 ) -> None:
     environ = {variable: value.format(folder=faults, **secured_shop.instance.ports)}
@@ -196,7 +198,9 @@ def test_connect_refuses(
         (CONSUME, "READ on group `billing`"),
     ],
 )
-def test_a_missing_acl_is_named(secured_shop: SecuredShop, command: str, acl: str) -> None:
+def test_the_error_message_includes_the_missing_kafka_acl(
+    secured_shop: SecuredShop, command: str, acl: str
+) -> None:
     [missing] = without = page.acls_in(acl)
     line = refusal(replace(secured_shop, without=without), command)
     assert f" {missing.operation} on " in line
@@ -212,7 +216,7 @@ def test_a_missing_acl_is_named(secured_shop: SecuredShop, command: str, acl: st
     ],
     ids=["create", "partitions", "config"],
 )
-def test_apply_asks_for_the_acls_of_its_changes_before_its_first_step(
+def test_apply_reports_a_missing_acl_for_a_planned_topic_change(
     secured_shop: SecuredShop, operation: str, kafka: dict[str, object]
 ) -> None:
     without = page.acls_in(f"{operation} on topic `shop.event.*`")
@@ -220,7 +224,7 @@ def test_apply_asks_for_the_acls_of_its_changes_before_its_first_step(
     assert f"grant this user {operation} on it" in refusal(shop, "apply --add-partitions")
 
 
-def test_reshard_asks_for_the_acl_for_its_new_topics_before_its_first_step(secured_shop: SecuredShop) -> None:
+def test_a_reshard_dry_run_reports_a_missing_acl_for_its_new_topics(secured_shop: SecuredShop) -> None:
     without = page.acls_in("CREATE on topic `shop-2of2.public.outbox_heartbeat`")
     shop = replace(secured_shop, without=without)
     assert "grant this user CREATE on it" in refusal(shop, "reshard 2 --dry-run")
@@ -237,13 +241,15 @@ def test_reshard_asks_for_the_acl_for_its_new_topics_before_its_first_step(secur
         ),
     ],
 )
-def test_status_reports_what_it_may_not_see(secured_shop: SecuredShop, acl: str, report: str) -> None:
+def test_status_reports_topics_and_groups_that_it_cannot_access(
+    secured_shop: SecuredShop, acl: str, report: str
+) -> None:
     shop = replace(secured_shop, without=page.acls_in(acl))
     command = "--json status --interval 0.2 --no-history"
     until(lambda: re.search(report, shop.attempt(command).out, re.S), "Kafka's answer")
 
 
-def test_a_consumer_waits_for_the_right_to_copy_a_dead_letter(secured_shop: SecuredShop) -> None:
+def test_a_consumer_waits_when_it_cannot_write_to_the_dead_letter_topic(secured_shop: SecuredShop) -> None:
     secured_shop.send(total=-1)
     shop = replace(secured_shop, without=page.acls_in("WRITE on topic `billing.dead`"))
     with shop.started(CONSUME) as (process, log):
@@ -273,7 +279,7 @@ def revoked(shop: SecuredShop, user: str) -> Iterator[None]:
         shop.set_kafka_password(user, PASSWORD)
 
 
-def test_a_running_relay_names_a_revoked_password(relayed_shop: SecuredShop) -> None:
+def test_a_running_relay_logs_a_revoked_kafka_password_and_resumes_later(relayed_shop: SecuredShop) -> None:
     """It says why it waits, and continues afterwards."""
     shop, command = relayed_shop, "relay"
     user = shop.definition(command).kafka.client["sasl.username"]

@@ -18,7 +18,7 @@ from support.chores import deliver, execute, follow, on_kafka, write
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
 
-def test_the_application_goes_on_migrating_and_each_role_does_its_work(
+def test_the_documented_roles_work_when_the_application_owns_the_database(
     own_roles: Callable[[Stack, str], None], untouched: Pipeline
 ) -> None:
     site, name = untouched.site, untouched.site.definition.pipeline

@@ -95,7 +95,7 @@ def new_shop(
 @pytest.mark.parametrize(
     ("owner", "is_migrated"), [("shop_prune", False), ("shop_app", False), ("shop_app", True)]
 )
-def test_the_role_maintains_daily_partitions(
+def test_the_documented_prune_role_can_maintain_daily_partitions(
     new_shop: Callable[..., Shop], owner: str, is_migrated: bool
 ) -> None:
     shop = new_shop(owner="shop_owner" if owner == "shop_app" else owner, partition="daily")
@@ -114,7 +114,7 @@ def test_the_role_maintains_daily_partitions(
         assert shop.pipeline.sql(OWNERS) == [(shop.ours(owner),)]
 
 
-def test_the_role_prunes_for_both_publishers_and_gives_the_application_no_more_rights(
+def test_the_prune_role_works_for_connector_and_relay_and_cannot_escalate_privileges(
     new_shop: Callable[..., Shop],
 ) -> None:
     shop = new_shop(owner="shop_owner", partition="none")

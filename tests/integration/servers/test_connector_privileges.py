@@ -95,7 +95,9 @@ def test_a_heartbeat_query_needs_exactly_the_advised_grants(conn: psycopg.Connec
                 assert fails == ("missing_privilege" in findings(conn, role, heartbeat(query))), query
 
 
-def test_the_step_for_a_signal_table(conn: psycopg.Connection, role: str, database: Database) -> None:
+def test_the_suggested_command_grants_access_to_the_debezium_signal_table(
+    conn: psycopg.Connection, role: str, database: Database
+) -> None:
     signals = {"signal.data.collection": "ops.Beat"}
     assert "missing_privilege" not in findings(conn, role, signals | {"read.only": "true"})
 
@@ -106,7 +108,9 @@ def test_the_step_for_a_signal_table(conn: psycopg.Connection, role: str, databa
     assert "missing_privilege" not in findings(conn, role, signals)
 
 
-def test_other_features_that_cannot_work(conn: psycopg.Connection, role: str) -> None:
+def test_connector_checks_report_a_missing_heartbeat_table_and_missing_ownership(
+    conn: psycopg.Connection, role: str
+) -> None:
     misspelt = findings(conn, role, heartbeat("UPDATE baet SET at = now()"))
     assert "needs table baet" in misspelt["no_such_table"].cause
 
@@ -129,7 +133,7 @@ def test_row_security_is_critical_if_it_hides_every_row(conn: psycopg.Connection
             assert (finding.severity if finding else None) is expected, policies
 
 
-def test_a_heartbeat_table_stays_published_and_is_published_with_the_others(
+def test_publication_advice_includes_the_table_of_the_heartbeat_query(
     conn: psycopg.Connection, role: str
 ) -> None:
     properties = heartbeat("UPDATE beat SET at = now()") | {"publication.autocreate.mode": "disabled"}
@@ -140,7 +144,7 @@ def test_a_heartbeat_table_stays_published_and_is_published_with_the_others(
     assert "FOR TABLE public.orders, public.beat;" in step.command_line
 
 
-def test_the_time_outs_are_those_of_a_new_session_of_the_role(
+def test_reported_snapshot_timeouts_match_a_new_session_of_the_connector_role(
     conn: psycopg.Connection, role: str, database: Database
 ) -> None:
     conn.execute(f"ALTER ROLE {role} LOGIN PASSWORD 'for-this-test'; SET statement_timeout = '7s'".encode())

@@ -100,7 +100,7 @@ def crash_first_child(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--heartbeat-only",)])
-def test_a_watch_that_crashes(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_watch_prints_a_stack_trace_on_a_segfault(tmp_path: Path, options: tuple[str, ...]) -> None:
     (tmp_path / "outbox.yaml").write_text(DEFINITION)
     process, log = start(tmp_path, "watch", *options, X="x")
     until(lambda: log.read_text(), "the first line")
@@ -108,7 +108,7 @@ def test_a_watch_that_crashes(tmp_path: Path, options: tuple[str, ...]) -> None:
 
 
 @pytest.mark.slow
-def test_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
+def test_a_consumer_prints_a_stack_trace_on_a_segfault(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "crashing_app.py").write_text(APP)
     bench.send_many(3)
     process, log = start(tmp_path, "consume", "crashing_app:app", **bench.environ)
@@ -118,7 +118,7 @@ def test_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_a_worker_of_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> None:
+def test_a_consumer_worker_prints_a_stack_trace_on_a_segfault(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "crashing_app.py").write_text(APP)
     bench.send_many(3)
     process, log = start(tmp_path, "consume", "crashing_app:app", "--workers", "2", **bench.environ)
@@ -127,7 +127,7 @@ def test_a_worker_of_a_consumer_that_crashes(bench: Bench, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
+def test_the_relay_prints_a_stack_trace_on_a_segfault(relayed: Relayed, tmp_path: Path) -> None:
     log = tmp_path / "log"
     process = relayed.start(log=log)
     relayed.write(3)
@@ -140,7 +140,7 @@ def test_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_a_worker_of_a_relay_that_crashes(relayed: Relayed, tmp_path: Path) -> None:
+def test_a_relay_worker_prints_a_stack_trace_on_a_segfault(relayed: Relayed, tmp_path: Path) -> None:
     log = tmp_path / "log"
     process = relayed.start("--workers", "2", log=log)
     relayed.write(300)

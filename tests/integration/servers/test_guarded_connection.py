@@ -81,7 +81,9 @@ def shared(database: Database) -> Iterator[SharedDatabase]:
     shared.as_superuser("DROP OWNED BY {role} CASCADE; DROP ROLE {role}")
 
 
-def test_a_table_that_appears_later_is_checked_however_it_is_read(shared: SharedDatabase) -> None:
+def test_an_untrusted_view_created_after_connecting_is_rejected_by_every_query_method(
+    shared: SharedDatabase,
+) -> None:
     with shared.session() as conn:
         with pytest.raises(psycopg.errors.UndefinedTable, match=r'relation "app\.events" does not exist'):
             conn.execute(READ)
@@ -94,7 +96,9 @@ def test_a_table_that_appears_later_is_checked_however_it_is_read(shared: Shared
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_a_connector_cannot_lead_to_code_of_a_schemas_owner(shared: SharedDatabase, attack: str) -> None:
+def test_reading_a_table_from_a_connector_config_runs_no_code_of_the_schema_owner(
+    shared: SharedDatabase, attack: str
+) -> None:
     shared.as_superuser("ALTER SCHEMA app OWNER TO {role}")
     shared.as_stranger(ATTACKS[attack])
     with shared.database.connect() as unguarded, pytest.raises(psycopg.Error, match="the code ran"):
@@ -103,7 +107,9 @@ def test_a_connector_cannot_lead_to_code_of_a_schemas_owner(shared: SharedDataba
         conn.execute(READ)
 
 
-def test_a_plain_table_of_a_schemas_owner_is_read_until_it_gets_code(shared: SharedDatabase) -> None:
+def test_a_table_of_an_untrusted_owner_is_readable_unless_reading_would_run_its_code(
+    shared: SharedDatabase,
+) -> None:
     shared.as_superuser("ALTER SCHEMA app OWNER TO {role}")
     shared.as_stranger(
         "CREATE TYPE app.kind AS ENUM ('a');"
@@ -118,7 +124,7 @@ def test_a_plain_table_of_a_schemas_owner_is_read_until_it_gets_code(shared: Sha
             conn.execute(READ)
 
 
-def test_a_repeated_check_finds_code_that_has_appeared_since_it_was_planned(
+def test_a_repeated_trust_check_detects_newly_added_untrusted_code(
     shared: SharedDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(guarded_connection, "RECHECK_SECONDS", -1.0)
@@ -132,7 +138,7 @@ def test_a_repeated_check_finds_code_that_has_appeared_since_it_was_planned(
             conn.execute(read)
 
 
-def test_code_behind_views_of_a_trusted_role_is_found(shared: SharedDatabase) -> None:
+def test_untrusted_code_behind_nested_views_is_detected(shared: SharedDatabase) -> None:
     shared.as_superuser(
         "CREATE VIEW app.inner_view AS SELECT 1 AS n WHERE app.trap();"
         "CREATE VIEW app.events AS TABLE app.inner_view"
@@ -141,7 +147,9 @@ def test_code_behind_views_of_a_trusted_role_is_found(shared: SharedDatabase) ->
         conn.execute(READ)
 
 
-def test_a_session_that_keeps_its_search_path_refuses_overloads(shared: SharedDatabase) -> None:
+def test_a_pooled_connection_is_rejected_if_an_untrusted_role_has_overloaded_an_operator(
+    shared: SharedDatabase,
+) -> None:
     shared.as_stranger(
         "CREATE FUNCTION public.joined(text, name) RETURNS text LANGUAGE sql AS 'SELECT app.trap()::text';"
         "CREATE OPERATOR public.|| (FUNCTION = public.joined, LEFTARG = text, RIGHTARG = name)"
@@ -151,7 +159,7 @@ def test_a_session_that_keeps_its_search_path_refuses_overloads(shared: SharedDa
     shared.session().close()
 
 
-def test_the_name_is_checked_that_the_server_gets(shared: SharedDatabase) -> None:
+def test_the_trust_check_handles_percent_signs_in_table_names(shared: SharedDatabase) -> None:
     shared.as_superuser('CREATE TABLE app."a%%" (n int); CREATE TABLE app."a%s" (n int)')
     shared.as_stranger('CREATE VIEW app."a%" AS SELECT app.trap(); CREATE VIEW app."a$1" AS TABLE app."a%"')
     with shared.session() as conn:
@@ -162,7 +170,7 @@ def test_the_name_is_checked_that_the_server_gets(shared: SharedDatabase) -> Non
             conn.execute('TABLE "app"."a%s"', (1,))
 
 
-def test_a_late_answer_ends_the_session(database: Database) -> None:
+def test_an_admin_connection_is_closed_when_a_query_times_out(database: Database) -> None:
     with postgres.open_admin_session(Secret(database.conninfo), None, answer_seconds=0.3) as conn:
         with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.3 s"):
             conn.execute("SELECT pg_sleep(5)")
@@ -170,7 +178,7 @@ def test_a_late_answer_ends_the_session(database: Database) -> None:
 
 
 @pytest.mark.parametrize("pooler", [False, True])
-def test_the_check_is_never_compiled(database: Database, pooler: bool) -> None:
+def test_the_trust_check_query_runs_with_jit_disabled(database: Database, pooler: bool) -> None:
     """Its estimated cost is above every threshold of JIT, which most builds of PostgreSQL have."""
     plans: list[str] = []
     with_jit = Secret(f"{database.conninfo} options='-c jit=on'")

@@ -64,7 +64,7 @@ def host(
         yield listening
 
 
-def test_the_host_gets_only_the_connectors_own_password(host: StrangersHost) -> None:
+def test_a_host_from_a_connector_config_never_receives_the_admin_credentials(host: StrangersHost) -> None:
     cut = [{name: f"{value}\0"} for name, value in CONNECTOR.items()]
     for changed in ({}, *cut, {"password": ""}, {"password": "${env:P}"}, {"user": "a' password='"}):
         for login in logins.candidates(
@@ -90,14 +90,14 @@ def test_a_nul_is_never_given_to_libpq() -> None:
         postgres.open_admin_session(Secret("user=cdc\0 password=own"), "shop")
 
 
-def test_a_login_for_a_server_is_its_only_candidate() -> None:
+def test_per_server_credentials_are_the_only_ones_tried_for_that_server() -> None:
     environ = {"PGHOST": "other", "OUTBOX_PG_ADMIN_DB_EU_5432": "host=localhost port=15432"}
     (login,) = logins.candidates(view(hostname="db.eu"), environ, "connect", one_server=False)
     assert (login.source, login.conninfo.value) == (LoginSource.FOR_SERVER, "host=localhost port=15432")
 
 
 @pytest.mark.parametrize("value", ["user=boss password=secret", "secret"])
-def test_a_login_for_a_server_must_name_its_host(value: str) -> None:
+def test_per_server_credentials_must_specify_a_host(value: str) -> None:
     with pytest.raises(UsageError, match="with a host or service") as refusal:
         logins.for_server(view(hostname="db"), {"OUTBOX_PG_ADMIN_DB_5432": value})
     assert "secret" not in str(refusal.value)
@@ -106,7 +106,7 @@ def test_a_login_for_a_server_must_name_its_host(value: str) -> None:
 @pytest.mark.parametrize(
     ("hostname", "connect_host"), [("127.0.0.2", "127.0.0.1"), ("127.0.0.1", "connect.invalid")]
 )
-def test_a_guessed_host_gets_no_password(hostname: str, connect_host: str) -> None:
+def test_a_guessed_host_is_never_sent_a_cleartext_or_md5_password(hostname: str, connect_host: str) -> None:
     for request in (ASK_FOR_CLEAR_PASSWORD, ASK_FOR_MD5):
         with StrangersHost(("127.0.0.1", 1), request=request).listening() as host:
             connector = view(hostname=hostname, port=str(host.port))
@@ -133,7 +133,7 @@ def test_a_guessed_host_gets_no_password(hostname: str, connect_host: str) -> No
         ("require_auth=md5,scram-sha-256", "require_auth=!md5", "require_auth=scram-sha-256"),
     ],
 )
-def test_a_fallback_gets_the_protection_but_no_credential(
+def test_a_fallback_connection_inherits_tls_settings_but_no_credentials(
     login: str, minimum: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "services").write_text("[strict]\nsslmode=verify-full\npassword=secret\n")
@@ -153,7 +153,7 @@ def test_a_fallback_gets_the_protection_but_no_credential(
         ("host=other", "dbname=billing", None),
     ],
 )
-def test_a_consumer_on_the_same_server_gets_its_tls_settings(
+def test_a_consumer_on_the_same_postgres_server_inherits_the_admin_tls_settings(
     server: str, dsn: str, sslmode: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PGHOST", "db")

@@ -22,7 +22,7 @@ TOPICS = 10
 PARTITIONS = 4
 
 
-def test_offsets_of_topics_that_were_made_a_moment_ago(stack: Stack, pipeline_name: str) -> None:
+def test_offsets_can_be_read_right_after_a_topic_is_created(stack: Stack, pipeline_name: str) -> None:
     template = TopicSpec(pipeline_name + ".{aggregate_type}", PARTITIONS, 1, {})
     kafka = Kafka({"bootstrap.servers": stack.kafka}, template.name, template, {})
     reader = OffsetReader(kafka, "outboxctl-test")

@@ -22,7 +22,9 @@ def pipeline(postgres_server: Callable[[int], Stack], new_site: NewSite, tmp_pat
     return Pipeline(new_site(postgres_server(13)), tmp_path)
 
 
-def test_every_command_says_it_in_one_line(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_reject_postgres_13_with_a_one_line_error(
+    pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
+) -> None:
     conninfo = pipeline.site.database.conninfo
     commands = (
         "plan",
@@ -46,7 +48,7 @@ def test_every_command_says_it_in_one_line(pipeline: Pipeline, monkeypatch: pyte
     assert pipeline.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
 
 
-def test_a_consumer_does_not_start(pipeline: Pipeline) -> None:
+def test_a_consumer_does_not_start_on_postgres_13(pipeline: Pipeline) -> None:
     kafka = {"bootstrap.servers": pipeline.site.database.server.kafka}
     app = Consumer("billing", kafka=kafka, topics=["orders"], dsn=pipeline.site.database.conninfo)
     app.handler("Placed")(lambda conn, event: None)

@@ -145,7 +145,7 @@ def plant(server: Stack, steps: list[str]) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_no_printed_step_runs_planted_code(private_server: Stack) -> None:
+def test_suggested_sql_never_runs_code_planted_by_another_role(private_server: Stack) -> None:
     harmful: list[str] = []
     for steps in print_steps(private_server):
         plant(private_server, steps)

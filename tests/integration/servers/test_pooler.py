@@ -67,7 +67,7 @@ def write(dsn: str, n: int) -> list[str]:
 
 
 @pytest.mark.slow
-def test_commands_refuse_a_pooler_and_leave_nothing_in_its_sessions(
+def test_admin_commands_reject_a_transaction_pooler_and_leave_no_session_state(
     untouched: Pipeline, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     untouched.sql("CREATE TABLE app_rows (n integer)")
@@ -92,9 +92,7 @@ def test_commands_refuse_a_pooler_and_leave_nothing_in_its_sessions(
 
 
 @pytest.mark.slow
-def test_the_commands_of_a_consumers_database_leave_nothing_in_a_pool(
-    untouched: Pipeline, tmp_path: Path
-) -> None:
+def test_inbox_commands_leave_no_session_state_in_pgbouncer(untouched: Pipeline, tmp_path: Path) -> None:
     with pgbouncer(dsn_of(untouched), tmp_path, size=1) as dsn:
         before = left_in(dsn)
         for command in (
@@ -113,7 +111,9 @@ def test_the_commands_of_a_consumers_database_leave_nothing_in_a_pool(
 
 @pytest.mark.parametrize("size", [1, 2, 20])
 @pytest.mark.parametrize("mode", ["transaction", "statement"])
-def test_a_pool_of_any_size_is_noticed(untouched: Pipeline, tmp_path: Path, mode: str, size: int) -> None:
+def test_a_transaction_or_statement_pooler_is_detected_at_any_pool_size(
+    untouched: Pipeline, tmp_path: Path, mode: str, size: int
+) -> None:
     with pgbouncer(dsn_of(untouched), tmp_path, mode=mode, size=size) as dsn:
         with ThreadPoolExecutor(4) as crowd:
             list(crowd.map(lambda _: left_in_statement_mode(dsn), range(8)))
@@ -127,9 +127,7 @@ def left_in_statement_mode(dsn: str) -> None:
         conn.execute("SELECT pg_sleep(0.1)")
 
 
-def test_a_pool_that_lends_whole_sessions_serves_as_the_server_does(
-    untouched: Pipeline, tmp_path: Path
-) -> None:
+def test_pgbouncer_in_session_mode_is_accepted(untouched: Pipeline, tmp_path: Path) -> None:
     """PgBouncer resets a session before the next client (server_reset_query)."""
     with pgbouncer(dsn_of(untouched), tmp_path, name=untouched.site.database.name, mode="session") as dsn:
         with (
@@ -143,7 +141,7 @@ def test_a_pool_that_lends_whole_sessions_serves_as_the_server_does(
 
 
 @pytest.mark.slow
-def test_two_applies_at_once_and_the_watch_work_through_a_pool_of_sessions(
+def test_concurrent_applies_and_heartbeats_work_through_a_session_pooler(
     own_pipeline: Pipeline, tmp_path: Path
 ) -> None:
     name = own_pipeline.site.database.name

@@ -60,7 +60,7 @@ def tables_reported(conn: psycopg.Connection, publication: str) -> set[str]:
     return reported
 
 
-def test_the_published_tables_are_those_that_a_slot_sends(
+def test_the_tables_reported_as_published_match_what_the_slot_sends(
     server: Stack, new_database: Callable[[Stack], Database], pipeline_name: str
 ) -> None:
     database = new_database(server)

@@ -47,7 +47,7 @@ WITHOUT_ID = {"column.exclude.list": "public.orders.id"}
         ("", {"column.include.list": "${env:COLUMNS}"}, None),
     ],
 )
-def test_only_a_key_column_without_a_value_is_reported(
+def test_a_key_column_is_reported_only_if_debezium_would_omit_its_value(
     database: Database, statement: str, properties: dict[str, str], expected: str | None
 ) -> None:
     with database.connect() as conn:
@@ -59,7 +59,7 @@ def test_only_a_key_column_without_a_value_is_reported(
     assert [(expected or "") in text for text in texts] == ([True] if expected else [])
 
 
-def test_status_reports_the_key_of_deletes_once_rows_have_been_deleted(database: Database) -> None:
+def test_status_reports_wrong_keys_on_delete_records_only_after_rows_are_deleted(database: Database) -> None:
     def is_present() -> bool:
         source = database_checks.read(conn, CONFIG | BY_REF, None)
         problems = connector_checks.run(CONFIG | BY_REF, source, ConnectorState()).present_problems

@@ -220,7 +220,7 @@ def compare(database: Database, cases: list[Case]) -> None:
 
 
 @pytest.mark.parametrize("major", on_each((min(MAJORS), max(MAJORS))))
-def test_predictions_and_steps_agree_with_postgresql(
+def test_replica_identity_checks_and_fixes_match_real_postgres_behavior(
     postgres_server: Callable[[int], Stack], new_database: Callable[[Stack], Database], major: int
 ) -> None:
     compare(new_database(postgres_server(major)), sample_of_cases(major, CASES))
@@ -241,7 +241,7 @@ LATE_STEPS = {
 
 
 @pytest.mark.parametrize("code", LATE_STEPS)
-def test_a_step_that_would_do_harm_by_now_rolls_back(database: Database, code: str) -> None:
+def test_a_suggested_fix_rolls_back_if_it_would_now_break_updates(database: Database, code: str) -> None:
     before, migration = LATE_STEPS[code]
     with database.connect() as conn:
         conn.execute(before.encode())
@@ -262,7 +262,9 @@ def test_a_step_that_would_do_harm_by_now_rolls_back(database: Database, code: s
 
 
 @pytest.mark.parametrize("table", ["orders", '"a$$; $x$"'])
-def test_the_owner_of_an_append_only_table_can_run_the_step(database: Database, table: str) -> None:
+def test_the_owner_of_an_append_only_table_can_run_the_replica_identity_fix(
+    database: Database, table: str
+) -> None:
     with database.connect() as conn, conn.transaction(force_rollback=True):
         conn.execute(f"CREATE TABLE {table} (plan text); CREATE PUBLICATION own FOR ALL TABLES".encode())
         conn.execute(f"CREATE ROLE {database.name}; ALTER TABLE {table} OWNER TO {database.name}".encode())
@@ -281,7 +283,7 @@ def test_the_owner_of_an_append_only_table_can_run_the_step(database: Database, 
         conn.execute(write_check([f"public.{table}"]).encode())
 
 
-def test_full_identity_is_kept_if_possible_and_never_given_up_silently(database: Database) -> None:
+def test_suggested_fixes_keep_replica_identity_full_or_warn_about_removing_it(database: Database) -> None:
     generated = "ADD twice int GENERATED ALWAYS AS (2 * id) STORED"
     with database.connect() as conn:
         conn.execute(f"{ORDERS}; ALTER TABLE shop.orders {generated}, REPLICA IDENTITY FULL".encode())

@@ -40,7 +40,9 @@ def role(postgres: Stack, pipeline_name: str, own_roles: Callable[[Stack, str], 
 
 
 @pytest.mark.parametrize("password", PASSWORDS)
-def test_a_verifier_of_ours_lets_its_password_in(postgres: Stack, role: str, password: str) -> None:
+def test_postgres_accepts_a_locally_generated_scram_verifier(
+    postgres: Stack, role: str, password: str
+) -> None:
     verifier = roles.scram_verifier(Secret(password))
     with psycopg.connect(postgres.conninfo(), autocommit=True) as conn:
         conn.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), verifier))
@@ -50,7 +52,9 @@ def test_a_verifier_of_ours_lets_its_password_in(postgres: Stack, role: str, pas
 
 
 @pytest.mark.parametrize("password", PASSWORDS)
-def test_a_verifier_of_the_server_matches_its_password(postgres: Stack, role: str, password: str) -> None:
+def test_a_scram_verifier_from_postgres_matches_only_its_password(
+    postgres: Stack, role: str, password: str
+) -> None:
     with psycopg.connect(postgres.conninfo(), autocommit=True) as conn:
         conn.execute(sql.SQL("ALTER ROLE {} PASSWORD {}").format(sql.Identifier(role), password))
         row = conn.execute("SELECT rolpassword FROM pg_authid WHERE rolname = %s", (role,)).fetchone()

@@ -55,7 +55,7 @@ def spoil(conn: psycopg.Connection[Any]) -> None:
         conn.execute(statement.format(name, sql.Identifier(setting), sql.Literal(value)))
 
 
-def test_a_fence_sees_what_was_committed_while_it_waited(relayed: Relayed) -> None:
+def test_a_cutover_includes_rows_committed_while_it_waited(relayed: Relayed) -> None:
     """With a snapshot from before, rows would be behind the fence and before the slot: nobody's."""
     definition = relayed.definition
     with relayed.connect() as writer, relayed.connect() as eye:
@@ -75,7 +75,7 @@ def test_a_fence_sees_what_was_committed_while_it_waited(relayed: Relayed) -> No
 
 
 @pytest.mark.slow
-def test_a_relay_works_in_an_unusual_session(relayed: Relayed) -> None:
+def test_the_relay_works_with_unusual_database_session_defaults(relayed: Relayed) -> None:
     relayed.write(200)
     with relayed.connect() as conn:
         spoil(conn)
@@ -99,7 +99,7 @@ def test_an_inactive_slot_can_be_read(relayed: Relayed) -> None:
     assert not found.active
 
 
-def test_the_watch_keeps_its_session_between_two_looks(relayed: Relayed) -> None:
+def test_watch_keeps_its_database_session_despite_a_short_idle_timeout(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         spoil(conn)
     with closing(Sampler.of(relayed.definition, only_postgres=True)) as sampler:
@@ -108,7 +108,7 @@ def test_the_watch_keeps_its_session_between_two_looks(relayed: Relayed) -> None
             time.sleep(1.5)
 
 
-def test_a_consumer_works_in_an_unusual_session(bench: Bench) -> None:
+def test_a_consumer_works_with_unusual_database_session_defaults(bench: Bench) -> None:
     app = bench.app()
     failed: list[uuid.UUID] = []
 
@@ -161,7 +161,7 @@ def where(jobs_db: JobDatabase) -> Database:
 
 
 @pytest.mark.parametrize("kind", SILENT)
-def test_a_silent_host_is_given_up(jobs_db: JobDatabase, kind: str) -> None:
+def test_database_connections_set_tcp_keepalive_and_user_timeout(jobs_db: JobDatabase, kind: str) -> None:
     with (
         closing(SILENT[kind](jobs_db)) as conn,
         socket.fromfd(conn.fileno(), socket.AF_INET, socket.SOCK_STREAM) as found,

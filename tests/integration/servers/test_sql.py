@@ -48,7 +48,7 @@ from support.fewer_majors import by_default_on
 pytestmark = pytest.mark.matrix
 
 NAMES = sorted(variants(statements.__name__))
-# These are put together at run time, and test_the_reconciliation_reads_every_shape runs them.
+# These are put together at run time, so the test of the reconciliation's queries runs them instead.
 NAMES = [name for name in NAMES if not name.startswith(("reconcile_", "checkpoint_", "write_off_"))]
 NAMES.remove("relay_blocked_condition")  # only a part of other statements
 OF_THE_RELAY = (
@@ -97,7 +97,7 @@ WORDS = {
 }
 
 
-def test_every_statement_is_understood(site: Site) -> None:
+def test_every_pipeline_sql_statement_is_accepted_by_postgres(site: Site) -> None:
     """Let the server parse and analyse each; statements that change objects are only parsed by it."""
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, site.definition))
@@ -174,7 +174,7 @@ ADOPTED = {
 
 @pytest.mark.parametrize("shape", ADOPTED)
 @by_default_on(14, 19)
-def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, shape: str) -> None:
+def test_outbox_sql_statements_are_valid_with_custom_columns(site: Site, shape: str) -> None:
     """Every statement that names columns by places is understood on tables that applications have."""
     create, table, columns, kind = ADOPTED[shape]
     outbox = replace(site.definition.outbox, table=table, columns=OutboxColumns(**columns))
@@ -205,7 +205,7 @@ def test_statements_on_the_outbox_are_understood_with_other_columns(site: Site, 
 
 @pytest.mark.parametrize("shape", [None, *ADOPTED])
 @by_default_on(14, 19)
-def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> None:
+def test_reconciliation_queries_run_on_every_outbox_table_layout(site: Site, shape: str | None) -> None:
     definition, one = site.definition, PositionSet.of([1])
     with site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, definition))
@@ -262,7 +262,7 @@ def test_the_reconciliation_reads_every_shape(site: Site, shape: str | None) -> 
         assert bool(reconciler.status().unavailable) == (state.sequence is None)
 
 
-def test_statements_on_our_outbox_read_as_their_files_do() -> None:
+def test_sql_for_the_default_outbox_has_no_extra_quoting_or_casts() -> None:
     """An outbox of ours is asked in the contract's words: nothing is quoted, cast or computed besides."""
     places = OutboxShape(TableName("public", "outbox")).places()
     assert {name: places[name].as_string(None) for name in ("id", "occurred_at", "id_type", "packed_id")} == {

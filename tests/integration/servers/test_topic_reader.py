@@ -32,7 +32,9 @@ def test_deleted_records_do_not_count_as_unread(stack: Stack, pipeline_name: str
 
 
 @pytest.mark.slow
-def test_reading_continues_after_a_broker_has_listed_no_brokers(stack: Stack, pipeline_name: str) -> None:
+def test_topic_reading_resumes_after_kafka_returns_an_empty_broker_list(
+    stack: Stack, pipeline_name: str
+) -> None:
     """A broker does that while it shuts down, and a client may then never reconnect (librdkafka#5301)."""
     spec, pattern = TopicSpec(pipeline_name, 1, 1, {}), re.compile(re.escape(pipeline_name))
     topics.create(Kafka({"bootstrap.servers": stack.kafka}, spec.name, spec, {}), [spec])

@@ -30,7 +30,9 @@ def spec(
     return TopicSpec(name, partitions, replicas, config or {})
 
 
-def test_a_topic_is_created_and_seen_as_asked_for(stack: Stack, pipeline_name: str) -> None:
+def test_a_topic_is_created_with_the_requested_partitions_and_config(
+    stack: Stack, pipeline_name: str
+) -> None:
     broker = kafka(stack.kafka)
     asked = spec(pipeline_name, 3, config={"retention.ms": "604800000", "max.message.bytes": "2000000"})
     assert topics.create(broker, [asked]) == (pipeline_name,)
@@ -48,7 +50,7 @@ def test_asking_for_a_topic_does_not_create_it(stack: Stack, pipeline_name: str)
     assert topics.inspect(broker, []) == {}
 
 
-def test_creating_twice_leaves_the_first_as_it_is(stack: Stack, pipeline_name: str) -> None:
+def test_creating_an_existing_topic_leaves_it_unchanged(stack: Stack, pipeline_name: str) -> None:
     broker = kafka(stack.kafka)
     topics.create(broker, [spec(pipeline_name, 2)])
     other = f"{pipeline_name}.other"
@@ -69,7 +71,7 @@ def test_partitions_are_added_and_never_taken_away(stack: Stack, pipeline_name: 
         topics.add_partitions(broker, {pipeline_name: 3})
 
 
-def test_properties_change_one_by_one(stack: Stack, pipeline_name: str) -> None:
+def test_changing_one_topic_setting_keeps_the_others(stack: Stack, pipeline_name: str) -> None:
     broker = kafka(stack.kafka)
     topics.create(broker, [spec(pipeline_name, config={"retention.ms": "1000000", "segment.ms": "500000"})])
     topics.alter_config(broker, {pipeline_name: {"retention.ms": "2000000"}})
@@ -88,7 +90,7 @@ def test_properties_change_one_by_one(stack: Stack, pipeline_name: str) -> None:
         ({"name": "not a topic!"}, "letters, digits"),
     ],
 )
-def test_what_the_broker_refuses_names_the_topic_and_the_reason(
+def test_a_topic_creation_error_includes_the_topic_and_the_reason(
     stack: Stack, pipeline_name: str, change: dict[str, Any], text: str
 ) -> None:
     wanted = replace(spec(pipeline_name), **change)
@@ -106,7 +108,7 @@ def test_a_missing_topic_cannot_be_changed(stack: Stack, pipeline_name: str) -> 
         topics.add_partitions(kafka(stack.kafka), {pipeline_name: 2})
 
 
-def test_a_broker_that_is_not_there_is_named() -> None:
+def test_the_error_for_an_unreachable_broker_includes_its_address() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{unused.getsockname()[1]}"
@@ -116,18 +118,18 @@ def test_a_broker_that_is_not_there_is_named() -> None:
     assert "Connection refused" in str(caught.value)
 
 
-def test_an_unknown_host_is_known_at_once() -> None:
+def test_the_error_for_an_unknown_kafka_host_includes_the_host_name() -> None:
     with pytest.raises(Unreachable, match=r"kafka\.invalid"):
         topics.inspect(kafka("kafka.invalid:9092"), ["any"], timeout_seconds=60)
 
 
-def test_tls_towards_a_plain_listener_is_explained(stack: Stack) -> None:
+def test_using_tls_with_a_plaintext_listener_suggests_checking_security_protocol(stack: Stack) -> None:
     with pytest.raises(Unreachable) as caught:
         topics.inspect(kafka(stack.kafka, security_protocol="ssl"), ["any"], timeout_seconds=2)
     assert "security.protocol" in str(caught.value)
 
 
-def test_a_password_towards_a_listener_without_one_shows_no_password(stack: Stack) -> None:
+def test_a_sasl_connection_error_does_not_reveal_the_password(stack: Stack) -> None:
     client = {"security_protocol": "sasl_plaintext", "sasl_mechanism": "PLAIN"}
     broker = kafka(stack.kafka, sasl_username="ann", sasl_password="hunter2", **client)
     with pytest.raises(Unreachable) as caught:
@@ -135,12 +137,12 @@ def test_a_password_towards_a_listener_without_one_shows_no_password(stack: Stac
     assert "hunter2" not in str(caught.value)
 
 
-def test_a_property_that_librdkafka_does_not_know_is_the_definitions_fault() -> None:
+def test_an_unknown_librdkafka_property_raises_a_definition_error() -> None:
     with pytest.raises(DefinitionError, match=r"bootstrap\.serverz"):
         topics.inspect(kafka("localhost:1", bootstrap_serverz="x"), ["any"])
 
 
-def test_a_topic_that_is_deleted_during_inspection_is_missing(stack: Stack, pipeline_name: str) -> None:
+def test_a_topic_deleted_during_inspection_is_reported_as_missing(stack: Stack, pipeline_name: str) -> None:
     broker = kafka(stack.kafka)
     topics.create(broker, [spec(pipeline_name, 1)])
 

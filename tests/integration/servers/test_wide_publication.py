@@ -87,7 +87,7 @@ def test_no_change_of_an_open_transaction_is_lost(
     assert not succeeds(database, step.command_line), "it would remove the tables that were added since"
 
 
-def test_tables_that_somebody_may_need_stay_published(database: Database) -> None:
+def test_a_publication_is_not_narrowed_if_its_tables_may_still_be_needed(database: Database) -> None:
     set_up(database)
     assert printed_step(database, "public.orders,public.log") is None
     by_pattern, earlier = printed_step(database, "public.order.*"), printed_step(database)
@@ -103,7 +103,7 @@ def test_tables_that_somebody_may_need_stay_published(database: Database) -> Non
     assert not succeeds(database, earlier.command_line)
 
 
-def test_the_heartbeat_table_stays_published_and_a_table_with_a_similar_name_does_not(
+def test_narrowing_a_publication_keeps_the_heartbeat_table_but_not_lookalikes(
     database: Database,
 ) -> None:
     set_up(database)
@@ -129,7 +129,7 @@ def test_the_heartbeat_table_stays_published_and_a_table_with_a_similar_name_doe
         conn.execute("DELETE FROM device_heartbeats")
 
 
-def test_a_heartbeat_table_that_another_step_has_created_stays_published(database: Database) -> None:
+def test_narrowing_a_publication_keeps_a_newly_created_heartbeat_table(database: Database) -> None:
     set_up(database)
     earlier = printed_step(database)
     assert earlier is not None

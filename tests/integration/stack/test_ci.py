@@ -55,11 +55,13 @@ def test_the_jobs_of_the_workflow_run_every_test_exactly_once(both_tiers: dict[s
 def test_no_test_may_hang_for_long(both_tiers: dict[str, float]) -> None:
     """If the long form of a test needs more time, use `soak_timeout` or `sized` from support.run_length."""
     too_long = [name for name, seconds in both_tiers.items() if not 0 < seconds <= LONGEST_TIMEOUT_SECONDS]
-    builds_images = "tests/acceptance/test_compose.py::test_the_project_comes_up_carries_events_and_goes_down"
+    builds_images = (
+        "tests/acceptance/test_compose.py::test_compose_project_starts_delivers_events_and_shuts_down"
+    )
     assert too_long == [builds_images]
 
 
-def test_without_a_part_make_runs_the_whole_slow_tier() -> None:
+def test_the_slow_test_make_target_runs_all_slow_tests_by_default() -> None:
     assert pytest_options_of("test-slow") == ["--tier", "slow"]
 
 
@@ -87,7 +89,7 @@ def run_ci_script(folder: Path, *, failing: str = "", lacking: str = "") -> subp
 
 @pytest.mark.linux
 @pytest.mark.parametrize(("lacking", "optional"), [("", set()), ("prometheus", {"promtool"})])
-def test_ci_requires_every_tool_that_the_distribution_has(
+def test_ci_requires_every_tool_that_the_linux_distribution_provides(
     tmp_path: Path, lacking: str, optional: set[str]
 ) -> None:
     done = run_ci_script(tmp_path, lacking=lacking)

@@ -101,7 +101,7 @@ def query(instance: Instance, statement: LiteralString) -> Any:
 
 
 @pytest.mark.slow
-def test_a_second_up_changes_nothing_and_downloads_nothing(own: Instance) -> None:
+def test_a_second_stack_up_changes_nothing_and_downloads_nothing(own: Instance) -> None:
     before = process(own)
     said = works("up", "postgres", "--postgres", "18")
     assert process(own) == before
@@ -109,7 +109,7 @@ def test_a_second_up_changes_nothing_and_downloads_nothing(own: Instance) -> Non
     assert "downloading" not in said
 
 
-def test_env_is_shell_code_and_nothing_else(own: Instance) -> None:
+def test_stack_env_prints_only_shell_exports(own: Instance) -> None:
     code = works("env")
     assert all(line.startswith("export ") for line in code.splitlines())
     shell = subprocess.run(
@@ -124,14 +124,14 @@ def test_env_is_shell_code_and_nothing_else(own: Instance) -> None:
     assert values == f"{own.ports['postgres']} shop http://127.0.0.1:{own.ports['connect']}"
 
 
-def test_status_tells_what_runs(own: Instance) -> None:
+def test_stack_status_lists_running_and_stopped_services(own: Instance) -> None:
     content = json.loads(works("status", "--json"))
     states = {service["name"]: service["state"] for service in content["services"]}
     assert states == {"postgres": "running", "kafka": "stopped", "connect": "stopped"}
     assert content["postgres_major"] == 18
 
 
-def test_a_killed_postgres_leaves_no_process_and_recovers(own: Instance) -> None:
+def test_stack_kill_terminates_every_postgres_process_and_start_recovers_the_data(own: Instance) -> None:
     query(own, "CREATE TABLE IF NOT EXISTS kept (id int)")
     query(own, "INSERT INTO kept VALUES (1)")
     family = [process(own).pid, *descendants(process(own).pid)]
@@ -144,7 +144,7 @@ def test_a_killed_postgres_leaves_no_process_and_recovers(own: Instance) -> None
     assert "database system was not properly shut down" in own.log("postgres").read_text()
 
 
-def test_stop_is_orderly_and_start_continues(own: Instance) -> None:
+def test_stack_stop_shuts_postgres_down_cleanly_and_start_restarts_it(own: Instance) -> None:
     works("stop", "postgres")
     assert stack("status").returncode == 3
     assert "database system is shut down" in works("logs", "postgres", "-n", "1")
@@ -152,7 +152,7 @@ def test_stop_is_orderly_and_start_continues(own: Instance) -> None:
     assert stack("status").returncode == 0
 
 
-def test_a_service_that_died_is_seen_and_healed(own: Instance) -> None:
+def test_stack_status_reports_a_crashed_service_and_up_restarts_it(own: Instance) -> None:
     victim = process(own)
     family = [Process(pid, str(started(pid)), 0) for pid in descendants(victim.pid)]
     os.kill(victim.pid, signal.SIGKILL)
@@ -163,7 +163,7 @@ def test_a_service_that_died_is_seen_and_healed(own: Instance) -> None:
     assert process(own) != victim
 
 
-def test_up_waits_for_the_processes_of_a_killed_server(own: Instance) -> None:
+def test_stack_up_waits_for_the_processes_of_a_killed_postgres_to_exit(own: Instance) -> None:
     """Its children exit a moment later; until then a new server refuses to start."""
     victim, log = process(own), own.log("postgres")
     child = descendants(victim.pid)[0]
@@ -180,7 +180,7 @@ def test_up_waits_for_the_processes_of_a_killed_server(own: Instance) -> None:
     assert query(own, "SELECT 1") == 1
 
 
-def test_a_command_that_waited_works_on_the_state_of_now(own: Instance) -> None:
+def test_a_stack_command_reloads_its_state_after_waiting_for_the_lock(own: Instance) -> None:
     with own.locked():
         waiting = subprocess.Popen([SCRIPT, "--name", NAME, "down"], stdout=subprocess.PIPE, text=True)
         assert waiting.stdout is not None
@@ -194,21 +194,21 @@ def test_a_command_that_waited_works_on_the_state_of_now(own: Instance) -> None:
     works("up", "postgres", "--set", "work_mem=")
 
 
-def test_reset_deletes_what_an_interrupted_reset_left() -> None:
+def test_stack_reset_deletes_the_leftovers_of_an_interrupted_reset() -> None:
     folder = Layout().folder(f"left-{os.getpid()}")
     (folder / "data").mkdir(parents=True)
     subprocess.run([SCRIPT, "--name", folder.name, "reset"], stdout=subprocess.DEVNULL, check=True)
     assert not folder.exists()
 
 
-def test_a_taken_port_is_one_line(own: Instance) -> None:
+def test_stack_start_reports_a_port_in_use_in_one_line(own: Instance) -> None:
     works("stop", "postgres")
     with socket.create_server(("127.0.0.1", own.ports["postgres"])):
         assert f"port {own.ports['postgres']} is taken" in fails("start", "postgres")
     works("start", "postgres")
 
 
-def test_up_moves_an_idle_stack_away_from_a_taken_port(own: Instance) -> None:
+def test_stack_up_picks_a_new_port_when_the_old_one_is_in_use(own: Instance) -> None:
     works("down")
     with socket.create_server(("127.0.0.1", own.ports["postgres"])):
         works("up", "postgres")
@@ -217,7 +217,7 @@ def test_up_moves_an_idle_stack_away_from_a_taken_port(own: Instance) -> None:
     assert query(moved, "SELECT 1") == 1
 
 
-def test_a_stale_pid_file_harms_nobody(own: Instance) -> None:
+def test_a_stale_pid_file_does_not_get_an_unrelated_process_killed(own: Instance) -> None:
     works("down")
     with subprocess.Popen(["sleep", "300"]) as bystander:
         try:
@@ -233,12 +233,12 @@ def test_a_stale_pid_file_harms_nobody(own: Instance) -> None:
             bystander.kill()
 
 
-def test_another_major_than_the_data_is_refused(own: Instance) -> None:
+def test_stack_up_rejects_a_postgres_version_that_does_not_match_the_data(own: Instance) -> None:
     assert "belongs to PostgreSQL 18, not 17" in fails("--postgres", "17", "up", "postgres")
     assert load(Layout(), NAME).major == 18
 
 
-def test_a_stack_keeps_its_version_of_kafka(own: Instance) -> None:
+def test_stack_up_rejects_a_change_of_kafka_version(own: Instance) -> None:
     assert "was created with --kafka 4.3" in fails("--kafka", "3.7", "up", "postgres")
     assert load(Layout(), NAME).kafka == "4.3"
 
@@ -252,14 +252,14 @@ def test_settings_are_kept_until_they_are_removed(own: Instance) -> None:
     assert query(own, "SHOW work_mem") == "4MB"
 
 
-def test_a_service_that_cannot_start_says_why(own: Instance) -> None:
+def test_stack_up_reports_why_a_service_failed_to_start(own: Instance) -> None:
     line = fails("up", "postgres", "--set", "work_mem=much")
     assert 'invalid value for parameter "work_mem"' in line
     assert str(own.log("postgres")) in line
     works("up", "postgres", "--set", "work_mem=")
 
 
-def test_without_java_nothing_starts(own: Instance, tmp_path: Path) -> None:
+def test_stack_up_does_not_start_kafka_with_missing_or_outdated_java(own: Instance, tmp_path: Path) -> None:
     for program in ("bash", "dirname"):
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     line = fails("up", "kafka", PATH=str(tmp_path), JAVA_HOME="")
@@ -272,16 +272,16 @@ def test_without_java_nothing_starts(own: Instance, tmp_path: Path) -> None:
     assert recorded(own.pid_file("kafka")) is None
 
 
-def test_connect_waits_for_no_kafka_that_is_not_there(own: Instance) -> None:
+def test_starting_kafka_connect_fails_when_kafka_is_not_running(own: Instance) -> None:
     assert "connect needs kafka" in fails("start", "connect")
 
 
-def test_a_stack_cannot_be_secured_later(own: Instance) -> None:
+def test_an_existing_local_stack_cannot_be_switched_to_secured_mode(own: Instance) -> None:
     assert "was created without --secured" in fails("up", "postgres", "--secured")
     assert "only a secured stack has an OIDC server" in fails("start", "oidc")
 
 
-def test_two_ups_at_once_take_turns(own: Instance) -> None:
+def test_two_concurrent_stack_up_commands_start_postgres_only_once(own: Instance) -> None:
     works("down")
     command = [str(SCRIPT), "--name", NAME, "up", "postgres"]
     both = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]
@@ -290,19 +290,19 @@ def test_two_ups_at_once_take_turns(own: Instance) -> None:
     assert sum("starting" in text for text in said) == 1
 
 
-def test_wrong_usage_is_one_line(instance: Instance) -> None:
+def test_stack_usage_errors_are_reported_in_one_line(instance: Instance) -> None:
     for arguments in (("fly",), ("up", "mysql"), ("--postgres", "9", "up"), ("up", "--set", "nothing")):
         done = stack(*arguments)
         assert (done.returncode, done.stderr.count("\n")) == (2, 1), done.stderr
 
 
-def test_a_stack_that_does_not_exist(instance: Instance) -> None:
+def test_stack_env_fails_with_a_hint_when_the_stack_does_not_exist(instance: Instance) -> None:
     done = subprocess.run([SCRIPT, "--name", "never", "env"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == "stack: there is no stack 'never' yet; scripts/stack --name never up\n"
 
 
-def test_passwords_are_private(own: Instance) -> None:
+def test_stack_passwords_are_not_exposed_in_files_process_lists_or_logs(own: Instance) -> None:
     assert own.secrets_file.stat().st_mode & 0o077 == 0
     secrets = own.passwords().values()
     lines = subprocess.run(["ps", "-axww", "-o", "args="], capture_output=True, text=True, check=True).stdout
@@ -310,13 +310,13 @@ def test_passwords_are_private(own: Instance) -> None:
     assert not [secret for secret in secrets if secret in own.log("postgres").read_text()]
 
 
-def test_no_cluster_id_looks_like_an_option() -> None:
+def test_a_generated_kafka_cluster_id_never_starts_with_a_dash() -> None:
     made = [kafka.cluster_id(bytes([first, *range(240, 255)])) for first in range(256)]
     assert {len(one) for one in made} == {22}
     assert not any(one.startswith("-") for one in made)
 
 
-def test_a_damaged_state_file_is_one_line_and_reset_removes_it(tmp_path: Path) -> None:
+def test_a_corrupt_stack_state_file_gives_an_error_that_suggests_reset(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     folder = layout.folder("broken")
     folder.mkdir(parents=True)
@@ -326,14 +326,14 @@ def test_a_damaged_state_file_is_one_line_and_reset_removes_it(tmp_path: Path) -
     assert load(layout, "broken", damaged=True).ports == {}
 
 
-def test_a_stack_that_is_just_being_deleted_is_a_new_one(
+def test_a_stack_that_is_being_deleted_loads_as_a_new_stack(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Instance, "exists", property(lambda self: True))
     assert load(Layout(tmp_path), "one").ports == {}
 
 
-def test_the_damaged_state_of_another_stack_disturbs_nobody(tmp_path: Path) -> None:
+def test_a_corrupt_state_file_of_another_stack_does_not_break_port_assignment(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     (layout.folder("broken") / "run").mkdir(parents=True)
     (layout.folder("broken") / "state.json").write_text("{")
@@ -343,7 +343,9 @@ def test_the_damaged_state_of_another_stack_disturbs_nobody(tmp_path: Path) -> N
     assert len(one.ports) == 4
 
 
-def test_two_commands_generate_the_same_passwords(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_stack_commands_agree_on_the_generated_passwords(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one = load(Layout(tmp_path), "one")
     one.make_folders()
 
@@ -356,7 +358,7 @@ def test_two_commands_generate_the_same_passwords(tmp_path: Path, monkeypatch: p
     assert set(one.passwords().values()) == {"first"}
 
 
-def test_the_folder_outside_stays_while_another_stack_decides_to_use_it(
+def test_the_shared_stack_folder_is_not_removed_while_another_stack_holds_its_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     layout, outside = Layout(tmp_path), tmp_path / "outside"
@@ -374,7 +376,7 @@ def test_the_folder_outside_stays_while_another_stack_decides_to_use_it(
     assert not outside.exists()
 
 
-def test_a_kill_that_does_not_end_a_process_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_that_survives_sigkill_is_reported_with_its_pid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processes, "KILL_SECONDS", 0.1)
     monkeypatch.setattr(processes, "send", lambda process, number: None)
     with subprocess.Popen(["sleep", "300"]) as child:
@@ -386,7 +388,7 @@ def test_a_kill_that_does_not_end_a_process_is_reported(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_waits_until_the_pid_file_is_written(number: signal.Signals) -> None:
+def test_signals_are_deferred_during_an_uninterruptible_block(number: signal.Signals) -> None:
     received: list[int] = []
     before = signal.signal(number, lambda number, _frame: received.append(number))
     try:
@@ -398,7 +400,7 @@ def test_a_signal_waits_until_the_pid_file_is_written(number: signal.Signals) ->
         signal.signal(number, before)
 
 
-def test_names_get_ports_of_their_own(tmp_path: Path) -> None:
+def test_each_named_stack_gets_distinct_ports(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     ports: list[int] = []
     for name in ("local", "one", "two"):
@@ -411,7 +413,7 @@ def test_names_get_ports_of_their_own(tmp_path: Path) -> None:
     assert all(FIRST <= port < LAST for port in ports)
 
 
-def test_the_demos_stack_avoids_a_port_of_another_clone(tmp_path: Path) -> None:
+def test_the_local_stack_avoids_a_port_used_by_another_checkout(tmp_path: Path) -> None:
     instance = load(Layout(tmp_path), "local")
     instance.make_folders()
     assign(instance, idle=True)
@@ -426,13 +428,13 @@ def test_invalid_names_are_refused(name: str) -> None:
         checked_name(name)
 
 
-def test_a_full_disk_is_one_line(tmp_path: Path) -> None:
+def test_the_stack_reports_insufficient_disk_space(tmp_path: Path) -> None:
     with pytest.raises(StackError, match="MB free on the disk of"):
         require_room(tmp_path, 2**62)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs servers as somebody else")
-def test_a_clone_that_the_server_cannot_enter_gets_a_folder_outside(tmp_path: Path) -> None:
+def test_postgres_data_is_stored_outside_a_checkout_that_the_server_cannot_access(tmp_path: Path) -> None:
     clone = tmp_path / "private" / "clone"
     clone.mkdir(parents=True)
     clone.parent.chmod(0o700)
@@ -447,13 +449,13 @@ def test_a_clone_that_the_server_cannot_enter_gets_a_folder_outside(tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_an_orderly_stop_leaves_an_archive_for_a_quick_start(stack: Stack) -> None:
+def test_stopping_kafka_connect_writes_a_jvm_class_archive_for_faster_startup(stack: Stack) -> None:
     stack.stop("connect")
     assert list((Layout().lib / "kafka").glob("connect-*.jsa"))
     stack.start("connect")
 
 
-def test_the_reason_of_a_java_crash_is_found_in_the_log(own: Instance) -> None:
+def test_the_cause_of_a_java_crash_is_extracted_from_the_kafka_log(own: Instance) -> None:
     log = own.log("kafka")
     log.write_text(
         "INFO nothing\n2026 ERROR Exiting due to fatal exception (kafka.Kafka$)\n"

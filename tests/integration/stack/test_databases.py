@@ -19,12 +19,12 @@ def test_a_test_gets_an_empty_database_of_its_own(postgres: Stack, database: Dat
         assert conn.info.dbname == database.name
 
 
-def test_two_databases_differ(postgres: Stack, new_database: Callable[[Stack], Database]) -> None:
+def test_test_databases_get_unique_names(postgres: Stack, new_database: Callable[[Stack], Database]) -> None:
     assert new_database(postgres).name != new_database(postgres).name
 
 
 @pytest.mark.parametrize("major", on_each(MAJORS))
-def test_every_major_is_there_with_logical_decoding(
+def test_every_supported_postgres_version_is_available_with_logical_decoding(
     postgres_server: Callable[[int], Stack], new_database: Callable[[Stack], Database], major: int
 ) -> None:
     database = new_database(postgres_server(major))

@@ -41,11 +41,11 @@ def test_the_worker_does_not_inherit_the_administrators_login(monkeypatch: pytes
     assert "OUTBOX_PG_ADMIN" not in list(java.environment())
 
 
-def test_other_users_cannot_enter_the_stacks(postgres: Stack) -> None:
+def test_other_os_users_cannot_access_the_stack_directory(postgres: Stack) -> None:
     assert stat.S_IMODE(Layout().stacks.stat().st_mode) == (0o700 if server_account() is None else 0o710)
 
 
-def test_an_existing_folder_is_closed(tmp_path: Path) -> None:
+def test_permissions_of_an_existing_stack_directory_are_tightened(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
     layout.stacks.mkdir(mode=0o755)
     layout.postgres_base(None)

@@ -51,11 +51,11 @@ def test_header_names_that_are_not_utf_8_are_found_among_many_records(bench: Ben
         assert (found.value(), found.key()) == (b"{}", b"k")
 
 
-def test_a_topic_that_is_not_there_is_named(bench: Bench) -> None:
+def test_the_raw_record_writer_fails_on_a_missing_topic(bench: Bench) -> None:
     with pytest.raises(RuntimeError, match=r"error code 3$"):
         write_raw(bench.server.kafka, f"{bench.topic}.missing", [RawRecord(b"{}")])
 
 
-def test_a_partition_whose_log_is_still_being_created_is_waited_for(bench: Bench) -> None:
+def test_the_raw_record_writer_waits_for_a_partition_that_is_being_created(bench: Bench) -> None:
     topic = create_topic(bench.server, f"{bench.topic}.wide", partitions=100)
     assert write_raw(bench.server.kafka, topic, [RawRecord(b"{}")], partition=99) == 0

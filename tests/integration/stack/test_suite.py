@@ -19,9 +19,9 @@ from fixtures.tools import REQUIRED_TOOLS
 from support.environment import DOWNLOADS, ROOT
 
 SAMPLE = (
-    "tests/integration/stack/test_suite.py::test_nothing_of_the_callers_shell_is_visible",
+    "tests/integration/stack/test_suite.py::test_tests_do_not_inherit_the_shell_environment",
     "tests/integration/stack/test_databases.py::test_a_test_gets_an_empty_database_of_its_own",
-    "tests/integration/servers/test_crash_traces.py::test_a_watch_that_crashes",
+    "tests/integration/servers/test_crash_traces.py::test_watch_prints_a_stack_trace_on_a_segfault",
     "tests/unit/pipeline/test_secret_options.py",
 )
 FAILS_ONCE = """
@@ -91,7 +91,7 @@ def run_pytest(*arguments: str, environ: Mapping[str, str]) -> subprocess.Comple
     return subprocess.run(command, cwd=ROOT, env={**caller, **environ}, capture_output=True, text=True)
 
 
-def test_nothing_of_the_callers_shell_is_visible() -> None:
+def test_tests_do_not_inherit_the_shell_environment() -> None:
     assert {name for name, value in os.environ.items() if "hostile" in value} <= {DOWNLOADS}
     assert str(ROOT / ".venv") not in os.environ["PATH"]
     assert not Path("~/.pgpass").expanduser().exists()
@@ -101,7 +101,7 @@ def test_nothing_of_the_callers_shell_is_visible() -> None:
 
 
 @pytest.mark.slow
-def test_a_sample_of_the_suite_passes_in_a_hostile_shell(stack: Stack, tmp_path: Path) -> None:
+def test_a_sample_of_tests_passes_with_hostile_environment_variables(stack: Stack, tmp_path: Path) -> None:
     (tmp_path / ".pgpass").write_text("*:*:*:*:hostile\n")
     with socket.create_server(("127.0.0.1", 0)) as decoy:
         port = decoy.getsockname()[1]
@@ -132,7 +132,7 @@ def test_a_sample_of_the_suite_passes_in_a_hostile_shell(stack: Stack, tmp_path:
             decoy.accept()
 
 
-def test_a_loss_at_the_first_attempt_is_final(tmp_path: Path) -> None:
+def test_a_test_that_fails_once_is_not_retried(tmp_path: Path) -> None:
     (tmp_path / "test_once.py").write_text(FAILS_ONCE)
     options = ("-c", "pyproject.toml", "-p", "fixtures.tiers", "--tier=quick", "--numprocesses=1")
     done = run_pytest(*options, str(tmp_path), environ={})
@@ -174,7 +174,9 @@ def test_a_missing_tool_is_a_failure_only_if_ci_requires_it(
         ("test_fails_and_hangs_afterwards", False),
     ],
 )
-def test_a_hanging_test_fails_and_is_named(tmp_path: Path, name: str, worker_survives: bool) -> None:
+def test_a_hanging_test_times_out_and_is_listed_as_failed(
+    tmp_path: Path, name: str, worker_survives: bool
+) -> None:
     (tmp_path / "test_hangs.py").write_text(HANGS)
     options = ("-c", "pyproject.toml", "-p", "fixtures.hanging_tests", "--timeout=5")
     workers = ("--numprocesses=1", "--max-worker-restart=0")

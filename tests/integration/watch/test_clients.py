@@ -29,7 +29,7 @@ def clients(pid: int) -> int:
 
 @pytest.mark.parametrize("fault", ["no topic", "no broker"])
 @pytest.mark.linux
-def test_a_failed_request_leaves_no_client_behind(own_pipeline: Pipeline, fault: str) -> None:
+def test_watch_does_not_leak_kafka_clients_when_requests_fail(own_pipeline: Pipeline, fault: str) -> None:
     pipeline = own_pipeline.changed(watch={"heartbeat_interval": "1s", "groups": ["billing"]})
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))

@@ -93,7 +93,7 @@ def real(bench: Bench, database: Database) -> Bench:
 
 
 @pytest.mark.slow
-def test_nothing_reachable_is_6_and_says_each_reason(bench: Bench) -> None:
+def test_status_exits_6_and_lists_the_reasons_when_no_server_is_reachable(bench: Bench) -> None:
     done = bench.run("status")
     assert done.returncode == 6
     for source in ("postgres", "connect", "kafka"):
@@ -104,7 +104,7 @@ def test_nothing_reachable_is_6_and_says_each_reason(bench: Bench) -> None:
     assert re.fullmatch(r"OUTBOX UNKNOWN - postgres_unreachable: .*\n", nagios.stdout)
 
 
-def test_slots_without_a_server_is_6(bench: Bench) -> None:
+def test_the_slots_command_exits_6_when_postgres_is_unreachable(bench: Bench) -> None:
     done = bench.run("slots")
     assert done.returncode == 6
     assert done.stdout == ""
@@ -112,7 +112,7 @@ def test_slots_without_a_server_is_6(bench: Bench) -> None:
 
 
 @pytest.mark.core
-def test_json_is_one_document_with_the_promised_fields(real: Bench) -> None:
+def test_status_json_prints_one_document_with_the_expected_fields(real: Bench) -> None:
     done = real.run("--json", "status", "--evidence")
     found = json.loads(done.stdout)
     assert done.returncode in (4, 5)
@@ -125,7 +125,7 @@ def test_json_is_one_document_with_the_promised_fields(real: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_the_second_status_needs_no_wait(real: Bench) -> None:
+def test_status_saves_a_private_history_file_and_reports_a_wal_rate_on_the_next_run(real: Bench) -> None:
     first = real.run("--json", "status", "--interval", "1")
     assert first.returncode in (4, 5)
     file = next((Path(real.environ["HOME"]) / ".local/state/outboxctl").iterdir())
@@ -135,7 +135,7 @@ def test_the_second_status_needs_no_wait(real: Bench) -> None:
     assert second["server"]["wal_bytes_per_second"] is not None
 
 
-def test_slots_of_others_are_listed_too(real: Bench, database: Database) -> None:
+def test_the_slots_command_also_lists_slots_of_other_applications(real: Bench, database: Database) -> None:
     with database.connect() as conn:
         conn.execute(
             "SELECT pg_create_logical_replication_slot(%s, 'test_decoding')", (f"x_{database.name}",)
@@ -171,7 +171,9 @@ def proxy() -> Iterator[str]:
     server.server_close()
 
 
-def test_html_instead_of_connect_is_said(real: Bench, database: Database, proxy: str) -> None:
+def test_status_reports_a_non_json_response_from_kafka_connect(
+    real: Bench, database: Database, proxy: str
+) -> None:
     real.define(database.conninfo, database.name, proxy)
     found = json.loads(real.run("--json", "status").stdout)
     unreachable = next(
@@ -194,7 +196,7 @@ def _get(url: str) -> str:
 
 
 @pytest.mark.slow
-def test_watch_serves_and_ends_on_sigterm(real: Bench) -> None:
+def test_watch_serves_http_endpoints_and_exits_cleanly_on_sigterm(real: Bench) -> None:
     port = free_port()
     process = subprocess.Popen(
         real.command("watch", "--serve", f"127.0.0.1:{port}", "--interval", "1"),
@@ -219,7 +221,7 @@ def test_watch_serves_and_ends_on_sigterm(real: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_maintenance_run_that_fails_is_a_line_and_a_metric_and_the_watch_goes_on(
+def test_watch_logs_and_counts_a_failed_maintenance_run_and_keeps_running(
     real: Bench, database: Database
 ) -> None:
     with database.connect() as conn:
@@ -260,7 +262,7 @@ def test_a_maintenance_run_that_fails_is_a_line_and_a_metric_and_the_watch_goes_
 
 
 @pytest.mark.slow
-def test_watch_tells_a_command(real: Bench, tmp_path: Path) -> None:
+def test_watch_runs_the_configured_hook_command_when_the_status_changes(real: Bench, tmp_path: Path) -> None:
     told = tmp_path / "told.json"
     process = subprocess.Popen(
         real.command(
@@ -286,7 +288,7 @@ def test_watch_tells_a_command(real: Bench, tmp_path: Path) -> None:
     assert (found["event"], found["before"], found["pipeline"]) == ("change", None, "cmd")
 
 
-def test_a_port_that_is_taken_is_one_line(real: Bench) -> None:
+def test_watch_reports_a_port_in_use_in_one_line(real: Bench) -> None:
     with closing(socket.socket()) as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -307,12 +309,12 @@ def test_a_port_that_is_taken_is_one_line(real: Bench) -> None:
         ("status", "--interval", "0"),
     ],
 )
-def test_wrong_options_are_2(bench: Bench, arguments: tuple[str, ...]) -> None:
+def test_invalid_watch_and_status_options_exit_with_code_2(bench: Bench, arguments: tuple[str, ...]) -> None:
     assert bench.run(*arguments).returncode == 2
 
 
 @pytest.mark.slow
-def test_a_narrow_terminal_is_drawn_on(real: Bench) -> None:
+def test_watch_renders_in_a_narrow_terminal(real: Bench) -> None:
     master, slave = pty.openpty()
     environ: Mapping[str, str] = {**real.environ, "COLUMNS": "40", "LINES": "20", "TERM": "xterm"}
     process = subprocess.Popen(
@@ -336,7 +338,7 @@ def test_a_narrow_terminal_is_drawn_on(real: Bench) -> None:
     assert b"Traceback" not in seen
 
 
-def test_alerts_are_rules_with_our_names(bench: Bench) -> None:
+def test_generated_alert_rules_contain_the_pipeline_and_slot_names(bench: Bench) -> None:
     done = bench.run("alerts")
     assert done.returncode == 0
     assert 'pipeline="cmd"' in done.stdout

@@ -41,7 +41,7 @@ def status(*options: str) -> Answer:
 
 
 @pytest.mark.parametrize("variable", ["OUTBOX_PG_ADMIN", "OUTBOX_PG_ADMIN_DB_5432"])
-def test_the_slots_and_their_time_left_are_shown(
+def test_status_shows_slots_and_their_time_left_while_kafka_connect_is_down(
     with_slot: Database, pipeline_name: str, variable: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, with_slot.conninfo)
@@ -56,7 +56,7 @@ def test_the_slots_and_their_time_left_are_shown(
     assert named["slots"][0]["ours"]
 
 
-def test_a_slot_is_shown_although_its_database_admits_nobody(
+def test_status_shows_a_slot_even_if_its_database_rejects_connections(
     with_slot: Database, pipeline_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_PG_ADMIN", with_slot.server.conninfo())
@@ -69,7 +69,7 @@ def test_a_slot_is_shown_although_its_database_admits_nobody(
     assert answer.document()["slot"]["name"] == pipeline_name
 
 
-def test_the_overview_lists_the_slots(
+def test_the_status_overview_lists_slots_while_kafka_connect_is_down(
     with_slot: Database, pipeline_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_PG_ADMIN", with_slot.conninfo)
@@ -81,7 +81,7 @@ def test_the_overview_lists_the_slots(
 
 
 @pytest.mark.usefixtures("with_slot")
-def test_it_is_an_error_if_no_server_answers() -> None:
+def test_status_fails_when_neither_postgres_nor_kafka_connect_responds() -> None:
     answer = status("--connector", "orders")
     assert answer.code == ExitCode.UNREACHABLE
     assert "PGHOST" in answer.err

@@ -50,7 +50,7 @@ def started(
 
 @pytest.mark.usefixtures("heeded_hang_up")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_is_named(file: Path, stack: Stack, number: signal.Signals) -> None:
+def test_watch_logs_the_signal_that_stopped_it(file: Path, stack: Stack, number: signal.Signals) -> None:
     with started(file, stack, PROGRAM) as process:
         until(lambda: (file.parent / "out").read_text(), "the first status")
         process.send_signal(number)
@@ -87,7 +87,7 @@ def _accepts_signals(task: Path) -> bool:
         return False
 
 
-def test_a_thread_that_fails_ends_the_watch_with_its_reason(file: Path, stack: Stack) -> None:
+def test_watch_exits_with_the_error_when_a_background_thread_fails(file: Path, stack: Stack) -> None:
     with started(file, stack, sys.executable, PROGRAMS / "watch_without_memory.py") as process:
         assert process.wait(PATIENCE_SECONDS) == 1
     said = (file.parent / "log").read_text()

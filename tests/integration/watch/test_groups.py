@@ -107,7 +107,7 @@ def member_of(watched: Watched, topic: str) -> Iterator[None]:
         yield
 
 
-def test_a_topic_without_a_member_is_a_warning_that_either_step_clears(
+def test_status_warns_of_an_unconsumed_topic_until_a_member_joins_or_offsets_are_deleted(
     watched: Watched, tmp_path: Path
 ) -> None:
     server = watched.relayed.site.database.server
@@ -132,7 +132,7 @@ def test_a_topic_without_a_member_is_a_warning_that_either_step_clears(
 
 
 @pytest.mark.slow
-def test_expired_records_are_critical_until_they_are_replayed(watched: Watched) -> None:
+def test_records_that_expired_before_being_read_are_critical_until_written_off(watched: Watched) -> None:
     watched.status(lag=0)
     watched.publish(20)
     expire(watched.kafka, watched.topic)
@@ -149,7 +149,7 @@ def test_expired_records_are_critical_until_they_are_replayed(watched: Watched) 
 
 
 @pytest.mark.slow
-def test_without_transactions_one_expired_offset_is_a_loss(
+def test_status_reports_even_one_record_that_expired_unread(
     new_relayed: NewRelayed, pipeline_name: str
 ) -> None:
     relayed = new_relayed(1, kafka={"defaults": {"partitions": 1}}, watch={"groups": [pipeline_name]})
@@ -168,7 +168,9 @@ def words_of(command: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_an_expired_marker_is_no_loss_and_a_write_off_covers_no_later_one(watched: Watched) -> None:
+def test_only_real_records_count_as_expired_and_a_write_off_does_not_cover_later_ones(
+    watched: Watched,
+) -> None:
     expire(watched.kafka, watched.topic)
     assert "records_expired" not in watched.status(lag=0)
     write_offs = []
@@ -187,7 +189,7 @@ def test_an_expired_marker_is_no_loss_and_a_write_off_covers_no_later_one(watche
 
 
 @pytest.mark.slow
-def test_expired_records_stay_written_off_without_a_gap_table(
+def test_accepted_loss_of_expired_records_is_remembered_without_the_gap_table(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -209,7 +211,7 @@ def files_of(watched: Watched) -> GapFiles:
     return GapFiles.of(os.environ, loading.load(watched.relayed.path, os.environ))
 
 
-def test_a_write_off_of_a_stored_gap_does_not_cover_a_later_loss_on_this_machine(
+def test_writing_off_an_old_loss_is_rejected_when_a_newer_loss_was_recorded_locally(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -226,7 +228,7 @@ def test_a_write_off_of_a_stored_gap_does_not_cover_a_later_loss_on_this_machine
     assert watched.run("write-off", "--scope", str(shown.scope), "--reason", "late").code == ExitCode.REFUSED
 
 
-def test_a_write_off_says_which_gaps_came_back_while_it_ran(
+def test_a_write_off_warns_about_losses_that_recurred_while_it_ran(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -248,7 +250,7 @@ def test_a_write_off_says_which_gaps_came_back_while_it_ran(
 
 
 @pytest.mark.slow
-def test_setting_up_a_relay_again_restores_its_gap_table(watched: Watched) -> None:
+def test_relay_init_recreates_a_dropped_gap_table(watched: Watched) -> None:
     with watched.relayed.connect() as conn:
         conn.execute("DROP TABLE outbox_gap, outbox_write_off")
         done = watched.run("relay", "--init")
@@ -257,7 +259,7 @@ def test_setting_up_a_relay_again_restores_its_gap_table(watched: Watched) -> No
 
 
 @pytest.mark.parametrize(("policy", "events"), [("delete", 3), ("compact", 4)])
-def test_until_never_sets_a_compacted_topic_back(
+def test_a_time_limited_replay_of_a_compacted_topic_also_republishes_newer_events(
     new_relayed: NewRelayed, pipeline_name: str, policy: str, events: int
 ) -> None:
     watched = watched_by(new_relayed, pipeline_name, **{"cleanup.policy": policy})
@@ -270,7 +272,9 @@ def test_until_never_sets_a_compacted_topic_back(
     assert done.document()["events"] == events
 
 
-def test_a_replay_by_id_never_sets_a_compacted_key_back(new_relayed: NewRelayed, pipeline_name: str) -> None:
+def test_replay_by_id_does_not_revert_a_compacted_key_to_an_older_value(
+    new_relayed: NewRelayed, pipeline_name: str
+) -> None:
     watched = watched_by(new_relayed, pipeline_name, **{"cleanup.policy": "compact"})
     watched.relayed.write(2, keys=1)
     watched.relayed.carry()
@@ -279,7 +283,7 @@ def test_a_replay_by_id_never_sets_a_compacted_key_back(new_relayed: NewRelayed,
     assert [arrival(record).header("id") for record in watched.relayed.read()][-2:] == [older, newest]
 
 
-def test_a_replay_after_a_restart_of_the_sequence_ends_with_the_newest_event(
+def test_replay_after_a_sequence_restart_publishes_the_newest_event_last(
     new_relayed: NewRelayed, pipeline_name: str
 ) -> None:
     watched = watched_by(new_relayed, pipeline_name, **{"cleanup.policy": "compact"})

@@ -117,7 +117,7 @@ def watching(definition: Path, *arguments: str, stdout: int | None = None) -> It
 
 
 @pytest.mark.slow
-def test_clients_of_a_watch_that_hang_up(definition: Path) -> None:
+def test_watch_keeps_serving_when_http_clients_disconnect_early(definition: Path) -> None:
     port = free_port()
     with watching(definition, "--serve", f"127.0.0.1:{port}") as process:
         until(lambda: answers(port), "the first answer")
@@ -127,7 +127,7 @@ def test_clients_of_a_watch_that_hang_up(definition: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_watch_whose_reader_left_watches_on_and_says_so(definition: Path) -> None:
+def test_watch_keeps_running_and_logs_once_when_stdout_is_closed(definition: Path) -> None:
     port = free_port()
     read, write = os.pipe()
     os.close(read)
@@ -141,7 +141,7 @@ def test_a_watch_whose_reader_left_watches_on_and_says_so(definition: Path) -> N
 
 
 @pytest.mark.slow
-def test_the_reader_of_a_tail_leaves(bench: Bench, definition: Path) -> None:
+def test_tail_exits_quietly_when_its_output_pipe_is_closed(bench: Bench, definition: Path) -> None:
     bench.send_many(5000)
     document = json.loads(definition.read_text())
     document["kafka"]["client"] = {"bootstrap.servers": bench.server.kafka}
@@ -159,7 +159,7 @@ def test_the_reader_of_a_tail_leaves(bench: Bench, definition: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_command_whose_reader_left_keeps_its_exit_code(definition: Path) -> None:
+def test_a_command_keeps_its_exit_code_when_its_output_pipe_is_closed(definition: Path) -> None:
     shell = '"$0" -f "$1" plan | true; exit "${PIPESTATUS[0]}"'
     done = subprocess.run(
         ["bash", "-c", shell, PROGRAM, definition],
@@ -174,7 +174,9 @@ def test_a_command_whose_reader_left_keeps_its_exit_code(definition: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_clients_of_a_consumer_that_hang_up(bench: Bench, tmp_path: Path) -> None:
+def test_a_consumer_keeps_running_when_health_check_clients_disconnect_early(
+    bench: Bench, tmp_path: Path
+) -> None:
     port = free_port(2)
     command = [str(PROGRAM), "consume", "effect_consumer:app", "--workers", "2"]
     command += ["--listen", f"127.0.0.1:{port}"]
@@ -201,7 +203,9 @@ def test_clients_of_a_consumer_that_hang_up(bench: Bench, tmp_path: Path) -> Non
     assert "dead letter" not in said
 
 
-def test_a_thousand_idle_clients_leave_a_consumer_its_database(bench: Bench, tmp_path: Path) -> None:
+def test_a_thousand_idle_http_clients_do_not_exhaust_consumer_file_descriptors(
+    bench: Bench, tmp_path: Path
+) -> None:
     port, log = free_port(), tmp_path / "log"
     command = ["sh", "-c", 'ulimit -n 100 && exec "$@"', "sh", str(PROGRAM), "consume", "effect_consumer:app"]
     environ = os.environ | bench.environ | {"EFFECT_SESSION_TIMEOUT_MS": "6000", "EFFECT_SECONDS": "0"}

@@ -90,7 +90,9 @@ def unreachable(found: dict[str, object]) -> dict[str, str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", ["kafka", "connect", "postgres"])
-def test_a_frozen_server(pipeline: Pipeline, stack: Stack, service: str) -> None:
+def test_status_reports_a_frozen_server_as_unreachable_without_hanging(
+    pipeline: Pipeline, stack: Stack, service: str
+) -> None:
     pipeline.register()
     status = measured(pipeline, *STATUS)
     with stack.frozen(service):
@@ -99,7 +101,9 @@ def test_a_frozen_server(pipeline: Pipeline, stack: Stack, service: str) -> None
 
 
 @pytest.mark.slow
-def test_addresses_that_swallow_everything(pipeline: Pipeline, black_hole: int) -> None:
+def test_status_reports_servers_that_never_respond_as_unreachable(
+    pipeline: Pipeline, black_hole: int
+) -> None:
     status = measured(pipeline, *STATUS)
     text = pipeline.file.read_text()
     text = text.replace(pipeline.environ["OUTBOX_KAFKA_BOOTSTRAP"], f"127.0.0.1:{black_hole}")
@@ -113,7 +117,7 @@ def test_addresses_that_swallow_everything(pipeline: Pipeline, black_hole: int) 
 
 
 @pytest.mark.slow
-def test_a_distant_server_is_not_unreachable(pipeline: Pipeline) -> None:
+def test_status_does_not_report_a_high_latency_postgres_as_unreachable(pipeline: Pipeline) -> None:
     def delay(application: str, message: bytes) -> bool:
         time.sleep(0.15)
         return False
@@ -125,7 +129,7 @@ def test_a_distant_server_is_not_unreachable(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.slow
-def test_no_server_is_blamed_while_status_itself_gets_no_processor(pipeline: Pipeline) -> None:
+def test_status_reports_no_unreachable_server_after_its_own_process_was_suspended(pipeline: Pipeline) -> None:
     """The process is stopped in the middle of its first sample, for longer than that waits for a server."""
     started: Future[int] = Future()
     once = threading.Lock()
@@ -150,7 +154,7 @@ def test_no_server_is_blamed_while_status_itself_gets_no_processor(pipeline: Pip
 
 
 @pytest.mark.slow
-def test_slots_of_a_server_that_hangs(pipeline: Pipeline, black_hole: int) -> None:
+def test_slots_command_times_out_when_postgres_never_responds(pipeline: Pipeline, black_hole: int) -> None:
     slots = measured(pipeline, "slots")
     found, code = slots.answers(pipeline, PGPORT=str(black_hole))
     assert "no answer within" in str(found["error"])

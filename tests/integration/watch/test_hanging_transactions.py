@@ -46,7 +46,7 @@ def open_transaction(relayed: Relayed, *, age_seconds: float, producer: Producer
 
 
 @pytest.mark.young
-def test_a_long_or_backdated_transaction_is_no_fault(relayed: Relayed) -> None:
+def test_a_long_or_backdated_kafka_transaction_is_not_reported_as_hanging(relayed: Relayed) -> None:
     producer = open_transaction(relayed, age_seconds=600)
     assert find_hanging(relayed.definition, print) is None
     producer.commit_transaction(PATIENCE_SECONDS)
@@ -57,7 +57,9 @@ def test_a_long_or_backdated_transaction_is_no_fault(relayed: Relayed) -> None:
 
 
 @pytest.mark.young
-def test_the_stored_offset_of_another_connector_blocks_ours_too(relayed: Relayed) -> None:
+def test_a_hanging_transaction_on_connect_offsets_is_reported_only_in_exactly_once_mode(
+    relayed: Relayed,
+) -> None:
     server, definition = relayed.site.database.server, relayed.definition
     topic = create_topic(server, f"connect-offsets-{uuid4()}")
     try:
@@ -76,7 +78,7 @@ def test_the_stored_offset_of_another_connector_blocks_ours_too(relayed: Relayed
 
 @pytest.mark.slow
 @pytest.mark.young
-def test_the_step_saves_foreign_records_and_spares_a_live_transaction(
+def test_printed_fix_aborts_only_the_hanging_kafka_transaction_and_saves_its_records(
     relayed: Relayed, tmp_path: Path
 ) -> None:
     server, topic = relayed.site.database.server, relayed.definition.kafka.topic_of("order")

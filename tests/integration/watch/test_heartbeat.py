@@ -71,7 +71,7 @@ def void(_: Any) -> None:
     """Drop a result."""
 
 
-def test_heartbeats_move_the_log_forward(database: Database) -> None:
+def test_heartbeats_advance_the_wal_position(database: Database) -> None:
     with database.connect() as conn:
         row = conn.execute("SELECT pg_current_wal_lsn()::text").fetchone()
         assert row is not None
@@ -82,7 +82,7 @@ def test_heartbeats_move_the_log_forward(database: Database) -> None:
     assert running.reports == []
 
 
-def test_a_heartbeat_sender_keeps_one_session_and_leaves_none(database: Database) -> None:
+def test_heartbeat_sender_uses_one_connection_and_closes_it_when_stopped(database: Database) -> None:
     count = "SELECT count(DISTINCT pid) FROM pg_stat_activity WHERE datname = %s AND application_name = 't'"
     with database.connect() as conn:
         with Running(database.conninfo) as running:
@@ -91,7 +91,7 @@ def test_a_heartbeat_sender_keeps_one_session_and_leaves_none(database: Database
         until(lambda: conn.execute(count, (database.name,)).fetchone() == (0,))
 
 
-def test_a_lost_session_is_made_anew(database: Database) -> None:
+def test_heartbeat_sender_reconnects_after_its_session_is_terminated(database: Database) -> None:
     with database.connect() as conn, Running(database.conninfo) as running:
         until(lambda: running.counts.sent >= 1)
         conn.execute(
@@ -165,7 +165,7 @@ def test_watch_sends_heartbeats_until_it_is_told_to_stop(registered: Pipeline) -
     assert json.loads(out)["failed"] == 0
 
 
-def test_watch_sends_one_heartbeat(registered: Pipeline) -> None:
+def test_watch_in_heartbeat_only_mode_sends_one_heartbeat_when_run_once(registered: Pipeline) -> None:
     done = registered.run("watch", "--heartbeat-only", "--once")
     assert (done.code, done.err) == (0, "")
     assert done.out.startswith("heartbeats sent: 1, failed: 0, last at ")
@@ -177,13 +177,13 @@ def test_no_heartbeat_is_sent_where_there_is_no_connector(untouched: Pipeline) -
     assert "no heartbeat is sent: there is no connector" in done.err
 
 
-def test_a_heartbeat_sender_that_is_refused_ends(untouched: Pipeline) -> None:
+def test_heartbeat_sender_exits_when_a_table_has_an_untrusted_owner(untouched: Pipeline) -> None:
     untouched.sql("CREATE TABLE outbox_replay (); ALTER TABLE outbox_replay OWNER TO pg_monitor")
     done = untouched.run("watch", "--heartbeat-only")
     assert (done.code, "not trusted" in done.err) == (7, True), done.err
 
 
-def test_watch_once_without_a_server_says_so(postgres: Stack) -> None:
+def test_watch_once_prints_an_error_when_postgres_is_unreachable(postgres: Stack) -> None:
     gone = Database("shop", "host=127.0.0.1 port=1 user=postgres", postgres)
     out, err = outboxctl(gone, "watch", "--heartbeat-only", "--once").communicate(timeout=PATIENCE_SECONDS)
     assert out == ""

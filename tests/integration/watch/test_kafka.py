@@ -104,7 +104,7 @@ def reading(broker: Kafka, manner: str, *groups: str) -> Iterator[subprocess.Pop
     assert int(out) > 0
 
 
-def test_a_sample_tells_ends_starts_and_what_groups_committed(stack: Stack, pipeline_name: str) -> None:
+def test_kafka_sample_includes_start_end_and_committed_offsets(stack: Stack, pipeline_name: str) -> None:
     broker, topic, group = kafka(stack.kafka, pipeline_name), f"{pipeline_name}.order", f"{pipeline_name}.g"
     make_topic(broker, topic, 2)
     produce(stack.kafka, topic, 0, 5)
@@ -122,7 +122,9 @@ def test_a_sample_tells_ends_starts_and_what_groups_committed(stack: Stack, pipe
 
 
 @pytest.mark.slow
-def test_samples_resume_after_a_broker_has_listed_no_brokers(stack: Stack, pipeline_name: str) -> None:
+def test_kafka_sampling_resumes_after_a_broker_returns_an_empty_broker_list(
+    stack: Stack, pipeline_name: str
+) -> None:
     """A broker does that while it shuts down, and a client may then never reconnect (librdkafka#5301)."""
     broker, topic, group = kafka(stack.kafka, pipeline_name), f"{pipeline_name}.order", f"{pipeline_name}.g"
     make_topic(broker, topic, 1)
@@ -149,7 +151,7 @@ def test_samples_resume_after_a_broker_has_listed_no_brokers(stack: Stack, pipel
         source.close()
 
 
-def test_looking_joins_no_group_and_makes_none(stack: Stack, pipeline_name: str) -> None:
+def test_sampling_kafka_does_not_join_or_create_a_consumer_group(stack: Stack, pipeline_name: str) -> None:
     broker, group = kafka(stack.kafka, pipeline_name), f"{pipeline_name}.g"
     make_topic(broker, f"{pipeline_name}.order", 1)
     source = KafkaSource(broker, (group,))
@@ -160,7 +162,7 @@ def test_looking_joins_no_group_and_makes_none(stack: Stack, pipeline_name: str)
     assert group not in {found.group_id for found in listed.valid}
 
 
-def test_a_topic_that_was_deleted_since_the_last_look_is_left_out(stack: Stack, pipeline_name: str) -> None:
+def test_a_deleted_topic_disappears_from_later_kafka_samples(stack: Stack, pipeline_name: str) -> None:
     broker = kafka(stack.kafka, pipeline_name)
     kept, deleted = f"{pipeline_name}.kept", f"{pipeline_name}.deleted"
     for name in (kept, deleted):
@@ -175,14 +177,16 @@ def test_a_topic_that_was_deleted_since_the_last_look_is_left_out(stack: Stack, 
 
 
 @pytest.mark.slow
-def test_a_broker_that_does_not_answer_is_told_with_the_reason() -> None:
+def test_error_for_an_unreachable_broker_includes_the_reason() -> None:
     source = KafkaSource(kafka("127.0.0.1:1", "nowhere"), ("g",))
     with pytest.raises(Unreachable, match=r"Kafka does not answer: .*Connection refused"):
         source.look()
 
 
 @pytest.mark.slow
-def test_metadata_that_arrives_during_a_look_never_ends_the_process(stack: Stack, pipeline_name: str) -> None:
+def test_a_metadata_update_during_kafka_sampling_does_not_crash_the_process(
+    stack: Stack, pipeline_name: str
+) -> None:
     """AdminClient.list_offsets goes on using a request that another thread has finished and freed."""
     broker = kafka(stack.kafka, pipeline_name)
     for name in range(4):
@@ -195,7 +199,7 @@ def test_metadata_that_arrives_during_a_look_never_ends_the_process(stack: Stack
 
 @pytest.mark.slow
 @pytest.mark.kafka
-def test_a_coordinator_that_restarts_never_ends_the_process() -> None:
+def test_a_group_coordinator_restart_does_not_crash_the_sampling_process() -> None:
     """AdminClient.list_consumer_group_offsets crashes when the broker is no coordinator (yet)."""
     with in_use(BROKER):
         run(BROKER, "up", "kafka")

@@ -52,7 +52,7 @@ def test_every_text_is_readable_at_every_width(tab: BrowserTab, path: str) -> No
             assert tab.evaluate("document.documentElement.scrollWidth") == width
 
 
-def test_it_is_drawn_in_light_and_dark(tab: BrowserTab) -> None:
+def test_status_page_renders_in_light_and_dark_mode(tab: BrowserTab) -> None:
     backgrounds = set()
     with served(watched(stopped_for(600))) as server:
         tab.open(server.url)
@@ -67,7 +67,7 @@ def test_it_is_drawn_in_light_and_dark(tab: BrowserTab) -> None:
 
 
 @pytest.mark.slow
-def test_it_renews_itself_without_a_reload_and_says_when_it_cannot(tab: BrowserTab) -> None:
+def test_status_page_refreshes_itself_and_shows_a_notice_when_the_watch_is_down(tab: BrowserTab) -> None:
     samples = iter([HEALTHY, with_connect(later(HEALTHY, 2), state="PAUSED")])
     state = watching(samples.__next__)
     state.step()

@@ -113,7 +113,7 @@ def counted(source: PostgresSource, rows: int) -> PostgresSample:
     return found
 
 
-def test_the_age_of_a_row_is_finite(place: Place) -> None:
+def test_a_row_with_an_infinite_timestamp_is_reported_with_a_finite_age(place: Place) -> None:
     place.write("INSERT INTO outbox (payload, occurred_at) VALUES ('{}', '-infinity')")
     source = place.source()
     sample = counted(source, 1)
@@ -122,7 +122,7 @@ def test_the_age_of_a_row_is_finite(place: Place) -> None:
     assert 1e9 < (sample.outbox.oldest_seconds or 0) < 1e12
 
 
-def test_a_sample_is_complete(place: Place) -> None:
+def test_postgres_sample_includes_server_outbox_publication_and_slot_details(place: Place) -> None:
     place.write("INSERT INTO outbox (payload) VALUES ('{}')")
     source = place.source()
     sample = counted(source, 1)
@@ -170,7 +170,7 @@ def test_the_sample_takes_no_lock_above_access_share(place: Place) -> None:
     assert locks == [("AccessShareLock",)]
 
 
-def test_the_session_can_change_nothing(place: Place) -> None:
+def test_the_postgres_monitoring_session_is_read_only(place: Place) -> None:
     source = place.source()
     source.look()
     conn = source._conn
@@ -180,7 +180,7 @@ def test_the_session_can_change_nothing(place: Place) -> None:
     source.close()
 
 
-def test_a_role_without_rights_sees_less_and_never_fails(place: Place) -> None:
+def test_a_role_without_privileges_gets_a_partial_postgres_sample_instead_of_an_error(place: Place) -> None:
     source = place.source(**place.role("nobody"))
     sample = source.look()
     source.close()
@@ -191,7 +191,7 @@ def test_a_role_without_rights_sees_less_and_never_fails(place: Place) -> None:
     assert any(slot.name == place.names.slot and slot.restart_lsn is not None for slot in sample.slots)
 
 
-def test_pg_monitor_is_all_it_takes(place: Place) -> None:
+def test_pg_monitor_role_is_enough_to_read_the_wal_directory_size(place: Place) -> None:
     login = place.role("monitor", "GRANT pg_monitor TO {}")
     source = place.source(**login)
     sample = source.look()
@@ -200,7 +200,7 @@ def test_pg_monitor_is_all_it_takes(place: Place) -> None:
     assert sample.server.wal_dir_bytes is not None
 
 
-def test_holders_are_seen_across_databases_and_without_rights(
+def test_open_transactions_in_other_databases_are_detected_even_without_privileges(
     place: Place, new_database: Callable[[Stack], Database]
 ) -> None:
     """A READ COMMITTED session that has written has an xid and no xmin: the usual queries miss it."""
@@ -222,7 +222,7 @@ def test_holders_are_seen_across_databases_and_without_rights(
             assert (holder.state == "idle in transaction") is knows
 
 
-def test_what_is_missing_is_none_and_a_locked_table_does_not_hang(place: Place) -> None:
+def test_sampling_postgres_tolerates_a_locked_table_and_dropped_objects(place: Place) -> None:
     source = place.source()
     source.look()
     with place.database.connect() as locker:
@@ -263,7 +263,7 @@ def test_a_lock_is_reported_only_if_it_lasts(place: Place) -> None:
         assert source.look().lock is None
 
 
-def test_open_gaps_are_seen_while_the_outbox_is_locked(place: Place) -> None:
+def test_recorded_data_losses_are_readable_while_the_outbox_is_locked(place: Place) -> None:
     if place.major >= 15:  # reading a shard's row filter waits for the lock too
         place = replace(place, names=replace(place.names, shard=CaptureShard(1, 2)))
         with_filter = composed.SQL("ALTER PUBLICATION {} SET TABLE outbox WHERE (position > 0)")
@@ -280,7 +280,7 @@ def test_open_gaps_are_seen_while_the_outbox_is_locked(place: Place) -> None:
 
 
 @pytest.mark.parametrize("via_root", [True, False])
-def test_a_partitioned_outbox_is_the_sum_of_its_partitions(place: Place, via_root: bool) -> None:
+def test_postgres_sample_sums_the_rows_of_all_outbox_partitions(place: Place, via_root: bool) -> None:
     place.admin.execute("DROP TABLE outbox")
     place.admin.execute(
         "CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), occurred_at timestamptz NOT NULL "
@@ -319,7 +319,7 @@ def test_a_partitioned_outbox_is_the_sum_of_its_partitions(place: Place, via_roo
         ("", 14, False, False),
     ],
 )
-def test_every_way_to_publish_is_understood(
+def test_table_coverage_and_row_filters_are_detected_for_each_kind_of_publication(
     place: Place, publication: LiteralString, first: int, covered: bool, filtered: bool
 ) -> None:
     if place.major < first:

@@ -27,7 +27,7 @@ from support.watch_samples import history_of
 pytestmark = pytest.mark.aged
 
 
-def test_missing_events_are_remembered_without_a_comparison(relayed: Relayed) -> None:
+def test_known_missing_events_are_still_reported_while_kafka_is_unreachable(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     lost = by_hand.write(3)
     by_hand.decided()
@@ -41,7 +41,7 @@ def test_missing_events_are_remembered_without_a_comparison(relayed: Relayed) ->
     assert (blind.missing, blind.waiting_for.startswith("a server")) == (3, True)
 
 
-def test_a_role_that_may_only_read_compares_and_writes_nothing(relayed: Relayed) -> None:
+def test_reconciliation_with_a_read_only_role_works_without_storing_a_checkpoint(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     by_hand.write(5)
     by_hand.publish()
@@ -56,7 +56,9 @@ def test_a_role_that_may_only_read_compares_and_writes_nothing(relayed: Relayed)
     assert by_hand.run("SELECT * FROM outbox_checkpoint") == []
 
 
-def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed) -> None:
+def test_a_missing_publication_is_recorded_as_data_loss_when_rows_cannot_be_verified(
+    relayed: Relayed,
+) -> None:
     by_hand = HandPublished(relayed)
     definition = by_hand.definition
     uncompared = ReconciliationStatus(unavailable="the rows are not kept")
@@ -76,7 +78,7 @@ def test_a_fault_is_stored_as_a_gap_where_rows_are_not_compared(relayed: Relayed
     assert f"publication {definition.postgres.publication} was missing" in repaired["events_missing"]
 
 
-def test_a_gap_is_kept_on_this_machine_if_its_table_goes_after_the_sample(relayed: Relayed) -> None:
+def test_data_loss_is_recorded_in_a_local_file_if_the_gap_table_was_dropped(relayed: Relayed) -> None:
     definition = HandPublished(relayed).definition
     with Sampler.of(definition, only_postgres=True) as sampler:
         sample = sampler.take(silence_seconds=PATIENCE_SECONDS)

@@ -50,7 +50,9 @@ def unchecked(found: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("table", ["inbox", "billing.seen"])
-def test_only_the_dead_letters_of_a_watched_group_are_a_warning(relayed: Relayed, table: str) -> None:
+def test_status_warns_about_dead_letters_only_for_watched_consumer_groups(
+    relayed: Relayed, table: str
+) -> None:
     [group] = relayed.definition.watch.groups
     assert "no inbox in this database" in unchecked(status(relayed))
 
@@ -103,7 +105,7 @@ def test_the_monitoring_role_can_count_dead_letters_but_cannot_read_them(relayed
         monitoring.drop_role(conn, relayed.definition, role)
 
 
-def test_an_inbox_that_is_locked_or_untrusted_is_not_checked(relayed: Relayed) -> None:
+def test_status_skips_the_dead_letter_check_for_a_locked_or_untrusted_inbox(relayed: Relayed) -> None:
     [group] = relayed.definition.watch.groups
     with relayed.connect() as conn:
         add_dead_letters(conn, "inbox", consumer="billing", group=group, count=3)
@@ -119,7 +121,7 @@ def test_an_inbox_that_is_locked_or_untrusted_is_not_checked(relayed: Relayed) -
     assert (dead_letters(found), "set outbox.owner" in unchecked(found)) == (None, True)
 
 
-def test_an_inbox_of_the_application_is_checked_once_its_role_is_trusted(relayed: Relayed) -> None:
+def test_status_checks_an_inbox_for_dead_letters_once_its_owner_is_trusted(relayed: Relayed) -> None:
     [group], owner = relayed.definition.watch.groups, relayed.site.writer
     with relayed.connect() as conn:
         conn.execute(sql.SQL("GRANT CREATE ON SCHEMA public TO {}").format(sql.Identifier(owner)))

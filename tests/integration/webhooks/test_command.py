@@ -44,7 +44,7 @@ def outboxctl(database: Database, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     return run
 
 
-def test_the_life_of_an_endpoint(hooks: Hooks, outboxctl: Run) -> None:
+def test_webhook_commands_manage_an_endpoint_from_creation_to_removal(hooks: Hooks, outboxctl: Run) -> None:
     def change(line: str) -> None:
         rows = "SELECT e::text FROM inbox_webhook_endpoint e UNION SELECT j::text FROM inbox_job j"
         before = set(hooks.conn.execute(rows))
@@ -75,7 +75,9 @@ def test_the_life_of_an_endpoint(hooks: Hooks, outboxctl: Run) -> None:
     assert json.loads(outboxctl("webhooks list --json")) == []
 
 
-def test_the_commands_of_the_guide(hooks: Hooks, outboxctl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_commands_in_the_webhooks_guide_run_successfully(
+    hooks: Hooks, outboxctl: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     exec(pages.code("how-to/webhooks", "python")[0], {})
     monkeypatch.setenv("ACME_SECRET", SECRET)
     monkeypatch.setattr("sys.path", [*sys.path])
@@ -86,7 +88,7 @@ def test_the_commands_of_the_guide(hooks: Hooks, outboxctl: Run, monkeypatch: py
     assert list(request.event) == list(json.loads(pages.code("how-to/webhooks", "json")[0]))
 
 
-def test_mistakes_end_in_one_line(outboxctl: Run) -> None:
+def test_webhook_command_usage_errors_print_a_one_line_message(outboxctl: Run) -> None:
     assert "run outboxctl inbox init --webhooks" in outboxctl("webhooks list", 1)
     add = f"add acme --event A --secret {REFERENCE}"
     for _ in range(2):
@@ -108,7 +110,7 @@ def test_mistakes_end_in_one_line(outboxctl: Run) -> None:
         assert expected in error
 
 
-def test_a_test_event_is_sent_with_the_policy_of_the_application(
+def test_webhooks_test_command_uses_the_delivery_policy_of_the_application(
     hooks: Hooks, outboxctl: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hooks.add()

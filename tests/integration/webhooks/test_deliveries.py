@@ -61,7 +61,7 @@ class SkippingClock:
 
 
 @pytest.mark.core
-def test_subscribers_get_committed_events_that_standardwebhooks_verifies(hooks: Hooks) -> None:
+def test_webhooks_are_sent_only_for_committed_events_and_have_valid_signatures(hooks: Hooks) -> None:
     hooks.add()
     hooks.add("refunds", events=["Refunded"])
     app, event_id = hooks.app(), uuid4()
@@ -87,7 +87,7 @@ def test_both_secrets_sign_during_a_rotation(hooks: Hooks, tmp_path: Path) -> No
         verify(after.headers, after.body, SECRET)
 
 
-def test_the_flask_example_crashes_after_its_work_and_before_its_answer(
+def test_flask_receiver_applies_a_webhook_once_despite_a_crash_before_responding(
     hooks: Hooks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("BILLING_DSN", hooks.dsn)
@@ -109,7 +109,7 @@ def test_the_flask_example_crashes_after_its_work_and_before_its_answer(
     assert hooks.conn.execute("SELECT total FROM invoice ORDER BY number").fetchall() == [(5,), (7,)]
 
 
-def test_a_late_answer_is_a_failure_and_the_retry_has_the_same_id(hooks: Hooks) -> None:
+def test_a_webhook_that_times_out_is_retried_with_the_same_id(hooks: Hooks) -> None:
     hooks.add()
     hooks.receiver.answer = hooks.receiver.hang
     hooks.publish(1)
@@ -122,7 +122,7 @@ def test_a_late_answer_is_a_failure_and_the_retry_has_the_same_id(hooks: Hooks) 
     assert len({request.id for request in hooks.receiver.requests}) == 1
 
 
-def test_an_endpoint_that_hangs_delays_no_other_and_a_stop_waits_for_it(hooks: Hooks) -> None:
+def test_a_hanging_endpoint_does_not_delay_others_and_shutdown_waits_for_it(hooks: Hooks) -> None:
     hooks.add("hanging")
     hooks.publish(*range(TOTAL_LIMIT + 1), key="")
     hooks.add()
@@ -137,7 +137,7 @@ def test_an_endpoint_that_hangs_delays_no_other_and_a_stop_waits_for_it(hooks: H
     assert hooks.log("outcome", "hanging") == ["delivered"]
 
 
-def test_500_for_an_hour(hooks: Hooks) -> None:
+def test_webhooks_are_delivered_in_order_after_an_hour_of_http_500_responses(hooks: Hooks) -> None:
     hooks.add()
     clock = SkippingClock(hooks)
     recovery = clock() + 3600
@@ -172,7 +172,7 @@ def test_an_endpoint_that_only_fails_is_suspended(hooks: Hooks, caplog: pytest.L
     assert "endpoint acme is suspended" in caplog.text
 
 
-def test_retry_after_holds_the_whole_endpoint_within_bounds(hooks: Hooks) -> None:
+def test_retry_after_header_pauses_the_whole_endpoint_for_at_most_an_hour(hooks: Hooks) -> None:
     hooks.add()
     clock = SkippingClock(hooks)
     hooks.receiver.answer = lambda request: 200 if clock.skipped else response(429, "Retry-After: 999999")
@@ -185,7 +185,7 @@ def test_retry_after_holds_the_whole_endpoint_within_bounds(hooks: Hooks) -> Non
     assert 3600 - PATIENCE_SECONDS < clock.skipped <= 3600
 
 
-def test_410_ends_the_endpoint(hooks: Hooks) -> None:
+def test_http_410_response_disables_the_webhook_endpoint(hooks: Hooks) -> None:
     hooks.add()
     hooks.receiver.answer = lambda request: 410
     hooks.publish(1, 2)
@@ -195,7 +195,7 @@ def test_410_ends_the_endpoint(hooks: Hooks) -> None:
     assert (hooks.receiver.data(), hooks.status()["waiting"]) == ([1], 2)
 
 
-def test_a_new_url_reactivates_an_endpoint_that_is_gone(hooks: Hooks) -> None:
+def test_a_new_url_reactivates_an_endpoint_disabled_by_http_410(hooks: Hooks) -> None:
     hooks.add()
     hooks.receiver.answer = lambda request: 410
     hooks.publish(1)
@@ -208,7 +208,7 @@ def test_a_new_url_reactivates_an_endpoint_that_is_gone(hooks: Hooks) -> None:
     assert hooks.receiver.data("new") == [1, 2]
 
 
-def test_a_late_410_of_the_old_url_does_not_end_the_new_one(hooks: Hooks) -> None:
+def test_a_late_http_410_from_the_old_url_does_not_disable_the_endpoint(hooks: Hooks) -> None:
     hooks.add()
 
     def replace_and_refuse(_: object) -> int:
@@ -269,7 +269,7 @@ def test_old_log_rows_and_delivered_jobs_are_pruned(hooks: Hooks) -> None:
         until(lambda: hooks.conn.execute("SELECT position FROM inbox_job").fetchall() == [(2,)])
 
 
-def test_removal_leaves_no_job_of_a_concurrent_transaction(hooks: Hooks) -> None:
+def test_removing_an_endpoint_also_deletes_jobs_from_a_concurrent_transaction(hooks: Hooks) -> None:
     """Such a job would go to whoever gets the endpoint's name next."""
     hooks.add()
     with psycopg.connect(hooks.dsn, autocommit=True) as other, ThreadPoolExecutor() as threads:
@@ -282,7 +282,7 @@ def test_removal_leaves_no_job_of_a_concurrent_transaction(hooks: Hooks) -> None
     assert hooks.conn.execute("SELECT FROM inbox_job").rowcount == 0
 
 
-def test_publish_does_not_wait_for_a_removal(hooks: Hooks, tmp_path: Path) -> None:
+def test_publishing_a_webhook_is_not_blocked_by_an_endpoint_removal(hooks: Hooks, tmp_path: Path) -> None:
     hooks.add()
     hooks.add("other")
     hooks.publish(1)

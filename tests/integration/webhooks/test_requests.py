@@ -60,7 +60,7 @@ def test_loopback_is_refused_by_default(private: Receiver, host: str) -> None:
     assert "neither a public address nor in allow_networks" in result.detail
 
 
-def test_a_name_that_changes_to_loopback_after_the_check(public: Receiver) -> None:
+def test_dns_rebinding_cannot_redirect_a_webhook_to_a_loopback_address(public: Receiver) -> None:
     """Any second lookup yields the private address, whether it asks this resolver or the system."""
     answers = chain([[ALLOWED]], repeat([PRIVATE]))
     url = f"http://localhost:{public.server_port}/"
@@ -69,7 +69,7 @@ def test_a_name_that_changes_to_loopback_after_the_check(public: Receiver) -> No
     assert [request.headers["Host"] for request in public.requests] == [f"localhost:{public.server_port}"]
 
 
-def test_of_several_addresses_only_the_allowed_one_is_used(public: Receiver) -> None:
+def test_webhook_client_connects_only_to_the_allowed_address_of_a_host(public: Receiver) -> None:
     assert send(f"http://localhost:{public.server_port}/", resolve=lambda host: [PRIVATE, ALLOWED]).delivered
 
 
@@ -103,7 +103,7 @@ def test_the_certificate_is_checked_against_the_name_in_the_url(tmp_path: Path) 
         assert "mismatch" in send(f"https://localhost:{port}/", trusting).detail
 
 
-def test_a_name_server_that_hangs(public: Receiver) -> None:
+def test_a_hanging_dns_lookup_fails_with_a_connect_timeout(public: Receiver) -> None:
     def resolve(host: str) -> list[str]:
         public.released.wait()
         return [ALLOWED]
@@ -112,7 +112,7 @@ def test_a_name_server_that_hangs(public: Receiver) -> None:
     assert result.detail == "no connection within 0.1 s"
 
 
-def test_responses_that_never_end(public: Receiver) -> None:
+def test_an_endless_http_response_times_out_or_is_truncated(public: Receiver) -> None:
     def trickle() -> Iterator[bytes]:
         while not public.released.wait(0.05):
             yield b"x"
@@ -125,7 +125,7 @@ def test_responses_that_never_end(public: Receiver) -> None:
     assert len(send(public.url).detail) < 1024
 
 
-def test_a_response_that_is_not_http(public: Receiver) -> None:
+def test_a_non_http_response_to_a_webhook_is_reported_as_an_error(public: Receiver) -> None:
     public.answer = lambda request: [b"\0\xff\r\n\r\n"]
     assert send(public.url).detail.startswith("the response is not HTTP")
 

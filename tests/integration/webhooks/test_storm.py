@@ -112,7 +112,7 @@ def publish(hooks: Hooks) -> dict[tuple[str, str], list[str]]:
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_every_endpoint_gets_every_event_in_order_with_one_effect(hooks: Hooks, tmp_path: Path) -> None:
+def test_webhooks_are_applied_once_and_in_order_despite_random_failures(hooks: Hooks, tmp_path: Path) -> None:
     with hooks.conn.transaction():
         expected = publish(hooks)
     (tmp_path / "sender.py").write_text(APP)

@@ -16,5 +16,7 @@ from benchmarks.growth import longest_wait
         pytest.param([(20, 21), (0, 30), (10, 11), (25, 32)], 32, id="later events overtake"),
     ],
 )
-def test_the_longest_wait(waits: list[tuple[float, float]], pause: float) -> None:
+def test_longest_delivery_pause_is_computed_from_send_and_arrival_times(
+    waits: list[tuple[float, float]], pause: float
+) -> None:
     assert longest_wait(waits) == pause

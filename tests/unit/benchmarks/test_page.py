@@ -50,14 +50,14 @@ def growth_run() -> Run:
     return Run("make bench ARGS=--only=growth", "abcdef01", "2026-01-02", 2, 1, figures, growth.GOALS)
 
 
-def test_the_page_its_charts_and_the_readme_show_the_stored_runs() -> None:
+def test_performance_page_charts_and_readme_match_the_stored_benchmark_runs() -> None:
     """If not, run `scripts/bench --page`."""
     wanted = page.generated(page.RUNS.read_text("utf-8"))
     assert [path.name for path, text in wanted.items() if path.read_text("utf-8") != text] == []
     assert set(page.IMAGES.glob("performance-*")) == wanted.keys() - {page.PAGE, page.README}
 
 
-def test_the_default_parts_and_growth_fill_the_page_without_naming_a_commit() -> None:
+def test_a_full_benchmark_run_fills_the_performance_page_without_commit_hashes() -> None:
     texts = page.generated(page.with_run(stored(DEFAULT), growth_run()))
     text = texts[page.PAGE]
     assert summary.NOT_MEASURED not in text.lower()
@@ -83,7 +83,7 @@ def test_the_main_table_compares_handlers_with_a_local_and_a_distant_database() 
     assert all(row.endswith("with an inbox |") for row in rows)
 
 
-def test_growth_gives_its_table_its_goal_and_the_disk() -> None:
+def test_performance_page_shows_the_results_of_the_table_growth_benchmark() -> None:
     text = page.generated(page.with_run("[]", growth_run()))[page.PAGE]
     assert "the figure for 100,000 rows, and then that for 2,000,000" in text
     assert "| `recover` | 5 → 6 |  |  |  |" in text
@@ -101,12 +101,12 @@ def test_a_run_replaces_only_the_figures_that_it_has_measured() -> None:
     assert list(map(Run.of, json.loads(page.with_run(both, again)))) == [growth_run(), again]
 
 
-def test_what_a_run_has_not_measured_is_named_so() -> None:
+def test_performance_page_marks_missing_figures_as_not_measured() -> None:
     texts = page.generated(stored(("jobs",)))
     assert texts[page.PAGE].count(f"| {summary.NOT_MEASURED} |") == len(summary.ROWS) - 4
     assert texts.keys() == {page.PAGE, page.README}
 
 
-def test_a_trial_run_stays_off_the_page() -> None:
+def test_a_single_round_benchmark_run_is_rejected_for_the_performance_page() -> None:
     with pytest.raises(ValueError, match="means nothing"):
         page.generated(stored(DEFAULT, rounds=1))

@@ -13,7 +13,7 @@ class Client:
     """Like a Kafka client, it closes when nothing refers to it."""
 
 
-def test_what_failed_work_used_is_freed_without_a_collection() -> None:
+def test_objects_of_a_failed_background_thread_are_freed_without_garbage_collection() -> None:
     used: weakref.WeakSet[Client] = weakref.WeakSet()
 
     def work() -> None:

@@ -13,17 +13,17 @@ def test_the_delay_doubles_up_to_its_limit() -> None:
     assert [backoff.delay(n, 0.5, 5) for n in (1, 2, 3, 4, 5, 6)] == [0.5, 1, 2, 4, 5, 5]
 
 
-def test_another_factor() -> None:
+def test_backoff_delay_grows_by_a_custom_factor() -> None:
     assert [backoff.delay(n, 2, 60, factor=3) for n in (1, 2, 3, 4)] == [2, 6, 18, 54]
 
 
 @pytest.mark.parametrize("attempt", [1_025, 10**6])
-def test_any_number_of_attempts_ends_at_the_limit(attempt: int) -> None:
+def test_backoff_delay_is_capped_for_very_large_attempt_numbers(attempt: int) -> None:
     assert backoff.delay(attempt, 0.1, 30) == 30
     assert backoff.delay(attempt, 10**9, 30, factor=10**9) == 30
 
 
-def test_jitter_spreads_the_delay_to_both_sides() -> None:
+def test_jitter_can_shorten_or_lengthen_the_backoff_delay() -> None:
     assert backoff.delay(1, 10, 60, jitter=0.25, random=0.0) == 7.5
     assert backoff.delay(1, 10, 60, jitter=0.25, random=0.5) == 10
     assert backoff.spread(10, 0.25, 0.9999) == pytest.approx(12.5, abs=0.01)

@@ -178,7 +178,7 @@ CASES: list[tuple[str, Change]] = [
 
 
 @pytest.mark.parametrize(("code", "change"), CASES)
-def test_a_mistake_is_found(code: str, change: Change) -> None:
+def test_each_connector_misconfiguration_is_reported(code: str, change: Change) -> None:
     fires(code, GOOD, change)
 
 
@@ -189,18 +189,18 @@ BINARY_CASES: list[tuple[str, Change]] = [
 
 
 @pytest.mark.parametrize(("code", "change"), BINARY_CASES)
-def test_a_mistake_with_a_binary_payload_is_found(code: str, change: Change) -> None:
+def test_connector_misconfigurations_for_a_bytea_payload_are_reported(code: str, change: Change) -> None:
     fires(code, BINARY, change)
 
 
-def test_a_bare_heartbeat_is_worse_on_36() -> None:
+def test_heartbeats_without_an_action_query_are_critical_only_on_debezium_3_6() -> None:
     bare = changed(HEARTBEAT, {"heartbeat.action.query": None})
     for version, severity in ((V36, Severity.CRITICAL), (V370, Severity.WARNING), (V371, Severity.WARNING)):
         found = {f.code: f.severity for f in check(bare, debezium=version)}
         assert found["bare_heartbeat"] is severity
 
 
-def test_the_default_publication_is_warned_of_without_an_outbox() -> None:
+def test_the_default_of_publishing_all_tables_causes_a_warning() -> None:
     tables = {"connector.class": "PostgresConnector", "plugin.name": "pgoutput", "topic.prefix": "shop"}
     assert [(f.code, f.severity) for f in check(tables)] == [("all_tables", Severity.WARNING)]
     assert not check(tables | {"publication.autocreate.mode": "filtered"})
@@ -210,13 +210,15 @@ def test_the_default_publication_is_warned_of_without_an_outbox() -> None:
 @pytest.mark.parametrize(
     "body", [r"\p{Alpha}+", r"\w+\z", r"[a-z&&[^x]]+", r"\h*\w+", r"o(?i)\w+", r"[\w-.]+"]
 )
-def test_a_pattern_that_only_java_reads_is_not_invalid(body: str) -> None:
+def test_a_route_regex_with_java_only_syntax_is_accepted(body: str) -> None:
     config = changed(GOOD, {ROUTER + "route.topic.regex": f"(?<routedByValue>{body})"})
     assert not [f for f in check(config) if f.severity is not Severity.OK]
 
 
 @pytest.mark.parametrize(("excluded", "is_reported"), [("heartbeat", True), ("(heartbeat|signal)", False)])
-def test_a_predicate_that_lets_a_second_table_through(excluded: str, is_reported: bool) -> None:
+def test_a_predicate_that_sends_another_table_to_the_event_router_is_reported(
+    excluded: str, is_reported: bool
+) -> None:
     change: Change = {
         f"predicates.{GOOD[ROUTER + 'predicate']}.pattern": f"(?!.*{excluded}$).*",
         "table.include.list": r"public\.outbox,public\.signal",
@@ -234,7 +236,7 @@ def test_failover_needs_postgresql_17() -> None:
 @pytest.mark.parametrize("payload", ["jsonb", "bytea"])
 @pytest.mark.parametrize("partition", ["none", "daily"])
 @pytest.mark.parametrize("major", [14, 18])
-def test_what_the_profile_renders_is_clean(
+def test_generated_connector_configs_pass_all_checks(
     debezium: Version, interval: str, payload: str, partition: str, major: int
 ) -> None:
     extra = f"outbox: {{payload: {payload}, partition: {partition}, table: My-Schema.Out_box}}\n"
@@ -282,7 +284,7 @@ TABLE_CASES = [
 
 
 @pytest.mark.parametrize(("code", "table"), TABLE_CASES)
-def test_a_mistake_of_the_table_is_found(code: str, table: CapturedTable) -> None:
+def test_each_outbox_table_schema_problem_is_reported(code: str, table: CapturedTable) -> None:
     assert code in {finding.code for finding in check(GOOD, debezium=V370, table=table)}
 
 
@@ -295,7 +297,7 @@ def test_a_mistake_of_the_table_is_found(code: str, table: CapturedTable) -> Non
         ("public.outbox_2020,public.outbox_2021", "public.outbox_2022"),
     ],
 )
-def test_partitions_may_be_captured_by_a_pattern(captured: str, cause: str) -> None:
+def test_partitions_not_matched_by_the_table_include_list_are_reported(captured: str, cause: str) -> None:
     partitions = ("public.outbox_2020", "public.outbox_2021")
     table = replace(TABLE, partitioned=True, publishes_via_root=False, partitions=partitions)
     found = check({**GOOD, "table.include.list": captured}, debezium=V370, table=table)
@@ -305,7 +307,7 @@ def test_partitions_may_be_captured_by_a_pattern(captured: str, cause: str) -> N
 
 
 @pytest.mark.parametrize(("debezium", "is_harmless"), [(None, False), (V370, False), (V371, True)])
-def test_a_foreign_table_needs_no_trigger_once_copy_is_fixed(
+def test_a_custom_outbox_needs_no_row_trigger_from_debezium_3_7_1(
     debezium: Version | None, is_harmless: bool
 ) -> None:
     table = replace(TABLE, columns=TABLE.columns[1:], has_row_trigger=False)
@@ -318,7 +320,7 @@ def test_a_foreign_table_needs_no_trigger_once_copy_is_fixed(
     ("query", "may_stay"),
     [("UPDATE hb SET t=1", True), ("SELECT pg_logical_emit_message(true, 'x', '')", False)],
 )
-def test_a_foreign_connector_is_not_told_to_keep_a_query_that_loses_rows(query: str, may_stay: bool) -> None:
+def test_advice_never_suggests_keeping_a_heartbeat_query_that_loses_rows(query: str, may_stay: bool) -> None:
     config = GOOD | {"heartbeat.interval.ms": "10000", "heartbeat.action.query": query}
     (finding,) = [
         one for one in check(config, debezium=V370, own_format=True) if one.code == "heartbeat_query"
@@ -326,7 +328,7 @@ def test_a_foreign_connector_is_not_told_to_keep_a_query_that_loses_rows(query: 
     assert ("no change is needed" in finding.next_step.advice) == may_stay
 
 
-def test_the_contracts_table_is_clean() -> None:
+def test_the_standard_outbox_table_passes_all_checks() -> None:
     assert check(GOOD, debezium=V370, postgres_major=18, table=TABLE) == []
 
 
@@ -335,7 +337,7 @@ def test_a_default_on_a_column_that_is_not_null_is_fine() -> None:
     assert check(GOOD, debezium=V370, table=table) == []
 
 
-def test_the_row_trigger_matters_less_from_371_on() -> None:
+def test_a_missing_row_trigger_is_only_a_warning_from_debezium_3_7_1() -> None:
     table = replace(TABLE, has_row_trigger=False)
     assert [f.severity for f in check(GOOD, debezium=V370, table=table)] == [Severity.CRITICAL]
     assert [f.severity for f in check(GOOD, debezium=V371, table=table)] == [Severity.WARNING]
@@ -344,7 +346,7 @@ def test_the_row_trigger_matters_less_from_371_on() -> None:
 # -- releases and bookkeeping ------------------------------------------------------------------------
 
 
-def test_topics_that_forget_before_the_outbox_may() -> None:
+def test_topic_retention_must_be_longer_than_outbox_retention() -> None:
     assert retention(definition("outbox: {retention: 7 days}\n")) == []  # as the broker says
     topics = "  defaults: {config: {retention.ms: %s}}\n  aggregates: {order: {config: {retention.ms: %s}}}\n"
     made = definition(topics % (604_800_001, 604_800_000) + "outbox: {retention: 7 days}\n")
@@ -354,7 +356,7 @@ def test_topics_that_forget_before_the_outbox_may() -> None:
     assert retention(definition(topics % (-1, -1) + "outbox: {retention: 7 days}\n")) == []
 
 
-def test_a_topic_that_is_limited_by_size_may_forget_before_the_outbox() -> None:
+def test_a_size_limited_topic_is_reported_as_having_short_retention() -> None:
     topics = "  aggregates: {order: {config: {retention.bytes: %s, cleanup.policy: %s}}}\n"
     [found] = retention(definition(topics % (1000, "delete")))
     assert (found.code, "retention.bytes=1000" in found.cause) == ("short_retention", True)
@@ -363,7 +365,7 @@ def test_a_topic_that_is_limited_by_size_may_forget_before_the_outbox() -> None:
     assert retention(definition(topics % (1000, "delete") + "outbox: {prune_expired: true}\n")) == []
 
 
-def test_retention_matters_to_a_relay_only_if_it_keeps_a_history() -> None:
+def test_short_topic_retention_is_reported_for_a_relay_only_if_rows_are_kept() -> None:
     topics = "  aggregates: {order: {config: {retention.ms: 1000}}}\n"
     [found] = retention(definition(topics), relayed=True)
     assert "expired while unverified" in found.cause
@@ -375,14 +377,14 @@ def test_a_topic_with_unreadable_settings_is_reported_as_not_checked() -> None:
     assert (found.code, "hidden" in found.cause) == ("topics_not_checked", True)
 
 
-def test_the_worst_comes_first() -> None:
+def test_connector_check_lists_the_most_severe_finding_first() -> None:
     found = check({})
     assert found[0].severity is Severity.CRITICAL
     assert worst(found) is Severity.CRITICAL
     assert worst([]) is Severity.OK
 
 
-def test_nothing_is_said_of_a_value_that_is_a_secret() -> None:
+def test_connector_findings_do_not_include_a_literal_password() -> None:
     found = check(changed(GOOD, {"database.password": "hunter2"}))
     assert all("hunter2" not in finding.cause + str(finding.next_step) for finding in found)
 
@@ -431,7 +433,9 @@ CONVERTERS = (
 
 @pytest.mark.parametrize("table", [None, THEIRS], ids=["unreachable", "seen"])
 @pytest.mark.parametrize("converter", CONVERTERS)
-def test_no_remedy_destroys_a_binary_payload(converter: str | None, table: CapturedTable | None) -> None:
+def test_advice_never_suggests_string_converter_for_a_possibly_binary_payload(
+    converter: str | None, table: CapturedTable | None
+) -> None:
     config = changed(FOREIGN, {"value.converter": converter})
     for found in check(config, debezium=V370, postgres_major=18, table=table):
         assert "set value.converter=org.apache.kafka.connect.storage.StringConverter" not in str(
@@ -439,7 +443,7 @@ def test_no_remedy_destroys_a_binary_payload(converter: str | None, table: Captu
         )
 
 
-def test_text_of_a_live_bytea_is_mended_with_all_that_it_takes() -> None:
+def test_using_the_string_converter_for_a_bytea_payload_is_critical_and_a_fix_is_given() -> None:
     text = changed(FOREIGN, {"value.converter": "org.apache.kafka.connect.storage.StringConverter"})
     found = next(f for f in check(text, table=THEIRS) if f.code == "value_converter")
     assert found.severity is Severity.CRITICAL
@@ -448,7 +452,7 @@ def test_text_of_a_live_bytea_is_mended_with_all_that_it_takes() -> None:
 
 
 @pytest.mark.parametrize("table", [None, THEIRS], ids=["unreachable", "seen"])
-def test_another_contract_is_not_critical_and_no_column_of_ours_is_advised(
+def test_a_custom_outbox_schema_is_accepted_without_advice_to_use_standard_columns(
     table: CapturedTable | None,
 ) -> None:
     for found in check(FOREIGN, debezium=V370, postgres_major=18, table=table):
@@ -459,13 +463,13 @@ def test_another_contract_is_not_critical_and_no_column_of_ours_is_advised(
             assert "set " not in str(found.next_step)
 
 
-def test_a_column_that_the_live_table_lacks_is_critical_whatever_the_contract() -> None:
+def test_a_configured_column_missing_from_a_custom_outbox_is_critical() -> None:
     wrong = {**FOREIGN, "transforms.outbox.table.field.event.key": "aggregate_id"}
     found = [f for f in check(wrong, table=THEIRS) if f.code == "missing_column"]
     assert [(f.severity, "message_key" in str(f.next_step)) for f in found] == [(Severity.CRITICAL, True)]
 
 
-def test_a_reference_is_not_read_as_a_value() -> None:
+def test_config_provider_references_are_skipped_by_the_checks_with_a_note() -> None:
     keys = ("database.hostname", "topic.prefix", "slot.name", "table.include.list", "value.converter")
     config = {**FOREIGN, **dict.fromkeys(keys, "${file:/run/s.properties:x}")}
     found = check({**config, "database.password": "${env:P}"}, debezium=V370)
@@ -477,12 +481,12 @@ def test_a_reference_is_not_read_as_a_value() -> None:
     ]
 
 
-def test_a_negated_predicate_that_lets_the_outbox_through_is_right() -> None:
+def test_a_negated_predicate_that_matches_the_outbox_is_accepted() -> None:
     change: Change = {"predicates.isOutbox.pattern": "__debezium-heartbeat.*", ROUTER + "negate": "true"}
     assert "predicate_pattern" not in {f.code for f in check(changed(GOOD, change))}
 
 
-def test_every_code_has_a_case() -> None:
+def test_every_connector_finding_code_has_a_test_case() -> None:
     sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*.py"))
     codes = set(re.findall(r"mistake\(\s*\"([^\"]+)\"", sources))
     codes |= {expectation.code for expectation in value_rules.EXPECTATIONS}
@@ -503,16 +507,16 @@ def test_every_code_has_a_case() -> None:
 
 
 @pytest.mark.parametrize("key", sorted(GOOD))
-def test_a_reference_in_place_of_a_good_value_is_no_mistake(key: str) -> None:
+def test_replacing_a_valid_value_with_a_provider_reference_causes_no_warning(key: str) -> None:
     found = check({**GOOD, key: "${env:VALUE}"}, debezium=V370, postgres_major=18)
     assert {f.code for f in found} <= {"references"}
 
 
-def test_a_reference_does_not_hide_a_password_in_the_same_value() -> None:
+def test_a_literal_password_next_to_a_provider_reference_is_still_reported() -> None:
     fires("literal_secret", GOOD, {"value.converter.schema.registry.url": "https://ada:plain@${env:HOST}/"})
 
 
-def test_a_reference_does_not_hide_a_finding_whose_text_contains_its_name() -> None:
+def test_a_provider_reference_does_not_suppress_findings_about_other_properties() -> None:
     fires("slot_name", GOOD, {"slot.name": "Not-Valid", "name": "${env:NAME}"})  # "is not a valid slot name"
 
 
@@ -529,7 +533,9 @@ def test_a_reference_does_not_hide_a_finding_whose_text_contains_its_name() -> N
         ({"transforms.first.type": "com.example.Unknown"}, []),
     ],
 )
-def test_a_transformation_that_gets_a_tombstone(change: Change, expected: list[Severity]) -> None:
+def test_a_transformation_that_would_fail_on_tombstones_is_reported(
+    change: Change, expected: list[Severity]
+) -> None:
     config = {
         "transforms": "first,mask",
         "transforms.first.type": "io.debezium.transforms.ExtractNewRecordState",

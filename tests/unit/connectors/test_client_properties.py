@@ -25,7 +25,9 @@ TLS = {"security.protocol": "SASL_SSL"}
         ({"sasl_plain_password": "S3CRET-9"}, "sasl_plain_password", "sasl.password"),
     ],
 )
-def test_a_combination_that_cannot_work(given: dict[str, str], key: str, remedy: str) -> None:
+def test_incompatible_kafka_client_properties_are_rejected_with_a_remedy(
+    given: dict[str, str], key: str, remedy: str
+) -> None:
     found = find_problem({"bootstrap.servers": "h:1", **given})
     assert found is not None
     assert (found.key, remedy in found.remedy) == (key, True)
@@ -43,11 +45,11 @@ def test_a_combination_that_cannot_work(given: dict[str, str], key: str, remedy:
         {**TLS, "sasl.mechanism": "GSSAPI", "sasl.kerberos.service.name": "kafka"},
     ],
 )
-def test_a_combination_that_works(given: dict[str, str]) -> None:
+def test_valid_kafka_security_settings_are_accepted(given: dict[str, str]) -> None:
     assert find_problem({"bootstrap.servers": "h:1", **given}) is None
 
 
-def test_a_definition_names_the_line() -> None:
+def test_error_for_an_ineffective_kafka_property_includes_the_line_number() -> None:
     login = "sasl.username: u, sasl.password: S3CRET-9"
     text = MINIMAL.replace('{bootstrap.servers: "kafka:9092"}', f"{{bootstrap.servers: h, {login}}}")
     with pytest.raises(DefinitionError, match=r"kafka\.client\.sasl\.username has no effect") as caught:
@@ -58,7 +60,7 @@ def test_a_definition_names_the_line() -> None:
 
 @pytest.mark.parametrize("key", ["user", "database"])
 @pytest.mark.parametrize("reference", ["${secretsmanager:prod/outbox:name}", "x_${file:/s:name}"])
-def test_what_must_be_known_here_is_no_reference(key: str, reference: str) -> None:
+def test_connector_user_and_database_cannot_be_provider_references(key: str, reference: str) -> None:
     value = {"user": "shop_cdc", "database": "shop"}[key]
     text = MINIMAL.replace(f"    {key}: {value}\n", f'    {key}: "{reference}"\n')
     with pytest.raises(DefinitionError, match=rf"connector\.{key} is a reference") as caught:
@@ -66,7 +68,7 @@ def test_what_must_be_known_here_is_no_reference(key: str, reference: str) -> No
     assert "\n" not in str(caught.value)
 
 
-def test_a_name_of_this_machine_is_no_reference() -> None:
+def test_connector_user_can_come_from_an_environment_variable() -> None:
     text = MINIMAL.replace("user: shop_cdc", "user: ${CDC_USER}")
     found = loads(text, source="outbox.yaml", environ={"CDC_USER": "me"})
     assert found.postgres.connector.user == "me"

@@ -18,19 +18,19 @@ def crash_after(preparation: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
 
 
-def test_the_trace_goes_to_stderr() -> None:
+def test_a_segfault_traceback_is_written_to_stderr() -> None:
     crashed = crash_after("")
     assert crashed.returncode == -signal.SIGSEGV
     assert crashed.stderr.startswith("Fatal Python error: Segmentation fault\n")
 
 
 @pytest.mark.parametrize("stderr", ["None", "__import__('io').StringIO()"])
-def test_without_a_place_for_it_the_process_works_on(stderr: str) -> None:
+def test_enabling_crash_tracebacks_does_not_fail_without_a_usable_stderr(stderr: str) -> None:
     crashed = crash_after(f"import sys; sys.stderr = {stderr}")
     assert (crashed.returncode, crashed.stderr) == (-signal.SIGSEGV, "")
 
 
-def test_a_trace_that_somebody_else_asked_for_stays_where_it_is() -> None:
+def test_an_already_enabled_faulthandler_keeps_its_output_stream() -> None:
     crashed = crash_after("import faulthandler, sys; faulthandler.enable(sys.stdout)")
     assert crashed.stdout.startswith("Fatal Python error: Segmentation fault\n")
     assert crashed.stderr == ""

@@ -21,7 +21,7 @@ def write(file: Path, **other: str) -> None:
     file.write_text(TEXT.format_map({"name": own, "slot": own, "connector": own, "host": "db", **other}))
 
 
-def test_a_folder_stands_for_its_visible_yaml_files(tmp_path: Path) -> None:
+def test_loading_a_folder_reads_its_non_hidden_yaml_files(tmp_path: Path) -> None:
     for name in ("b.yml", "a.yaml", "c.yaml", ".d.yaml", "e.md"):
         write(tmp_path / name)
     found = load_all([tmp_path / "c.yaml", tmp_path], {})
@@ -32,7 +32,9 @@ def test_a_folder_stands_for_its_visible_yaml_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("key", "kind"), [("name", "pipeline"), ("slot", "slot"), ("connector", "connector")]
 )
-def test_the_second_file_with_a_name_is_rejected(tmp_path: Path, key: str, kind: str) -> None:
+def test_a_definition_with_a_duplicate_pipeline_slot_or_connector_name_is_rejected(
+    tmp_path: Path, key: str, kind: str
+) -> None:
     write(tmp_path / "a.yaml")
     write(tmp_path / "b.yaml", **{key: "a"})
     found = load_all([tmp_path], {})
@@ -46,7 +48,7 @@ def test_slots_on_different_servers_may_have_one_name(tmp_path: Path) -> None:
     assert load_all([tmp_path], {}).rejected == {}
 
 
-def test_what_cannot_be_read_leaves_the_others(tmp_path: Path) -> None:
+def test_an_unreadable_definition_does_not_prevent_loading_the_others(tmp_path: Path) -> None:
     write(tmp_path / "good.yaml")
     (tmp_path / "broken.yaml").write_text("{")
     (tmp_path / "empty").mkdir()

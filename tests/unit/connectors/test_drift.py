@@ -17,7 +17,7 @@ OURS = render(DEFINITION, debezium=Version(3, 7), postgres_major=18)
 
 @pytest.mark.parametrize("version", [Version(3, 6), Version(3, 7), Version(3, 7, 1)])
 @pytest.mark.parametrize("interval", ["10s", "off"])
-def test_what_apply_renders_for_any_version_is_no_drift(version: Version, interval: str) -> None:
+def test_a_generated_config_shows_no_drift_for_any_debezium_version(version: Version, interval: str) -> None:
     own = definition(f"watch: {{heartbeat_interval: {interval}}}\n")
     assert drift(own, render(own, debezium=version, postgres_major=15), 18) == ()
 
@@ -57,7 +57,7 @@ def test_a_removed_property_is_drift() -> None:
     assert found.have is None
 
 
-def test_what_loses_events_comes_first() -> None:
+def test_config_drift_that_loses_events_is_listed_first() -> None:
     found = drift(DEFINITION, {**OURS, "snapshot.mode": "initial", "transforms": "filter"}, 18)
     assert [one.key for one in found] == ["transforms", "snapshot.mode"]
 
@@ -65,11 +65,11 @@ def test_what_loses_events_comes_first() -> None:
 @pytest.mark.parametrize(
     ("key", "value"), [("tasks.max", "2"), ("poll.interval.ms", "500"), ("producer.override.linger.ms", "5")]
 )
-def test_what_protects_nothing_is_left_to_plan(key: str, value: str) -> None:
+def test_changed_tuning_properties_are_not_reported_as_drift(key: str, value: str) -> None:
     assert drift(DEFINITION, {**OURS, key: value}, 18) == ()
 
 
-def test_what_the_definition_sets_itself_is_wanted() -> None:
+def test_overrides_in_the_definition_are_not_reported_as_drift() -> None:
     own = definition(
         'connect: {url: "http://x:1", config: {snapshot.mode: initial, errors.tolerance: all}}\n'
     )
@@ -78,7 +78,7 @@ def test_what_the_definition_sets_itself_is_wanted() -> None:
     assert drift(own, live, 18) == ()
 
 
-def test_a_connector_that_apply_did_not_make_means_its_own_values() -> None:
+def test_a_connector_not_created_by_apply_is_not_checked_for_drift() -> None:
     by_hand = {
         "connector.class": OURS["connector.class"],
         "database.dbname": OURS["database.dbname"],
@@ -94,11 +94,11 @@ def test_a_connector_that_apply_did_not_make_means_its_own_values() -> None:
     assert drift(DEFINITION, {**OURS, "slot.name": "theirs", "topic.prefix": "theirs"}, 18) == ()
 
 
-def test_a_reference_is_not_compared() -> None:
+def test_a_provider_reference_is_not_reported_as_drift() -> None:
     assert drift(DEFINITION, {**OURS, "table.include.list": "${file:/x:tables}"}, 18) == ()
 
 
-def test_an_adopted_connector_routes_its_events_before_it_has_the_predicate() -> None:
+def test_a_missing_router_predicate_on_an_adopted_connector_is_not_reported_as_data_loss() -> None:
     adopted = replace(DEFINITION, connect=replace(DEFINITION.connect, adopted=True, config=OURS))
     live = {key: value for key, value in OURS.items() if "predicate" not in key}
     found = drift(adopted, live, 18)

@@ -100,7 +100,9 @@ def deep(levels: int) -> Any:
         ({"header_columns": {"tenant_id": "é" * 128}}, TooLarge),
     ],
 )
-def test_what_could_never_be_delivered_is_refused(change: dict[str, Any], error: type[EventError]) -> None:
+def test_an_invalid_event_is_rejected_with_an_error_that_mentions_the_field(
+    change: dict[str, Any], error: type[EventError]
+) -> None:
     with pytest.raises(error) as caught:
         validate(replace(GOOD, **change))
     assert isinstance(caught.value, ValueError)
@@ -125,11 +127,11 @@ def test_what_could_never_be_delivered_is_refused(change: dict[str, Any], error:
         {"aggregate_type": "a.b_C-9"},
     ],
 )
-def test_what_can_be_delivered_passes(change: dict[str, Any]) -> None:
+def test_valid_events_including_edge_cases_pass_validation(change: dict[str, Any]) -> None:
     validate(replace(GOOD, **change))
 
 
-def test_the_payload_must_be_of_the_columns_type() -> None:
+def test_payload_type_must_match_the_outbox_column_type() -> None:
     with pytest.raises(InvalidField, match="the outbox holds jsonb"):
         validate(replace(GOOD, payload=b"x"), Payload.JSONB)
     with pytest.raises(InvalidField, match="the outbox holds bytea"):
@@ -137,7 +139,7 @@ def test_the_payload_must_be_of_the_columns_type() -> None:
     validate(replace(GOOD, payload=None), Payload.BYTEA)
 
 
-def test_numbers_that_jsonb_prints_at_length_count_at_length() -> None:
+def test_payload_size_limit_uses_the_size_of_numbers_after_jsonb_expansion() -> None:
     # 1e300 takes 5 characters in JSON and 301 in jsonb: the text is short, the record would not be.
     numbers = [1e300] * 4000
     assert len(json.dumps(numbers)) < record.MAX_PAYLOAD_BYTES / 10
@@ -159,7 +161,7 @@ def test_numbers_that_jsonb_prints_at_length_count_at_length() -> None:
         ("[" + "1e131071," * 8 + "1]", TooLarge),
     ],
 )
-def test_text_that_is_no_json_of_postgres_is_refused(written: str, error: type[EventError]) -> None:
+def test_json_text_that_postgres_cannot_store_is_rejected(written: str, error: type[EventError]) -> None:
     with pytest.raises(error):
         validate(replace(GOOD, payload=JsonText(written)))
 
@@ -167,7 +169,7 @@ def test_text_that_is_no_json_of_postgres_is_refused(written: str, error: type[E
 @pytest.mark.parametrize(
     "written", ["12345678901234567890.123", "1.50", "1e400", "1e131071", "1e-16383", '{"a": [1e5]}']
 )
-def test_text_of_json_is_passed_on_to_the_last_digit(written: str) -> None:
+def test_json_text_is_passed_through_without_losing_precision(written: str) -> None:
     event = replace(GOOD, payload=JsonText(written), headers=JsonText('{"n": 0.10}'))
     assert encode(event) == Encoded(written, '{"n": 0.10}')
     record = record_of(event, "orders")
@@ -175,7 +177,7 @@ def test_text_of_json_is_passed_on_to_the_last_digit(written: str) -> None:
     assert dict(record.headers)["headers"] == b'{"n": 0.10}'
 
 
-def test_json_keeps_its_characters() -> None:
+def test_encoding_a_payload_does_not_escape_non_ascii_characters() -> None:
     assert encode(GOOD).payload == '{"total": 99, "name": "Ünïcödé"}'
 
 
@@ -197,7 +199,7 @@ def test_json_keeps_its_characters() -> None:
         (' "text" ', '"text"'),
     ],
 )
-def test_jsonb_prints(given_text: str, printed: str) -> None:
+def test_jsonb_formatting_matches_postgres_output(given_text: str, printed: str) -> None:
     assert jsonb_text(given_text) == printed
 
 
@@ -217,13 +219,13 @@ def exact(text: str) -> Any:
 
 
 @given(json_values)
-def test_printing_changes_no_value(value: Any) -> None:
+def test_jsonb_formatting_preserves_values_and_is_idempotent(value: Any) -> None:
     text = json.dumps(value, ensure_ascii=False)
     assert exact(jsonb_text(text)) == exact(text)
     assert jsonb_text(jsonb_text(text)) == jsonb_text(text)
 
 
-def test_an_event_becomes_a_record() -> None:
+def test_an_event_is_converted_to_the_expected_kafka_key_value_and_headers() -> None:
     made = record_of(GOOD, "outbox.event.order")
     assert made.key == b"42"
     assert made.value == '{"name": "Ünïcödé", "total": 99}'.encode()
@@ -241,7 +243,7 @@ def test_an_event_becomes_a_record() -> None:
     )
 
 
-def test_a_tombstone_has_no_content_type() -> None:
+def test_a_tombstone_record_has_no_content_type_header() -> None:
     made = record_of(replace(GOOD, payload=None, headers=None), "t")
     assert made.value is None
     assert [name for name, _ in made.headers] == [*record.HEADERS, "aggregate_type"]
@@ -254,7 +256,7 @@ def test_what_is_not_measured_exactly_is_not_underestimated(numbers: list[float]
 
 
 @pytest.mark.parametrize(("more", "fits"), [(0, True), (1, False)])
-def test_the_limit_is_exact_where_numbers_grow(more: int, fits: bool) -> None:
+def test_payload_size_limit_is_exact_for_numbers_in_exponent_notation(more: int, fits: bool) -> None:
     # ["1e-7", 0.0000001, "..."]: the text in quotes does not grow, the number does.
     room = record.MAX_PAYLOAD_BYTES - len('["1e-7", 0.0000001, ""]')
     event = replace(GOOD, payload=["1e-7", 1e-7, "x" * (room + more)])

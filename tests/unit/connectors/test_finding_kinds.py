@@ -112,7 +112,7 @@ def codes(config: dict[str, str]) -> list[str]:
     return sorted({found.code for found in mentioned(check(config, debezium=V370, postgres_major=18))})
 
 
-def test_every_code_of_the_checks_has_a_kind() -> None:
+def test_every_connector_finding_code_has_a_category() -> None:
     sources = "".join(path.read_text("utf-8") for path in PACKAGE.glob("*_rules.py"))
     found = set(re.findall(r"mistake\(\s*\"([a-z0-9_]+)\"", sources))
     found |= {expectation.code for expectation in value_rules.EXPECTATIONS}
@@ -160,26 +160,26 @@ def test_every_code_of_the_checks_has_a_kind() -> None:
     ],
     ids=["mixed-case", "bytes", "references", "avro"],
 )
-def test_other_peoples_connectors_are_not_measured_by_our_contract(
+def test_third_party_connectors_are_not_flagged_for_a_different_outbox_format(
     config: dict[str, str], expected: list[str]
 ) -> None:
     assert codes(config) == expected
 
 
 @pytest.mark.parametrize("config", [MIXED_CASE, BYTES, REFERENCES, AVRO])
-def test_a_difference_has_no_severity_and_an_error_is_no_difference(config: dict[str, str]) -> None:
+def test_only_harmless_config_differences_have_severity_ok(config: dict[str, str]) -> None:
     for found in check(config, debezium=V370, postgres_major=18):
         assert (found.severity is Severity.OK) == (found.kind is FindingKind.DIFFERS or found.kind is None)
 
 
-def test_a_sound_connector_of_another_contract_is_fine() -> None:
+def test_a_correct_connector_with_a_custom_outbox_format_gets_no_warnings() -> None:
     found = check({**BYTES, **EVERY_EVENT_ARRIVES}, debezium=V370, postgres_major=18)
     assert mentioned(found) == ()
     assert worst(found) is Severity.OK
     assert mentioned(found, everything=True) == tuple(found) != ()
 
 
-def test_what_loses_events_stays_critical_whatever_the_contract() -> None:
+def test_settings_that_lose_events_are_critical_for_custom_outbox_formats_too() -> None:
     config = {**BYTES, **EVERY_EVENT_ARRIVES, "errors.tolerance": "all", "slot.drop.on.stop": "true"}
     config["value.converter"] = "org.apache.kafka.connect.storage.StringConverter"
     names = ("id", "topic", "message_key", "event_type", "payload")
@@ -190,12 +190,12 @@ def test_what_loses_events_stays_critical_whatever_the_contract() -> None:
     assert worst(list(found)) is Severity.CRITICAL
 
 
-def test_only_a_value_above_the_default_of_debezium_is_slow() -> None:
+def test_poll_interval_is_reported_only_when_above_the_debezium_default() -> None:
     assert "poll_interval" not in codes({**BYTES, "poll.interval.ms": "100"})
     assert "poll_interval" in codes({**BYTES, "poll.interval.ms": "5000"})
 
 
-def test_nine_references_are_one_line() -> None:
+def test_multiple_provider_references_produce_a_single_note() -> None:
     found = [one.cause for one in check(REFERENCES, debezium=V370) if one.code == "references"]
     assert found == ["9 values are references and were not checked"]
 
@@ -213,13 +213,13 @@ OLD_NAMES: Final = [
 
 
 @pytest.mark.parametrize(("change", "now"), OLD_NAMES, ids=[now for _, now in OLD_NAMES])
-def test_an_old_name_is_named_with_its_new_one_and_nothing_else(change: dict[str, str], now: str) -> None:
+def test_a_renamed_debezium_option_is_reported_with_its_new_name(change: dict[str, str], now: str) -> None:
     sound = {**BYTES, **EVERY_EVENT_ARRIVES}
     found = mentioned(check({**sound, **change}, debezium=V370, postgres_major=18))
     assert [(one.code, now in str(one.next_step)) for one in found] == [("renamed_option", True)]
 
 
-def test_the_connector_of_a_tutorial_has_only_warnings() -> None:
+def test_a_typical_tutorial_connector_gets_only_warnings() -> None:
     findings = mentioned(check({**MIXED_CASE, "topic.prefix": "shop"}, debezium=V370))
     assert worst(list(findings)) is Severity.WARNING
     assert not [finding for finding in findings if "database.server.name" in finding.cause]
@@ -240,7 +240,9 @@ def test_a_connector_that_excludes_every_table_needs_no_include_list() -> None:
         ("table.field.event.timestamp", "timestamp(6) without time zone", False),
     ],
 )
-def test_the_types_that_the_router_needs(option: str, sql_type: str, fails: bool) -> None:
+def test_column_types_that_the_event_router_cannot_handle_are_critical(
+    option: str, sql_type: str, fails: bool
+) -> None:
     usual = [TableColumn(name, "text", False) for name in ("id", "aggregatetype", "aggregateid", "payload")]
     table = CapturedTable((*usual, TableColumn("other", sql_type, False)), name="public.outbox")
     findings = check({**BASE, "topic.prefix": "shop", ROUTER + option: "other"}, table=table)

@@ -30,7 +30,9 @@ def rejections(config: dict[str, str]) -> list[Finding]:
         EXTRACT,
     ],
 )
-def test_a_heartbeat_that_would_fail_the_task(properties: dict[str, str]) -> None:
+def test_a_config_that_would_fail_on_heartbeats_is_critical_and_gets_a_working_fix(
+    properties: dict[str, str],
+) -> None:
     (finding,) = rejections(BEATING | properties)
     assert finding.severity is Severity.CRITICAL
 
@@ -50,10 +52,12 @@ def test_a_heartbeat_that_would_fail_the_task(properties: dict[str, str]) -> Non
         | {"transforms.t.predicate": "p", "predicates": "p", "predicates.p.type": "com.example.IsRow"},
     ],
 )
-def test_a_heartbeat_that_may_work(properties: dict[str, str]) -> None:
+def test_a_connector_config_compatible_with_heartbeats_is_not_flagged(properties: dict[str, str]) -> None:
     assert not rejections(BEATING | properties)
 
 
 @pytest.mark.parametrize("converter", [BYTES, NUMBER_KEY])
-def test_no_heartbeat_is_advised_that_a_converter_cannot_write(converter: dict[str, str]) -> None:
+def test_heartbeats_are_not_recommended_if_the_converter_cannot_serialize_them(
+    converter: dict[str, str],
+) -> None:
     assert heartbeat_bypass(BEATING | converter, "public.beat") is None

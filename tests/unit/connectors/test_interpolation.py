@@ -31,7 +31,7 @@ ENVIRON = {"HOST": "db", "EMPTY": "", "TRICKY": "${HOST} $${", "PORT": "5432"}
         ("${TRICKY}", "${HOST} $${"),
     ],
 )
-def test_interpolation(text: str, expected: str) -> None:
+def test_environment_variables_are_interpolated_with_defaults_and_escapes(text: str, expected: str) -> None:
     assert interpolate(text, ENVIRON) == expected
 
 
@@ -41,7 +41,7 @@ def test_a_missing_variable_is_named() -> None:
 
 
 @pytest.mark.parametrize("text", ["${", "${}", "${1X}", "${A B}", "${HOST", "${:-x}"])
-def test_a_broken_reference_is_refused(text: str) -> None:
+def test_malformed_variable_syntax_is_rejected(text: str) -> None:
     with pytest.raises(DefinitionError, match="does not start a valid variable"):
         interpolate(text, ENVIRON)
 
@@ -57,5 +57,5 @@ def test_a_broken_reference_is_refused(text: str) -> None:
         ("", False),
     ],
 )
-def test_references_to_a_provider(text: str, refers: bool) -> None:
+def test_config_provider_references_are_distinguished_from_other_values(text: str, refers: bool) -> None:
     assert refers_to_provider(text) is refers

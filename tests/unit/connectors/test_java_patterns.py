@@ -18,5 +18,7 @@ from outbox_connectors.connector.config_view import matches
         (r"\Qshop.orders", "shop_orders", False),
     ],
 )
-def test_named_groups_lookbehinds_and_quotations(pattern: str, text: str, expected: bool) -> None:
+def test_java_named_groups_lookbehinds_and_quoting_match_correctly_in_python(
+    pattern: str, text: str, expected: bool
+) -> None:
     assert matches(pattern, text) is expected

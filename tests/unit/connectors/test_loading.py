@@ -27,12 +27,12 @@ def failure(text: str, **environ: str) -> DefinitionError:
     return caught.value
 
 
-def test_exactly_once_needs_the_rows() -> None:
+def test_exactly_once_mode_is_rejected_when_outbox_rows_are_not_kept() -> None:
     refused = failure(MINIMAL + "outbox: {rows: deleted}\nconnect: {exactly_once: true}\n")
     assert "outbox.rows: kept" in refused.remedy
 
 
-def test_the_shipped_file_loads_without_any_variable() -> None:
+def test_bundled_definition_loads_without_environment_variables() -> None:
     found = load(ROOT / "connectors/outbox.yaml", {})
     assert (found.pipeline, found.postgres.connector.host, found.postgres.connector.port) == (
         "shop",
@@ -58,7 +58,7 @@ def test_the_shipped_file_loads_without_any_variable() -> None:
         ("postgresql://db", False),
     ],
 )
-def test_the_administrator_may_not_name_another_database(admin: str, is_refused: bool) -> None:
+def test_admin_connection_string_for_a_different_database_is_rejected(admin: str, is_refused: bool) -> None:
     text = (ROOT / "connectors/outbox.yaml").read_text()
     if is_refused:
         assert "specifies a different database" in failure(text, OUTBOX_PG_ADMIN=admin).problem
@@ -68,7 +68,7 @@ def test_the_administrator_may_not_name_another_database(admin: str, is_refused:
         )
 
 
-def test_the_shipped_file_follows_the_environment() -> None:
+def test_bundled_definition_takes_connection_settings_from_the_environment() -> None:
     environ = {
         "OUTBOX_CDC_HOST": "127.0.0.1",
         "OUTBOX_CDC_PORT": "15432",
@@ -84,7 +84,7 @@ def test_the_shipped_file_follows_the_environment() -> None:
     assert SECRET not in repr(found)
 
 
-def test_defaults() -> None:
+def test_a_minimal_definition_gets_the_expected_defaults() -> None:
     found = definition()
     assert found.connect.topic_prefix == "shop"
     assert (found.postgres.slot, found.postgres.publication) == ("shop_outbox", "shop_outbox")
@@ -100,7 +100,7 @@ def test_defaults() -> None:
     assert found.watch.disk.free_from == "unknown"
 
 
-def test_every_key_is_read() -> None:
+def test_a_definition_with_every_key_is_parsed_correctly() -> None:
     found = loads(FULL, source="outbox.yaml", environ={})
     assert found.connect.topic_prefix == "p"
     assert found.postgres.admin.value == "host=db user=postgres"
@@ -212,14 +212,16 @@ def changed(old: str, new: str) -> str:
         (MINIMAL + "watch: {disk: {free_from: 200GB}}\n", 10, "watch.disk.size"),
     ],
 )
-def test_one_line_for_whatever_is_wrong(text: str, line: int | None, problem: str | None) -> None:
+def test_an_invalid_definition_gives_a_one_line_error_with_its_location(
+    text: str, line: int | None, problem: str | None
+) -> None:
     message = str(failure(text))
     if problem is not None:
         assert problem in message
         assert message.startswith(f"outbox.yaml:{line}: " if line else "outbox.yaml: ")
 
 
-def test_values_of_variables_are_never_shown() -> None:
+def test_definition_errors_never_show_environment_variable_values() -> None:
     for text in (
         changed("${env:CDC}", "${PW}"),
         changed("host: db", "host: db\n    port: ${PW}"),
@@ -253,7 +255,7 @@ def test_anchors_and_merges_work() -> None:
     assert (order.partitions, order.replication_factor) == (3, 2)
 
 
-def test_aliases_are_expanded_once_each() -> None:
+def test_a_yaml_alias_bomb_does_not_hang_the_loader() -> None:
     bomb = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 40))
     assert "unknown key a0" in str(failure(bomb))
 
@@ -277,7 +279,9 @@ def test_a_client_certificate_needs_no_password() -> None:
         ("huge.yaml", b"#" * (MAX_FILE_BYTES + 1), "is larger than 1,000,000 bytes"),
     ],
 )
-def test_a_file_that_cannot_be_read(tmp_path: Path, name: str, content: bytes | None, problem: str) -> None:
+def test_an_unreadable_definition_file_gives_a_one_line_error(
+    tmp_path: Path, name: str, content: bytes | None, problem: str
+) -> None:
     path = tmp_path / name
     if content is not None:
         path.write_bytes(content)
@@ -287,11 +291,11 @@ def test_a_file_that_cannot_be_read(tmp_path: Path, name: str, content: bytes | 
     assert "\n" not in str(caught.value)
 
 
-def test_a_byte_order_mark_is_no_obstacle(tmp_path: Path) -> None:
+def test_a_definition_file_with_a_byte_order_mark_is_accepted(tmp_path: Path) -> None:
     path = tmp_path / "outbox.yaml"
     path.write_text(MINIMAL, encoding="utf-8-sig")
     assert isinstance(load(path, {}), Definition)
 
 
-def test_every_error_has_a_place() -> None:
+def test_error_for_a_misspelled_key_includes_the_file_and_line() -> None:
     assert re.match(r"outbox\.yaml:\d+: ", str(failure(changed("host: db", "hots: db"))))

@@ -31,7 +31,9 @@ def answer(text: str) -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(CUTS, min_size=1, max_size=3))
-def test_a_damaged_file_gets_one_line(cuts: list[tuple[int, int, str]]) -> None:
+def test_a_corrupted_definition_loads_or_gives_a_one_line_error_without_secrets(
+    cuts: list[tuple[int, int, str]],
+) -> None:
     text = WHOLE
     for at, length, scrap in cuts:
         text = text[:at] + scrap + text[at + length :]
@@ -40,5 +42,5 @@ def test_a_damaged_file_gets_one_line(cuts: list[tuple[int, int, str]]) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.text())
-def test_any_text_gets_one_line(text: str) -> None:
+def test_arbitrary_text_never_crashes_the_definition_loader(text: str) -> None:
     answer(text)

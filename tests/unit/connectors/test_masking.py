@@ -31,7 +31,9 @@ from outbox_connectors.shared.text.masking import is_literal_secret, without_sec
         ("connection.url", "jdbc:postgresql://a/b?password=x&c=d", "jdbc:postgresql://a/b?password=***&c=d"),
     ],
 )
-def test_masking(key: str, value: str, printed: str) -> None:
+def test_literal_secrets_are_masked_and_provider_references_are_shown(
+    key: str, value: str, printed: str
+) -> None:
     assert without_secret(key, value) == printed
     assert is_literal_secret(key, value) is ("***" in printed)
 
@@ -42,12 +44,12 @@ def test_certificates_are_masked_as_kafka_does_but_are_no_finding(key: str) -> N
     assert not is_literal_secret(key, "-----BEGIN")
 
 
-def test_the_properties_that_apply_sets_are_shown_but_for_the_passwords() -> None:
+def test_only_passwords_are_masked_in_the_generated_connector_config() -> None:
     hidden = {prop.key for prop in profile.properties() if shown(prop.key, "application/json") == "***"}
     assert hidden == {"database.password", "database.sslpassword"}
 
 
-def test_of_another_connector_only_the_class_and_references_are_shown() -> None:
+def test_a_non_debezium_config_is_masked_except_for_its_class_and_references() -> None:
     config = {"connector.class": "HttpSink", "keyfile": "${env:KEY}", "database.user": "scott/tiger"}
     assert shown_config(config) == config | {"database.user": "***"}
 
@@ -68,12 +70,14 @@ def test_of_another_connector_only_the_class_and_references_are_shown() -> None:
         ("database.password", "password", "password authentication failed", "password authentication failed"),
     ],
 )
-def test_a_message_repeats_no_hidden_value(key: str, value: str, message: str, printed: str) -> None:
+def test_secret_config_values_are_masked_in_error_messages(
+    key: str, value: str, message: str, printed: str
+) -> None:
     config = {"connector.class": "PostgresConnector", "database.user": "cdc", key: value}
     assert shown_message(message, config) == printed
 
 
-def test_the_salt_in_a_name_is_hidden() -> None:
+def test_a_hash_salt_in_a_property_name_is_masked() -> None:
     prefix = "column.mask.hash.v2.SHA-256.with.salt."
     config = {"connector.class": "PostgresConnector", f"{prefix}pepper": "a.b.c", f"{prefix}pep.per": "a.b.d"}
     assert list(shown_config(config).values()) == list(config.values())

@@ -18,7 +18,7 @@ DEFINITION = definition()
 OURS = render(DEFINITION, debezium=Version(3, 7), postgres_major=18)
 
 
-def test_what_apply_registers_is_ours_and_takes_heartbeats() -> None:
+def test_a_connector_created_by_apply_is_recognized_and_can_receive_heartbeats() -> None:
     for form in (DEFINITION, definition("outbox: {payload: bytea}\n")):
         for debezium in (Version(3, 6), Version(3, 7, 1)):
             live = render(form, debezium=debezium, postgres_major=14)
@@ -48,17 +48,19 @@ def test_what_apply_registers_is_ours_and_takes_heartbeats() -> None:
         ("value.converter", "io.debezium.converters.BinaryDataConverter", "cannot write a heartbeat"),
     ],
 )
-def test_a_connector_that_a_heartbeat_could_stop_gets_none(key: str, value: str, why: str) -> None:
+def test_no_heartbeats_are_sent_to_a_connector_that_might_fail_on_them(
+    key: str, value: str, why: str
+) -> None:
     assert why in (why_no_heartbeat(DEFINITION, {**OURS, key: value}, True) or "")
 
 
-def test_a_topic_that_is_missing_or_unseen_takes_no_heartbeat() -> None:
+def test_no_heartbeats_are_sent_unless_the_topic_and_connector_are_known_to_exist() -> None:
     assert "wait for it forever" in (why_no_heartbeat(DEFINITION, OURS, False) or "")
     assert "cannot determine whether" in (why_no_heartbeat(DEFINITION, OURS, None) or "")
     assert "there is no connector" in (why_no_heartbeat(DEFINITION, None, True) or "")
 
 
-def test_a_foreign_connector_is_named_by_what_differs() -> None:
+def test_a_connector_not_created_by_apply_is_reported_with_the_differing_properties() -> None:
     live = {**OURS, "slot.name": "debezium", "topic.prefix": "theirs"}
     assert foreign_properties(DEFINITION, live) == ("topic.prefix", "slot.name")
     assert "its topic.prefix is theirs" in (why_foreign(DEFINITION, live) or "")
@@ -73,12 +75,14 @@ def test_a_foreign_connector_is_named_by_what_differs() -> None:
         ("record: {value: json}", True, True, False),
     ],
 )
-def test_what_a_file_says_is_ours(extra: str, connector: bool, table: bool, record: bool) -> None:
+def test_the_definition_determines_which_parts_of_the_pipeline_are_managed(
+    extra: str, connector: bool, table: bool, record: bool
+) -> None:
     assert definition(extra).ownership == Ownership(Capture.OUTBOX, connector, table, record)
 
 
 @pytest.mark.parametrize("capture", [Capture.TABLES, Capture.UNKNOWN])
-def test_without_an_outbox_nothing_is_ours_and_no_table_stands_in(capture: Capture) -> None:
+def test_a_pipeline_without_an_outbox_manages_nothing_and_has_no_heartbeat_table(capture: Capture) -> None:
     observed = replace(DEFINITION, captured=capture)
     assert observed.ownership == Ownership(capture, False, False, False)
     with pytest.raises(UsageError, match="needs an outbox"):
@@ -94,7 +98,7 @@ def test_without_an_outbox_nothing_is_ours_and_no_table_stands_in(capture: Captu
         ("outbox: {columns: {id: id}, rows: kept}", "kept"),
     ],
 )
-def test_only_our_own_outbox_gets_the_trigger_unasked(extra: str, rows: str) -> None:
+def test_outbox_rows_are_kept_by_default_only_for_a_fully_managed_outbox(extra: str, rows: str) -> None:
     assert definition(f"{extra}\n").outbox.rows == rows
 
 

@@ -87,7 +87,9 @@ GOOD = {"id": str(UUID(int=1)), "at": "2026-01-02T03:04:05Z", "lines": [{"sku": 
 
 @settings(max_examples=30, deadline=None, database=None, derandomize=True)
 @given(st.uuids(), st.datetimes(timezones=ZONES), st.decimals(allow_nan=False, allow_infinity=False))
-def test_values_survive_exactly_between_any_two_kinds(id: UUID, at: datetime, price: Decimal) -> None:
+def test_payloads_round_trip_between_dataclasses_pydantic_and_msgspec(
+    id: UUID, at: datetime, price: Decimal
+) -> None:
     for writer in CLASSES:
         on_the_wire = jsonb_text(to_json(writer(id=id, at=at, lines=[Line(Sku("é"), price)])))
         for reader in CLASSES:
@@ -96,7 +98,7 @@ def test_values_survive_exactly_between_any_two_kinds(id: UUID, at: datetime, pr
             assert found.lines[0].price.as_tuple() == price.as_tuple()
 
 
-def test_every_type_of_a_dataclass_comes_back() -> None:
+def test_every_supported_dataclass_field_type_round_trips_through_json() -> None:
     sent = Everything(model=Aliased(orderId=1), parent=Everything())
     found = reader_of(Everything)(jsonb_text(to_json(sent)))
     assert found == sent
@@ -107,13 +109,13 @@ def test_a_lazy_object_is_encoded_like_its_value() -> None:
     assert to_json([SimpleLazyObject(lambda: Decimal("9.90"))]) == '["9.90"]'
 
 
-def test_a_number_keeps_its_digits_and_unknown_members_are_ignored() -> None:
+def test_payload_decoding_keeps_decimal_precision_and_ignores_unknown_fields() -> None:
     line = reader_of(Line)('{"sku": "a", "price": 12345678901234567890.10, "new": 1}')
     assert str(line.price) == "12345678901234567890.10"
 
 
 @pytest.mark.parametrize("cls", CLASSES)
-def test_an_error_names_the_field_and_not_its_value(cls: type) -> None:
+def test_payload_error_mentions_the_field_but_not_its_value(cls: type) -> None:
     with pytest.raises(InvalidPayload, match=r"lines.0.*price") as caught:
         reader_of(cls)(json.dumps(GOOD | {"lines": [{"sku": "a", "price": "secret"}]}))
     assert "secret" not in str(caught.value)
@@ -140,12 +142,14 @@ def test_an_error_names_the_field_and_not_its_value(cls: type) -> None:
         ({"parent": {"tags": [None]}}, r"\$.parent.tags\[0\]: is not a valid str"),
     ],
 )
-def test_a_dataclass_guesses_nothing(members: dict[str, Any], said: str) -> None:
+def test_dataclass_decoding_rejects_invalid_values_instead_of_coercing_them(
+    members: dict[str, Any], said: str
+) -> None:
     with pytest.raises(InvalidPayload, match=said):
         reader_of(Everything)(json.dumps(members))
 
 
-def test_a_type_without_a_json_form_is_refused_at_once() -> None:
+def test_a_dataclass_with_an_unsupported_field_type_is_rejected_up_front() -> None:
     @dataclass
     class Timed:
         took: list[timedelta]
@@ -194,7 +198,7 @@ def test_a_value_that_would_not_survive_is_not_written(payload: object, path: st
     assert "secret" not in str(caught.value)
 
 
-def test_a_value_that_only_changes_its_type_is_written() -> None:
+def test_a_payload_is_accepted_if_a_round_trip_changes_only_value_types() -> None:
     free = {"id": UUID(int=1), "at": [datetime(2026, 1, 2, tzinfo=UTC)], "pair": (Decimal("0.10"), 2)}
     for payload in (Lossy(hidden=1, free=free), Everything(free=free), Line(Sku("a"), json.loads("0.1"))):
         assert json_text("payload", payload, 1000) == to_json(payload)

@@ -27,7 +27,7 @@ def rendered(extra: str = "", debezium: Version = V370, major: int = 18) -> dict
     return render(definition(extra), debezium=debezium, postgres_major=major)
 
 
-def test_versions_are_ordered() -> None:
+def test_debezium_versions_are_parsed_and_sorted_correctly() -> None:
     texts = [
         "3.6",
         "3.6.3.Final",
@@ -52,7 +52,7 @@ outbox:
 """
 
 
-def test_the_router_is_told_of_other_columns() -> None:
+def test_custom_column_names_are_passed_to_the_event_router() -> None:
     ours, theirs = rendered(), rendered(COLUMNS)
     router = "transforms.outbox."
     told = {
@@ -76,12 +76,12 @@ def test_the_router_is_told_of_other_columns() -> None:
 
 
 @pytest.mark.parametrize("override", ["transforms: outbox", "predicates: isOutbox"])
-def test_a_list_of_one_s_own_leaves_out_the_content_type(override: str) -> None:
+def test_overriding_transforms_or_predicates_omits_the_content_type_header(override: str) -> None:
     config = rendered(f"connect: {{config: {{{override}}}}}\n")
     assert not re.search("contentType|isTombstone", str(config))
 
 
-def test_a_header_is_made_of_named_columns_only() -> None:
+def test_header_placement_is_omitted_when_no_header_columns_are_configured() -> None:
     columns = "outbox: {columns: {id: Id, aggregate_type: Kind, aggregate_id: Key, payload: Body}}\n"
     assert "transforms.outbox.table.fields.additional.placement" not in rendered(columns)
     own = 'connect: {config: {transforms.outbox.table.fields.additional.placement: "Type:header:kind"}}\n'
@@ -91,12 +91,12 @@ def test_a_header_is_made_of_named_columns_only() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "x", "3", "v3.7"])
-def test_what_is_no_version(text: str) -> None:
+def test_an_invalid_version_string_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         Version.parse(text)
 
 
-def test_the_profile_is_well_formed() -> None:
+def test_every_connector_profile_entry_has_a_reason_and_valid_fields() -> None:
     for prop in properties():
         assert prop.why.endswith("."), prop.key
         assert prop.form in ("", "watch", "connector")
@@ -117,14 +117,14 @@ def test_each_property_is_rendered_once(debezium: Version, payload: str, interva
     assert not any(re.search(r"\{(?!env:|routedByValue)", value) for value in config.values())
 
 
-def test_the_heartbeat_sender_form_captures_heartbeats_and_canaries() -> None:
+def test_connector_captures_the_heartbeat_table_when_the_watch_sends_heartbeats() -> None:
     config = rendered()
     assert config["heartbeat.interval.ms"] == "0"
     assert config["table.include.list"] == r"public\.outbox,public\.outbox_heartbeat"
     assert "heartbeat.action.query" not in config
 
 
-def test_the_heartbeat_form_writes_the_same_table() -> None:
+def test_connector_writes_the_heartbeat_table_when_watch_heartbeats_are_off() -> None:
     config = rendered(OFF)
     assert config["heartbeat.interval.ms"] == "10000"
     assert 'INSERT INTO "public"."outbox_heartbeat"' in config["heartbeat.action.query"]
@@ -139,7 +139,7 @@ def test_heartbeats_are_more_frequent_on_36() -> None:
     assert rendered(OFF, V371)["heartbeat.interval.ms"] == "10000"
 
 
-def test_losses_are_said() -> None:
+def test_known_data_loss_bugs_are_reported_when_the_connector_sends_heartbeats() -> None:
     assert known_losses(definition(), debezium=V36) == ()
     (old,) = known_losses(definition(OFF), debezium=V36)
     (new,) = known_losses(definition(OFF), debezium=V371)
@@ -147,7 +147,7 @@ def test_losses_are_said() -> None:
     assert "between a transaction's BEGIN and its first row" in new.cause
 
 
-def test_a_bytea_payload_gets_a_converter_with_a_delegate() -> None:
+def test_bytea_payloads_use_the_binary_converter_with_a_json_delegate() -> None:
     config = rendered("outbox: {payload: bytea}\n")
     assert config["value.converter"] == "io.debezium.converters.BinaryDataConverter"
     delegate = "value.converter.delegate.converter.type"
@@ -169,12 +169,12 @@ def test_a_pattern_matches_its_name_only() -> None:
     assert not re.fullmatch(pattern("a.b"), "axb")
 
 
-def test_failover_follows_version_and_wish() -> None:
+def test_slot_failover_is_enabled_by_default_only_from_postgres_17() -> None:
     assert rendered(major=17)["slot.failover"] == "true"
     assert rendered(major=16)["slot.failover"] == "false"
 
 
-def test_topics_that_differ_get_a_group() -> None:
+def test_topics_with_custom_settings_get_a_separate_topic_creation_group() -> None:
     config = rendered(
         "  defaults: {partitions: 4, replication_factor: 3, config: {retention.ms: 1}}\n"
         "  aggregates: {order: {}, a.b: {partitions: 12, config: {cleanup.policy: compact}}}\n"
@@ -193,7 +193,7 @@ def test_topics_that_differ_get_a_group() -> None:
     assert config["topic.creation.heartbeats.replication.factor"] == "3"
 
 
-def test_the_topic_template_is_the_routers() -> None:
+def test_topic_template_is_converted_to_the_event_router_replacement() -> None:
     config = rendered("  topic: ev.{aggregate_type}.v1\n")
     assert config["transforms.outbox.route.topic.replacement"] == "ev.${routedByValue}.v1"
 
@@ -202,12 +202,12 @@ def test_optional_settings_appear_only_when_given() -> None:
     assert not any(key.startswith("database.ssl") for key in rendered() if key != "database.sslmode")
 
 
-def test_the_user_has_the_last_word() -> None:
+def test_user_config_overrides_the_generated_connector_properties() -> None:
     config = rendered("connect: {config: {poll.interval.ms: 50, errors.tolerance: all, my.own: x}}\n")
     assert (config["poll.interval.ms"], config["errors.tolerance"], config["my.own"]) == ("50", "all", "x")
 
 
-def test_overriding_a_protection_is_a_finding() -> None:
+def test_overriding_a_safety_property_is_reported() -> None:
     config = "{poll.interval.ms: 50, errors.tolerance: all, slot.name: x, plugin.name: pgoutput}"
     own = definition(f"connect: {{config: {config}}}\n")
     slot, tolerance = protected_overrides(own, debezium=V370, postgres_major=18)
@@ -216,7 +216,7 @@ def test_overriding_a_protection_is_a_finding() -> None:
     assert str(slot.next_step).startswith("set postgres.slot instead")
 
 
-def test_nothing_is_a_finding_without_overrides() -> None:
+def test_no_override_is_reported_for_a_default_definition() -> None:
     assert protected_overrides(definition(), debezium=V370, postgres_major=18) == ()
 
 

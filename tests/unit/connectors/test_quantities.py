@@ -23,14 +23,14 @@ from outbox_connectors.shared.text.quantities import duration, size
         ("2 Weeks", timedelta(weeks=2)),
     ],
 )
-def test_durations(text: str, expected: timedelta) -> None:
+def test_durations_with_units_are_parsed(text: str, expected: timedelta) -> None:
     assert duration(text) == expected
 
 
 @pytest.mark.parametrize(
     "text", ["", " ", "7", "days", "7 fortnights", "-1s", "1s tomorrow", "9999999999 days"]
 )
-def test_what_is_no_duration(text: str) -> None:
+def test_an_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         duration(text)
 
@@ -39,11 +39,11 @@ def test_what_is_no_duration(text: str) -> None:
     ("text", "expected"),
     [("64MB", 64_000_000), ("1GiB", 2**30), ("512 kB", 512_000), ("10b", 10), ("1.5 TB", 1_500_000_000_000)],
 )
-def test_sizes(text: str, expected: int) -> None:
+def test_byte_sizes_with_units_are_parsed(text: str, expected: int) -> None:
     assert size(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "64", "MB", "64 megs", "-1MB", "1GB 2MB", "1 sB"])
-def test_what_is_no_size(text: str) -> None:
+def test_an_invalid_byte_size_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         size(text)

@@ -23,7 +23,7 @@ from outbox_connectors.record import (
 )
 
 
-def test_headers_stand_in_the_order_of_the_columns() -> None:
+def test_record_headers_are_in_the_same_order_as_the_columns() -> None:
     assert HEADERS == (
         "id",
         "event_type",
@@ -36,7 +36,7 @@ def test_headers_stand_in_the_order_of_the_columns() -> None:
     )
 
 
-def test_row_event_and_keyword_arguments_have_the_columns() -> None:
+def test_python_event_types_have_the_same_fields_as_the_outbox_table() -> None:
     written = [column.name for column in WRITTEN]
     assert list(Row._fields) == [*written, "header_values"]
     assert {field.name for field in fields(OutboxEvent)} == {*written, "header_columns"}
@@ -47,7 +47,7 @@ def test_row_event_and_keyword_arguments_have_the_columns() -> None:
     }
 
 
-def test_one_column_each_becomes_topic_key_and_value() -> None:
+def test_kafka_topic_key_and_value_each_come_from_exactly_one_outbox_column() -> None:
     places = [column.place for column in COLUMNS]
     assert [places.count(place) for place in (Place.TOPIC, Place.KEY, Place.VALUE)] == [1, 1, 1]
 
@@ -64,11 +64,11 @@ def test_one_column_each_becomes_topic_key_and_value() -> None:
         (b"abc", 479470107),
     ],
 )
-def test_murmur2_is_kafkas(key: bytes, hashed: int) -> None:
+def test_murmur2_hash_matches_the_kafka_implementation(key: bytes, hashed: int) -> None:
     assert record.murmur2(key) == hashed % 2**32
 
 
-def test_partition_is_within_the_topic() -> None:
+def test_keys_are_hashed_to_all_partitions_and_none_out_of_range() -> None:
     found = {partition_of(f"order-{n}".encode(), 6) for n in range(500)}
     assert found == set(range(6))
     assert partition_of(b"", 6) in range(6)
@@ -87,12 +87,12 @@ def test_partition_is_within_the_topic() -> None:
         ("-infinity", "-infinity"),
     ],
 )
-def test_a_printed_timestamp_becomes_the_header(printed: str, wire: str) -> None:
+def test_a_postgres_timestamp_is_converted_to_the_iso_header_format(printed: str, wire: str) -> None:
     assert wire_time(printed) == wire
 
 
 @pytest.mark.parametrize("printed", ["2026-11-29 12:00:00+02", "29/11/2026 12:00:00 UTC", "", "now"])
-def test_a_timestamp_of_another_zone_or_style_is_refused(printed: str) -> None:
+def test_a_non_utc_or_non_iso_timestamp_is_rejected(printed: str) -> None:
     with pytest.raises(ValueError, match="not a timestamptz in UTC"):
         wire_time(printed)
 
@@ -103,7 +103,7 @@ def test_a_datetime_is_printed_in_utc() -> None:
     assert time_text(datetime(44, 3, 15, tzinfo=UTC)) == "0044-03-15T00:00:00.000000Z"
 
 
-def test_a_row_becomes_a_record_with_all_headers() -> None:
+def test_an_outbox_row_is_converted_to_a_kafka_record_with_all_headers() -> None:
     row = Row("0190…", "order", "42", "OrderPlaced", "1", None, "infinity", None, "", None, None)
     made = row_record(row, "outbox.event.order")
     assert (made.topic, made.key, made.value) == ("outbox.event.order", b"42", None)
@@ -111,7 +111,7 @@ def test_a_row_becomes_a_record_with_all_headers() -> None:
     assert [value for _, value in made.headers[4:]] == [b"", b"", b"", b"{}", b"order"]
 
 
-def test_header_columns_come_before_the_content_type() -> None:
+def test_custom_header_columns_come_before_the_content_type_header() -> None:
     row = Row("x", "order", "42", "T", "1", "{}", "infinity", None, None, None, None, ("é", None))
     assert row_record(row, "t", ("tenant_id", "region")).headers[9:] == (
         ("tenant_id", "é".encode()),
@@ -126,7 +126,7 @@ def test_payload_bytes_pass_untouched() -> None:
     assert row_record(row, "t").headers[-1] == ("content-type", b"application/octet-stream")
 
 
-def test_the_largest_row_fits_a_record() -> None:
+def test_the_largest_valid_row_fits_in_the_default_kafka_request_size() -> None:
     names = sum(len(name) for name in HEADERS)
     fixed = 36 + len(str(record.MIN_EVENT_VERSION)) + len("+294276-12-31T23:59:59.999999Z")
     texts = record.MAX_EVENT_TYPE + 3 * record.MAX_TRACE_TEXT + record.MAX_HEADERS_BYTES

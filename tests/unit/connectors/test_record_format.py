@@ -33,14 +33,14 @@ COLUMNS = {
 
 
 @pytest.mark.parametrize("case", RENDERED)
-def test_a_definition_without_them_renders_every_byte_as_before(case: str) -> None:
+def test_connector_config_with_the_default_record_format_matches_the_saved_snapshot(case: str) -> None:
     name, debezium, major = case.split()
     found = loads({"minimal": MINIMAL, "full": FULL}[name], source="", environ={})
     config = render(found, debezium=Version.parse(debezium), postgres_major=int(major))
     assert [f"{key}={value}" for key, value in config.items()] == RENDERED[case]
 
 
-def test_preserved_properties_are_stored_as_they_were_and_read_as_what_they_stand_for() -> None:
+def test_preserved_connector_properties_keep_their_original_stored_values() -> None:
     rendered, preserve = render_for_oldest(ADOPTED), ADOPTED.connect.preserve
     stored = preserved_properties.to_store(rendered, preserve, {"database.password": "literal"})
     assert [stored.get(key) for key in preserve] == ["literal", None, "${file:/names:slot}"]
@@ -56,7 +56,7 @@ def test_preserved_properties_are_stored_as_they_were_and_read_as_what_they_stan
 @pytest.mark.parametrize(
     ("key", "routes"), [("errors.tolerance", False), ("transforms.router.route.topic.replacement", True)]
 )
-def test_a_default_that_an_adopted_connector_loses_is_drift(key: str, routes: bool) -> None:
+def test_overriding_a_default_on_an_adopted_connector_is_reported_as_drift(key: str, routes: bool) -> None:
     rendered = render_for_oldest(ADOPTED)
     assert (drift(ADOPTED, rendered, 18), deviations(rendered, ADOPTED)) == ((), ())
     assert [(one.key, one.routes) for one in drift(ADOPTED, {**rendered, key: "all"}, 18)] == [(key, routes)]
@@ -72,7 +72,7 @@ def test_a_default_that_an_adopted_connector_loses_is_drift(key: str, routes: bo
         ("connect: {adopted: true, preserve: {database.password: hunter2}}", "use absent, secret or"),
     ],
 )
-def test_a_wrong_value_gets_one_line(text: str, said: str) -> None:
+def test_an_invalid_record_or_preserve_setting_is_rejected_with_a_hint(text: str, said: str) -> None:
     with pytest.raises(DefinitionError, match=said) as refused:
         definition(text)
     assert "hunter2" not in str(refused.value)
@@ -86,7 +86,7 @@ def test_a_wrong_value_gets_one_line(text: str, said: str) -> None:
         ("{headers: [], value: json_with_schema, envelope: [id]}", "record.envelope with json_with_schema"),
     ],
 )
-def test_a_format_that_cannot_be_reproduced_is_named(record: str, named: str) -> None:
+def test_an_unsupported_record_format_is_reported_with_the_reason(record: str, named: str) -> None:
     columns = {**COLUMNS, "total": TableColumn("total", "numeric(9,2)", True)}
     (found,) = unsupported_parts(definition(f"record: {record}"), columns)
     assert found.startswith(named)
@@ -106,7 +106,7 @@ def test_a_format_that_cannot_be_reproduced_is_named(record: str, named: str) ->
     ],
     ids=["array", "huge", "two types", "deep", "NULL with a default", "empty first", "nulls", "unlike"],
 )
-def test_a_row_without_a_predictable_record_is_refused(payload: str | None) -> None:
+def test_a_payload_with_unpredictable_debezium_json_expansion_is_rejected(payload: str | None) -> None:
     expanded = definition("record: {headers: [], value: json, expand_json: true}")
     router = RouterRecords(expanded, {**COLUMNS, "payload": TableColumn("payload", "text", True, "'{}'")}, "")
     with pytest.raises(router_records.NoRecord):
@@ -123,7 +123,9 @@ def test_a_row_without_a_predictable_record_is_refused(payload: str | None) -> N
         ('"schema"', '"other"', False),
     ],
 )
-def test_expanded_values_may_differ_only_as_debeziums_do(old: str, new: str, is_same: bool) -> None:
+def test_expanded_json_comparison_ignores_only_field_order_and_optionality(
+    old: str, new: str, is_same: bool
+) -> None:
     expanded = router_records.expand('{"a": [{"b": 1}, {"c": 2}]}', "payload")
     assert expanded is not None
     ours = router_records.dumps({"schema": expanded[1], "payload": expanded[0]}).encode()
@@ -133,7 +135,7 @@ def test_expanded_values_may_differ_only_as_debeziums_do(old: str, new: str, is_
     assert router_records.is_same_expansion(ours, theirs, Encoding.JSON_WITH_SCHEMA) is is_same
 
 
-def test_a_kafkaconnector_is_found_among_other_resources() -> None:
+def test_strimzi_connectors_are_read_from_a_multi_document_yaml_file() -> None:
     config = render_for_oldest(definition())
     text = "---\n".join(
         ["kind: Secret\n", *(strimzi.as_yaml(strimzi.resource(n, config, "c")) for n in "ab")]

@@ -29,11 +29,11 @@ class Unreadable:
 
 
 @pytest.mark.parametrize("error", [SystemError, UnicodeDecodeError])
-def test_headers_that_the_client_cannot_read_raise_nothing(error: type[Exception]) -> None:
+def test_unreadable_kafka_headers_return_none_instead_of_raising(error: type[Exception]) -> None:
     assert read_headers(Unreadable(error)) is None
 
 
-def test_headers_that_the_client_cannot_read_are_not_asked_for_twice() -> None:
+def test_unreadable_kafka_headers_are_requested_from_the_client_only_once() -> None:
     """The second answer holds NULL pointers, see `give_up_headers`."""
     record = Unreadable(SystemError)
     assert [read_headers(record) for _ in range(3)] == [None, None, None]
@@ -45,11 +45,11 @@ def test_headers_keep_their_order_and_repetitions() -> None:
     assert read_headers(Message("topic", 0, 0, b"", b"", written)) == written
 
 
-def test_a_record_without_headers_has_none_of_them() -> None:
+def test_a_record_without_headers_gives_an_empty_header_list() -> None:
     assert read_headers(Message("topic", 0, 0, b"", b"", None)) == []
 
 
-def test_a_value_is_found_by_name_wherever_it_stands() -> None:
+def test_header_lookup_returns_the_first_match_regardless_of_position() -> None:
     headers: Headers = [("other", b"0"), ("id", b"1"), ("id", b"2")]
     assert header_value(headers, "id", 0) == b"1"
     assert header_value(headers, "id", 1) == b"1"

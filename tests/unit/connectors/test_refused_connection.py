@@ -17,19 +17,19 @@ from outbox_connectors.shared.clients.postgres_connection import unreachable
         ("never heard of", "ask"),
     ],
 )
-def test_the_remedy_names_the_callers_own_setting(message: str, remedy: str) -> None:
+def test_connection_error_advice_mentions_the_relevant_setting(message: str, remedy: str) -> None:
     error = unreachable(message, "PostgreSQL", dsn="the dsn", database="the dsn's dbname", otherwise="ask")
     assert error.remedy == remedy
 
 
-def test_each_line_of_many_addresses_is_told_once() -> None:
+def test_duplicate_lines_in_a_connection_error_are_shown_once() -> None:
     message = "host  a: connection refused\nhost  a: connection refused\n\thost b: timeout expired\n"
     error = unreachable(message, "PostgreSQL", dsn="", database="")
     assert error.problem == "host a: connection refused; host b: timeout expired"
 
 
 @pytest.mark.parametrize("host", ["None", "'db.invalid'"])
-def test_a_host_that_nobody_knows_is_named_by_its_place(host: str) -> None:
+def test_error_for_an_unresolvable_host_includes_the_address_and_setting(host: str) -> None:
     said = f"failed to resolve host {host}: [Errno -2] Name or service not known"
     error = unreachable(said, "PostgreSQL at db.invalid:5432", dsn="postgres.admin", database="here")
     assert str(error) == (
@@ -47,7 +47,7 @@ def test_a_host_that_nobody_knows_is_named_by_its_place(host: str) -> None:
         ("connection refused", Unreachable),
     ],
 )
-def test_a_server_that_rejects_us_is_told_from_one_that_does_not_answer(
+def test_login_and_permission_failures_are_distinguished_from_connection_failures(
     message: str, kind: type[Unreachable]
 ) -> None:
     error = unreachable(message, "PostgreSQL", dsn="", database="")
@@ -64,7 +64,7 @@ def test_a_server_that_rejects_us_is_told_from_one_that_does_not_answer(
         'server certificate for "db" does not match host name "other"',
     ],
 )
-def test_a_failed_check_of_tls_is_no_reason_to_turn_it_off(message: str) -> None:
+def test_advice_for_a_tls_error_never_suggests_changing_sslmode(message: str) -> None:
     remedy = unreachable(message, "PostgreSQL", dsn="postgres.admin", database="the database").remedy
     assert remedy
     assert "sslmode" not in remedy

@@ -27,35 +27,35 @@ SECTIONS = {path for path, key in KEYS.items() if key.type.keys and not key.type
 VALIDATOR = jsonschema.Draft202012Validator(SCHEMA)
 
 
-def test_the_schema_is_one() -> None:
+def test_definition_schema_is_a_valid_json_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(SCHEMA)
 
 
-def test_the_written_schema_is_that_of_the_keys() -> None:
+def test_committed_json_schema_matches_the_declared_keys() -> None:
     assert json_schema() == SCHEMA, WRITE_ANEW
 
 
-def test_the_table_has_every_key_that_holds_a_value() -> None:
+def test_key_reference_table_lists_every_definition_key() -> None:
     listed = [row.split("`")[1] for row in markdown_table().splitlines()[2:]]
     assert listed == [path for path in KEYS if path not in SECTIONS]
 
 
-def test_writing_anew_changes_nothing(tmp_path: Path) -> None:
+def test_regenerating_the_json_schema_file_changes_nothing(tmp_path: Path) -> None:
     write(tmp_path)
     name = "outbox.schema.json"
     assert tmp_path.joinpath(name).read_bytes() == (ROOT / "connectors" / name).read_bytes()
 
 
-def test_every_key_says_what_it_means() -> None:
+def test_every_definition_key_has_a_description() -> None:
     assert [path for path, key in KEYS.items() if not key.meaning.endswith(".")] == []
 
 
-def test_the_data_has_the_defaults_of_the_file() -> None:
+def test_dataclass_defaults_match_the_definition_file_defaults() -> None:
     loaded = loads(MINIMAL, source="outbox.yaml", environ={})
     assert (loaded.outbox, loaded.record, loaded.watch) == (Outbox(), RecordFormat(), WatchSection())
 
 
-def test_every_default_is_one_that_the_file_could_give() -> None:
+def test_spelling_out_all_defaults_gives_the_same_definition_as_omitting_them() -> None:
     """The defaults are written as in a file: a file that gives them all means the same as none."""
     document: dict[str, Any] = yaml.safe_load(MINIMAL)
     for path, key in KEYS.items():
@@ -70,7 +70,7 @@ def test_every_default_is_one_that_the_file_could_give() -> None:
     assert given == loads(MINIMAL, source="outbox.yaml", environ={})
 
 
-def test_the_shipped_file_is_accepted() -> None:
+def test_bundled_definition_passes_schema_validation() -> None:
     document = yaml.safe_load((ROOT / "connectors/outbox.yaml").read_text("utf-8"))
     assert list(VALIDATOR.iter_errors(document)) == []
 
@@ -112,7 +112,7 @@ def refused(document: Mapping[str, Any]) -> bool:
 
 
 @pytest.mark.parametrize("path", list(places(full_document())), ids=".".join)
-def test_what_the_schema_refuses_the_loader_refuses(path: tuple[str, ...]) -> None:
+def test_loader_rejects_every_value_that_the_json_schema_rejects(path: tuple[str, ...]) -> None:
     for bad in (*BAD_VALUES, "delete"):
         document = copy.deepcopy(full_document())
         parent = document

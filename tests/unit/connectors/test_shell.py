@@ -24,7 +24,7 @@ def arguments(line: str) -> list[str]:
 @settings(max_examples=50)
 @given(NAMES, st.lists(NAMES, max_size=3))
 @example("$(exit 1)", ["{}", ""])
-def test_values_arrive_as_they_are(name: str, others: list[str]) -> None:
+def test_quoted_shell_arguments_reach_the_program_unchanged(name: str, others: list[str]) -> None:
     variable = shell.ShellVariable("GIVEN", suffix=name)
     assert arguments(shell.command("show {} --to {} {}", name, variable, others)) == [
         name,

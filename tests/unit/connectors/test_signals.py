@@ -13,7 +13,7 @@ from support.waiting import until
 
 @pytest.mark.usefixtures("heeded_hang_up")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_that_comes_inside_a_wait_does_not_wait_for_itself(number: signal.Signals) -> None:
+def test_a_stop_signal_does_not_deadlock_when_the_main_thread_holds_the_lock(number: signal.Signals) -> None:
     """Event.wait and Event.set take one lock; the handler runs on the thread that holds it."""
     held, told = threading.Lock(), threading.Event()
 
@@ -29,7 +29,7 @@ def test_a_signal_that_comes_inside_a_wait_does_not_wait_for_itself(number: sign
     assert stopping.received == number.name
 
 
-def test_what_signals_did_before_they_do_again() -> None:
+def test_previous_signal_handlers_are_restored_on_exit() -> None:
     before = signal.getsignal(signal.SIGTERM)
     with Stopping(lambda: None):
         assert signal.getsignal(signal.SIGTERM) != before

@@ -43,22 +43,22 @@ def without_reader() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_a_command_whose_reader_left_ends_with_its_own_code(
+def test_a_broken_stdout_pipe_does_not_change_the_exit_code(
     without_reader: int, unbuffered: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
     assert written(stdout=without_reader) == (5, b"to whom it may concern\n", b"gone")
 
 
-def test_nobody_reads_stderr(without_reader: int) -> None:
+def test_a_broken_stderr_pipe_does_not_change_the_exit_code(without_reader: int) -> None:
     assert written(stdout=subprocess.DEVNULL, stderr=without_reader) == (5, b"", b"read")
 
 
-def test_nobody_reads_anything(without_reader: int) -> None:
+def test_broken_stdout_and_stderr_pipes_do_not_change_the_exit_code(without_reader: int) -> None:
     assert written(stdout=without_reader, stderr=without_reader) == (5, b"", b"gone")
 
 
-def test_streams_that_are_closed_take_no_connection_for_themselves() -> None:
+def test_a_socket_never_reuses_the_descriptor_of_a_closed_standard_stream() -> None:
     check = (
         "import os, socket, sys\n"
         "from outbox_connectors.shared.service.standard_output import outlive_readers\n"
@@ -71,7 +71,7 @@ def test_streams_that_are_closed_take_no_connection_for_themselves() -> None:
     assert done.returncode == 0
 
 
-def test_children_get_the_default_action_back() -> None:
+def test_child_processes_get_the_default_sigpipe_behavior() -> None:
     check = (
         "import signal, subprocess, sys\n"
         "from outbox_connectors.shared.service.standard_output import outlive_readers\n"
@@ -83,7 +83,7 @@ def test_children_get_the_default_action_back() -> None:
     assert subprocess.run([sys.executable, "-c", check], check=False).returncode == 0
 
 
-def test_a_command_on_change_that_ignores_its_input() -> None:
+def test_a_notification_command_that_ignores_its_stdin_causes_no_error() -> None:
     """The document is larger than a pipe holds: what the command does not read is its own affair."""
     check = (
         "from outbox_connectors.shared.service.standard_output import outlive_readers\n"

@@ -83,7 +83,9 @@ assert not multiprocessing.active_children()
         ("fails,works", 100, "raised no table\n['works last', 'works started']"),
     ],
 )
-def test_processes_are_started_again_and_all_are_ended(places: str, messages: int, printed: str) -> None:
+def test_supervisor_restarts_crashed_processes_and_stops_all_on_shutdown(
+    places: str, messages: int, printed: str
+) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, places, str(messages)],
         capture_output=True,

@@ -57,14 +57,14 @@ def advice(config: dict[str, str], debezium: str) -> str:
         ("6.2.15-ccs", "2.8"),
     ],
 )
-def test_the_version_of_kafka_behind_what_a_worker_reports(reported: str, kafka: str) -> None:
+def test_kafka_version_is_derived_from_vendor_specific_connect_versions(reported: str, kafka: str) -> None:
     version = kafka_version(reported)
     assert version is not None
     assert version.release == kafka
     assert version >= Version.parse(kafka)
 
 
-def test_an_unknown_version_is_not_refused() -> None:
+def test_an_unknown_server_version_does_not_block_provisioning() -> None:
     assert PROVISIONING.shortfall(None, kafka_version("unknown")) is None
 
 
@@ -76,13 +76,15 @@ def test_an_unknown_version_is_not_refused() -> None:
         ("1.8.1.Final", "3.3.2", "Debezium 1.8.1.Final and Kafka Connect 3.3 are too old for watching"),
     ],
 )
-def test_below_a_floor_there_is_one_warning(debezium: str, connect: str, cause: str) -> None:
+def test_an_unsupported_debezium_or_connect_version_gives_one_warning(
+    debezium: str, connect: str, cause: str
+) -> None:
     (finding,) = about(debezium, connect)
     assert (finding.cause, finding.severity) == (cause, Severity.WARNING)
 
 
 @pytest.mark.parametrize(("debezium", "new_slot"), [("2.7.4", True), ("3.0.8", True), ("3.6.3", False)])
-def test_known_losses_are_one_warning(debezium: str, new_slot: bool) -> None:
+def test_known_debezium_data_loss_bugs_are_combined_into_one_warning(debezium: str, new_slot: bool) -> None:
     (finding,) = about(debezium, "3.6.2")
     assert finding.severity is Severity.WARNING
     assert "dbz#76" in finding.cause
@@ -91,13 +93,13 @@ def test_known_losses_are_one_warning(debezium: str, new_slot: bool) -> None:
     assert about("3.7.0", "3.6.2") == []
 
 
-def test_without_an_outbox_no_repair_is_promised_and_no_provisioning_needed() -> None:
+def test_old_debezium_warning_does_not_suggest_recover_without_an_outbox() -> None:
     (finding,) = about("1.9.7", "3.4.1", has_outbox=False)
     assert finding.code == "old_debezium"
     assert "recover" not in f"{finding.cause} {finding.next_step}"
 
 
-def test_a_version_is_not_told_to_remove_what_it_needs() -> None:
+def test_old_options_are_not_flagged_on_debezium_versions_that_still_use_them() -> None:
     assert "renamed_option" not in advice(OF_1_9, "1.9.7")
     assert "database.server.name is ignored" in advice(OF_1_9, "2.5.4")
     assert "snapshot.mode=never was removed" not in advice(OF_1_9, "3.2.7")
@@ -105,7 +107,7 @@ def test_a_version_is_not_told_to_remove_what_it_needs() -> None:
 
 
 @pytest.mark.parametrize("debezium", sorted({versions.debezium for versions in MATRIX}))
-def test_no_version_is_told_to_set_what_it_lacks(debezium: str) -> None:
+def test_advice_never_suggests_a_property_that_the_debezium_version_lacks(debezium: str) -> None:
     version = Version.parse(debezium)
     text = advice(ROUTED | {"database.server.name": "shop", "topic.prefix": "shop"}, debezium)
     for key, since in PROPERTY_SINCE.items():
@@ -114,7 +116,7 @@ def test_no_version_is_told_to_set_what_it_lacks(debezium: str) -> None:
     assert ("snapshot.mode=no_data" in text) == (version >= Version(2, 6))
 
 
-def test_the_documented_matrix_follows_the_floors_and_runs_each() -> None:
+def test_version_test_matrix_covers_the_minimum_and_newest_supported_versions() -> None:
     pairs = [(Version.parse(versions.debezium), Version.parse(versions.kafka)) for versions in MATRIX]
     for versions, pair in zip(MATRIX, pairs, strict=True):
         assert WATCHING.shortfall(*pair) is None
@@ -124,7 +126,7 @@ def test_the_documented_matrix_follows_the_floors_and_runs_each() -> None:
     assert max(pairs) == (NEWEST_DEBEZIUM, NEWEST_CONNECT)
 
 
-def test_a_later_release_gets_a_note_and_a_patch_release_none() -> None:
+def test_an_untested_newer_version_gets_a_note_unless_it_is_a_patch_release() -> None:
     patched = Version(NEWEST_DEBEZIUM.major, NEWEST_DEBEZIUM.minor, 9)
     assert newer_than_tested(NEWEST_POSTGRES, patched, None) is None
 

@@ -88,7 +88,9 @@ DECIDE: list[tuple[str, Change]] = [
 
 
 @pytest.mark.parametrize(("key", "change"), DECIDE, ids=lambda value: str(value)[:60])
-def test_what_decides_is_named_with_its_effect(key: str, change: Change) -> None:
+def test_a_property_that_changes_the_record_format_is_reported_with_its_effect(
+    key: str, change: Change
+) -> None:
     assert found(change) == [key]
     config = {k: v for k, v in {**render(TEXT, debezium=V370, postgres_major=18), **change}.items() if v}
     (one,) = (str(deviation) for deviation in deviations(config, TEXT))
@@ -123,11 +125,11 @@ HARMLESS: list[Change] = [
 
 
 @pytest.mark.parametrize("change", HARMLESS, ids=lambda value: " ".join(value)[:60] or "nothing")
-def test_what_does_not_decide_is_not_named(change: Change) -> None:
+def test_a_property_that_does_not_affect_the_record_format_is_not_reported(change: Change) -> None:
     assert found(change) == []
 
 
-def test_an_alias_is_only_a_name() -> None:
+def test_renaming_the_transform_alias_is_not_a_record_format_change() -> None:
     config = {
         key.replace("transforms.outbox.", "transforms.router."): value
         for key, value in render(TEXT, debezium=V370, postgres_major=18).items()
@@ -135,7 +137,7 @@ def test_an_alias_is_only_a_name() -> None:
     assert deviations({**config, "transforms": "router"}, TEXT) == ()
 
 
-def test_a_binary_payload_has_converters_of_its_own() -> None:
+def test_record_format_check_requires_a_binary_converter_for_bytea_payloads() -> None:
     assert found({}, BYTES) == []
     assert found({"value.converter": "org.apache.kafka.connect.converters.ByteArrayConverter"}, BYTES) == []
     assert found({"value.converter.delegate.converter.type.schemas.enable": "true"}, BYTES) == []
@@ -143,7 +145,7 @@ def test_a_binary_payload_has_converters_of_its_own() -> None:
     assert found({"binary.handling.mode": "base64"}, BYTES) == ["binary.handling.mode"]
 
 
-def test_everything_that_the_profile_can_set_is_judged() -> None:
+def test_record_format_check_recognizes_every_generated_connector_property() -> None:
     """A property that is added to the profile has to be known here, or every pipeline would be refused."""
     entries = yaml.safe_load((Path(profile.__file__).parent / "event_router.yaml").read_text("utf-8"))
     known = {key: "x" for key in (entry["key"] for entry in entries) if not key.startswith("transforms")}
@@ -151,7 +153,7 @@ def test_everything_that_the_profile_can_set_is_judged() -> None:
     assert unknown == []
 
 
-def test_a_secret_is_not_shown() -> None:
+def test_record_format_differences_do_not_show_secrets() -> None:
     config = {**render(TEXT, debezium=V370, postgres_major=18), "my.password": "hunter2"}
     (one,) = deviations(config, TEXT)
     assert "hunter2" not in str(one)
@@ -167,11 +169,13 @@ def test_a_secret_is_not_shown() -> None:
         ({"transforms": ""}, ("id",)),
     ],
 )
-def test_the_headers_of_the_id(change: dict[str, str], names: tuple[str, ...]) -> None:
+def test_event_id_header_names_are_derived_from_the_connector_config(
+    change: dict[str, str], names: tuple[str, ...]
+) -> None:
     config = {**render(TEXT, debezium=V370, postgres_major=18), **change}
     assert header_names(config, "id") == names
 
 
-def test_the_headers_of_another_column() -> None:
+def test_header_names_of_a_column_include_its_configured_alias() -> None:
     config = {**render(TEXT, debezium=V370, postgres_major=18), PLACEMENT: "occurred_at:header:when"}
     assert header_names(config, "occurred_at") == ("when", "occurred_at")

@@ -42,7 +42,7 @@ FROM_TEN = ConsumerProgress({("orders", 0): range(10, 20)})
         ([EXPIRED._replace(interest=Interest.NONE)], FROM_ZERO, "passed over"),
     ],
 )
-def test_an_event_without_an_entry(
+def test_audit_classifies_an_event_absent_from_the_inbox_by_consumer_offsets(
     deliveries: list[Delivery], progress: ConsumerProgress, words: str
 ) -> None:
     assert decide(deliveries, (), progress).words == words
@@ -84,12 +84,12 @@ LATE = HandlerHistory("id", {0: 8})
         (EXPIRED, with_handler(HandlerHistory("id", {0: 0})), "missing (record expired)"),
     ],
 )
-def test_an_event_is_judged_by_the_start_of_its_handler(
+def test_audit_does_not_report_events_older_than_their_handler_as_missing(
     delivery: Delivery, progress: ConsumerProgress, words: str
 ) -> None:
     assert decide([delivery._replace(event_type=b"Paid", milliseconds=100)], (), progress).words == words
 
 
-def test_only_an_effect_or_a_decision_is_green() -> None:
+def test_only_applied_discarded_or_skipped_events_give_exit_code_zero() -> None:
     green = {reason for reason in StateReason if reason.state.is_settled}
     assert green == {"applied", "discarded", "passed_over", "before_the_start"}

@@ -20,7 +20,7 @@ def app() -> Consumer:
     return Consumer("billing", kafka={"bootstrap.servers": "h:1"}, topics=["t"], dsn="password=secret")
 
 
-def test_a_handler_stays_the_function_it_was() -> None:
+def test_handler_decorator_returns_the_original_function() -> None:
     def placed(conn: psycopg.Connection[Any], event: Event) -> str:
         return event.key
 
@@ -37,12 +37,12 @@ def test_a_handler_with_a_wrong_signature_is_refused_at_once(function: Any) -> N
         app().batch_handler("Placed")(function)
 
 
-def test_a_generator_is_no_handler() -> None:
+def test_a_generator_function_is_rejected_as_a_handler() -> None:
     with pytest.raises(UsageError, match="is a generator"):
         app().handler("Placed")(lambda conn, event: (yield))
 
 
-def test_two_handlers_of_one_type() -> None:
+def test_a_second_handler_for_the_same_event_type_is_rejected() -> None:
     consumer = app()
     consumer.handler("Placed")(lambda conn, event: None)
     with pytest.raises(UsageError, match="two handlers for Placed"):
@@ -66,7 +66,7 @@ def test_a_consumer_with_invalid_settings_is_refused(settings: dict[str, Any], w
         app().batch_handler("A", max_size=0)(lambda conn, events: None)
 
 
-def test_no_secret_shows() -> None:
+def test_consumer_repr_does_not_show_the_password() -> None:
     consumer = app()
     assert "secret" not in repr(consumer) + repr(vars(consumer))
 
@@ -84,7 +84,7 @@ def test_no_secret_shows() -> None:
         ("json:dumps", "json has no Consumer"),
     ],
 )
-def test_a_reference_that_leads_nowhere(
+def test_an_invalid_application_import_path_gives_a_helpful_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reference: str, words: str
 ) -> None:
     monkeypatch.syspath_prepend(tmp_path)
@@ -108,13 +108,13 @@ def test_packed_ids_are_a_binary_uuid_array() -> None:
     assert len(PackedIds.of([])) == 12
 
 
-def test_of_an_id_that_a_batch_holds_twice_the_first_is_kept() -> None:
+def test_only_the_first_of_duplicate_events_in_a_batch_is_kept() -> None:
     events = [Event("A", n, offset=n % 3) for n in range(6)]
     kept = first_occurrences(events, {events[0]._packed_id, events[2]._packed_id})
     assert kept == [events[0], events[2]]
 
 
-def test_the_application_s_logging_cannot_disable_ours_by_accident(
+def test_loading_an_application_reenables_the_library_logger(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "muting.py").write_text(

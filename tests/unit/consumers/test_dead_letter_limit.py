@@ -33,5 +33,5 @@ def dead_letters_until_the_stop(outcomes: str) -> int | None:
         pytest.param(("xxx." * 160 + "." * 1000) * 3, None, id="bursts that are far apart"),
     ],
 )
-def test_the_limit_is_the_one_in_the_guide(outcomes: str, expected: int | None) -> None:
+def test_consumer_stops_when_the_dead_letter_limit_is_exceeded(outcomes: str, expected: int | None) -> None:
     assert dead_letters_until_the_stop(outcomes) == expected

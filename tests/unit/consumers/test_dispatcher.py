@@ -20,7 +20,9 @@ from outbox_consumers.processes.counters import ConsumerCounters
 
 @pytest.mark.parametrize("error", [LookupError(), HandlerCancelled()], ids=["failed", "cancelled"])
 @pytest.mark.parametrize("failing", [0, 1, 2])
-def test_no_offset_passes_an_attempt_that_did_not_commit(failing: int, error: BaseException) -> None:
+def test_offsets_do_not_advance_past_a_failed_or_cancelled_attempt(
+    failing: int, error: BaseException
+) -> None:
     records = [Message("orders", 0, offset, b"k", b"{}", []) for offset in range(3)]
     events = [Event("Placed", key="k", offset=offset) for offset in range(3)]
     route = Route("Placed", print)

@@ -27,13 +27,13 @@ def leased(position: int) -> LeasedJob:
 # -- Queues --------------------------------------------------------------------------------------------
 
 
-def test_the_first_of_an_idle_queue_becomes_its_head() -> None:
+def test_the_first_job_in_an_empty_queue_becomes_its_head() -> None:
     decided = place_jobs([(1, b"a"), (2, b"b"), (3, b"a")], {}, {})
     assert decided.heads == [1, 2]
     assert decided.behind == [3]
 
 
-def test_jobs_are_set_to_waiting_only_behind_a_locked_head() -> None:
+def test_new_jobs_are_set_to_waiting_only_if_the_queue_head_is_locked() -> None:
     decided = place_jobs(
         [(5, b"locked"), (6, b"ending"), (7, b"locked")], {b"locked": 1, b"ending": 2}, {1: False}
     )
@@ -41,7 +41,7 @@ def test_jobs_are_set_to_waiting_only_behind_a_locked_head() -> None:
     assert decided.behind == [5, 7]
 
 
-def test_an_older_job_replaces_the_head_unless_that_is_leased() -> None:
+def test_an_older_job_replaces_the_queue_head_unless_the_head_is_leased() -> None:
     new = [(1, b"idle"), (2, b"leased"), (3, b"idle"), (4, b"leased")]
     decided = place_jobs(new, {b"idle": 8, b"leased": 9}, {8: False, 9: True})
     assert (decided.heads, decided.behind) == ([1], [8, 3, 4])
@@ -52,7 +52,7 @@ def test_an_older_job_replaces_the_head_unless_that_is_leased() -> None:
     st.dictionaries(st.sampled_from([b"a", b"b", b"c"]), st.integers(-9, -1)),
     st.dictionaries(st.integers(-9, -1), st.booleans()),
 )
-def test_no_queue_ever_gets_a_second_head(
+def test_a_job_queue_never_has_two_heads(
     queues: list[bytes], heads: dict[bytes, int], locked: dict[int, bool]
 ) -> None:
     new = list(enumerate(queues, start=1))
@@ -67,7 +67,7 @@ def test_no_queue_ever_gets_a_second_head(
     )
 
 
-def test_a_queue_is_a_topic_and_a_key() -> None:
+def test_job_queue_name_is_derived_from_topic_and_key() -> None:
     assert queue_of(Event("Work", key="")) is None
     assert queue_of(Event("Work", key="k", topic="orders")) == b"orders\0k"
     long_one, other = ("x" * 300, "x" * 301)
@@ -78,7 +78,7 @@ def test_a_queue_is_a_topic_and_a_key() -> None:
 # -- Jobs ----------------------------------------------------------------------------------------------
 
 
-def test_a_job_becomes_the_row_of_its_event() -> None:
+def test_a_job_is_converted_to_the_expected_table_row() -> None:
     job = Job(
         "Work", {"n": 1}, key="k", id=(one := uuid7()), priority=3, run_at=datetime(2026, 1, 1, tzinfo=UTC)
     )
@@ -100,7 +100,7 @@ def test_an_invalid_job_is_refused(wrong: dict[str, Any]) -> None:
         Job(**({"type": "Work"} | wrong))
 
 
-def test_a_job_without_an_id_is_always_new() -> None:
+def test_a_job_without_an_id_gets_a_new_id_each_time() -> None:
     job = Job("Work")
     assert job.event().id != job.event().id
 
@@ -121,7 +121,7 @@ def test_invalid_settings_of_a_durable_inbox_are_refused(wrong: dict[str, Any]) 
         DurableInbox(**({"name": "billing"} | wrong))
 
 
-def test_topics_need_kafka() -> None:
+def test_durable_inbox_rejects_incomplete_configuration_with_a_usage_error() -> None:
     with pytest.raises(UsageError, match=r"bootstrap\.servers"):
         DurableInbox("billing", topics=["orders"])
     with pytest.raises(UsageError, match="no topics"):
@@ -135,7 +135,7 @@ def test_topics_need_kafka() -> None:
 # -- In progress ---------------------------------------------------------------------------------------
 
 
-def test_jobs_given_back_are_not_run() -> None:
+def test_jobs_returned_to_the_queue_are_not_started() -> None:
     jobs = JobsInProgress()
     attempts = [JobAttempt(leased(n), Route("Work", print), worker=1) for n in range(3)]
     jobs.add([attempt.job for attempt in attempts], 9.0)
@@ -148,7 +148,7 @@ def test_jobs_given_back_are_not_run() -> None:
     assert (jobs.running(), attempts[0].seconds) == ([], 2.0)
 
 
-def test_handled_jobs_are_ended_once() -> None:
+def test_handled_jobs_are_collected_for_completion_only_once() -> None:
     jobs = JobsInProgress()
     jobs.add_handled(leased(1))
     jobs.add_handled(leased(2))

@@ -21,7 +21,7 @@ def event_of(value: bytes | None = b"{}", key: bytes | None = b"k", **headers: b
     return Event._from_message(message)
 
 
-def test_reads_every_header_of_the_contract() -> None:
+def test_event_exposes_every_standard_record_header() -> None:
     values: list[bytes | None] = [
         str(ID).encode(), b"OrderPlaced", b"2", b"2026-01-02T03:04:05.000006Z", b"00-a-b-01",
         b"corr", b"cause", b'{"tenant": "a"}',
@@ -35,7 +35,7 @@ def test_reads_every_header_of_the_contract() -> None:
     assert event.position == ("t", 1, 7)
 
 
-def test_our_headers_stand_where_they_are_looked_for_first() -> None:
+def test_standard_header_order_matches_the_order_that_the_consumer_expects() -> None:
     assert HEADERS == (
         "id", "event_type", "event_version", "occurred_at", "traceparent", "correlation_id", "causation_id",
         "headers",
@@ -47,7 +47,7 @@ def test_headers_in_another_order_are_found_too() -> None:
     assert (event.type, event.id) == ("A", ID)
 
 
-def test_a_record_without_headers_is_known_by_its_position() -> None:
+def test_a_record_without_headers_gets_an_id_derived_from_its_offset() -> None:
     event = event_of()
     assert not event.has_own_id
     assert event._packed_id == position_id("t", 1, 7)
@@ -56,7 +56,7 @@ def test_a_record_without_headers_is_known_by_its_position() -> None:
 
 
 @pytest.mark.parametrize("value", [b"{no", b"\xff\xfe", b"", b"NaN x", b"[" * 100_000, b"1" * 5000])
-def test_a_payload_that_is_no_json_rejects_itself(value: bytes) -> None:
+def test_reading_a_non_json_payload_raises_a_reject_error(value: bytes) -> None:
     event = event_of(value)
     with pytest.raises(UnreadablePayload, match="is not JSON"):
         _ = event.data
@@ -64,11 +64,11 @@ def test_a_payload_that_is_no_json_rejects_itself(value: bytes) -> None:
     assert event.payload == value
 
 
-def test_a_tombstone_has_no_data() -> None:
+def test_event_data_is_none_for_a_tombstone() -> None:
     assert event_of(None).data is None
 
 
-def test_text_that_is_not_utf_8_is_named() -> None:
+def test_reading_a_key_or_header_that_is_not_utf8_raises_an_error() -> None:
     event = event_of(key=b"\xff", event_type=b"\xfe", event_version=b"two", headers=b"{")
     for name in ("key", "type", "version", "headers"):
         with pytest.raises(UnreadablePayload):
@@ -76,12 +76,12 @@ def test_text_that_is_not_utf_8_is_named() -> None:
     assert "xfe" in repr(event)
 
 
-def test_a_time_python_does_not_know_is_none() -> None:
+def test_a_timestamp_outside_the_python_datetime_range_is_read_as_none() -> None:
     assert event_of(occurred_at=b"infinity").occurred_at is None
     assert event_of(occurred_at=b"+10000-01-01T00:00:00.000000Z").occurred_at is None
 
 
-def test_a_test_builds_an_event_as_a_handler_sees_it() -> None:
+def test_an_event_constructed_in_a_test_exposes_the_given_fields() -> None:
     moment = datetime(2026, 1, 2, tzinfo=UTC)
     event = Event("Placed", {"n": 1}, id=ID, key="k", version=3, occurred_at=moment, headers={"tenant": "a"})
     assert (event.id, event.type, event.data, event.key, event.version) == (ID, "Placed", {"n": 1}, "k", 3)
@@ -90,6 +90,6 @@ def test_a_test_builds_an_event_as_a_handler_sees_it() -> None:
     assert Event("Raw", b"\x00").payload == b"\x00"
 
 
-def test_events_that_a_test_builds_are_different_unless_they_have_the_same_position() -> None:
+def test_constructed_events_get_different_ids_unless_they_share_an_offset() -> None:
     assert Event("Placed", {}).id != Event("Placed", {}).id
     assert Event("Placed", {}, offset=0).id == Event("Placed", {}, offset=0).id

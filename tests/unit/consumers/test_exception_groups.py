@@ -25,7 +25,9 @@ from outbox_consumers.handlers.exception_groups import deciding_error, unwrappin
     ],
     ids=repr,
 )
-def test_the_first_of_these_decides_in_any_order_and_at_any_depth(errors: list[Exception]) -> None:
+def test_exception_group_handling_picks_the_same_error_in_any_order_or_nesting(
+    errors: list[Exception],
+) -> None:
     nested = [ExceptionGroup("inner", [error]) for error in reversed(errors)]
     for members in errors, nested:
         assert type(deciding_error(ExceptionGroup("outer", members))) is type(errors[0])
@@ -39,7 +41,7 @@ def test_several_ordinary_errors_remain_a_group() -> None:
 
 
 @pytest.mark.parametrize("alone", [True, False])
-def test_the_traceback_loses_no_error(alone: bool) -> None:
+def test_stored_traceback_includes_every_error_of_an_exception_group(alone: bool) -> None:
     reject, other = Reject("never"), LookupError("no such order")
     reject.__context__ = other if alone else None
     with pytest.raises(Reject), unwrapping_groups():

@@ -50,7 +50,7 @@ TEMPORARY = [
 
 
 @pytest.mark.parametrize("error", TEMPORARY, ids=lambda error: type(error).__name__)
-def test_a_temporary_error_is_an_outage_without_a_connection(error: Exception) -> None:
+def test_a_temporary_error_is_classified_as_an_outage_when_disconnected(error: Exception) -> None:
     of_the_client = type(error) is psycopg.OperationalError  # cannot be about a connection that works
     assert classify_or_raise(error, connected=True).kind is (
         FailureKind.EVENT if of_the_client else FailureKind.TRANSIENT
@@ -79,7 +79,9 @@ def test_a_temporary_error_is_an_outage_without_a_connection(error: Exception) -
     ],
     ids=lambda value: value.name if isinstance(value, FailureKind) else type(value).__name__,
 )
-def test_other_errors_are_of_one_kind(error: Exception, kind: FailureKind | None, connected: bool) -> None:
+def test_non_temporary_errors_are_classified_the_same_with_or_without_a_connection(
+    error: Exception, kind: FailureKind | None, connected: bool
+) -> None:
     if kind is None:
         with pytest.raises(type(error)):
             classify_or_raise(error, connected=connected)
@@ -111,12 +113,12 @@ def decided(
     return decide(kind, FailureHistory(attempts, transient_failures), policy, NOW, 0.5)
 
 
-def test_a_handler_that_idles_too_long_has_failed() -> None:
+def test_an_idle_in_transaction_timeout_is_treated_as_a_handler_failure() -> None:
     assert classify_attempt_or_raise(errors.IdleInTransactionSessionTimeout()).kind is FailureKind.EVENT
 
 
 @pytest.mark.parametrize("on_failure", EXHAUSTED)
-def test_where_a_failing_event_goes(on_failure: OnFailure) -> None:
+def test_the_failure_policy_decides_what_happens_to_a_failing_event(on_failure: OnFailure) -> None:
     policy = FailurePolicy.of_event(on_failure, THRICE)
     second = Decision(NEVER_EXHAUSTED[on_failure], FailureHistory(2, 0, NOW), 4.0)
     assert decided(FailureKind.EVENT, policy, attempts=1) == second
@@ -127,7 +129,7 @@ def test_where_a_failing_event_goes(on_failure: OnFailure) -> None:
     ("on_failure", "from_kafka", "parked", "parked_with_a_limit"),
     [("block", None, None, None), ("park", None, None, 3), ("dead_letter", 5, 5, 3), ("stop", 5, None, 3)],
 )
-def test_the_limits_on_attempts(
+def test_the_maximum_number_of_attempts_depends_on_the_failure_policy(
     on_failure: OnFailure, from_kafka: int | None, parked: int | None, parked_with_a_limit: int | None
 ) -> None:
     assert FailurePolicy.of_event(on_failure, RetryStrategy()).max_attempts == from_kafka
@@ -137,7 +139,7 @@ def test_the_limits_on_attempts(
 
 @pytest.mark.parametrize("transient_failures", [0, 2])
 @pytest.mark.parametrize("on_failure", EXHAUSTED)
-def test_the_attempts_count_only_for_faults_of_the_event(
+def test_outages_and_transient_errors_do_not_use_up_retry_attempts(
     on_failure: OnFailure, transient_failures: int
 ) -> None:
     policy = FailurePolicy.of_event(on_failure, THRICE)

@@ -67,7 +67,7 @@ except (Failed, Unreachable) as error:
     ],
 )
 @pytest.mark.slow
-def test_a_restarted_process_may_find_a_server_unreachable(
+def test_an_unreachable_server_is_fatal_at_first_start_but_retried_after_a_restart(
     tmp_path: Path, ends: str, code: int, begun: int
 ) -> None:
     done = subprocess.run(
@@ -107,7 +107,7 @@ print("stopped" if time.monotonic() - started < 30.0 else "killed at the end of 
 
 
 @pytest.mark.slow
-def test_a_process_that_has_just_been_forked_stops_at_a_signal() -> None:
+def test_a_just_forked_worker_does_not_miss_the_stop_signal() -> None:
     done = subprocess.run(
         [sys.executable, "-c", SLOW_START], capture_output=True, text=True, timeout=120, check=False
     )

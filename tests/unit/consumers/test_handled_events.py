@@ -49,14 +49,16 @@ NOTIFIER = Notifier()
         (NOTIFIER.notify, Notifier().notify, False),
     ],
 )
-def test_two_handlers_are_compared(
+def test_wrapped_partial_and_bound_handlers_are_compared_by_underlying_function(
     one: Callable[..., None], other: Callable[..., None], is_same: bool
 ) -> None:
     assert is_same_function(one, other) is is_same
 
 
 @pytest.mark.parametrize("application", [Consumer, DurableInbox])
-def test_a_consumer_stays_defined_without_a_reference(application: type[Consumer | DurableInbox]) -> None:
+def test_a_consumer_stays_registered_after_its_last_reference_is_dropped(
+    application: type[Consumer | DurableInbox],
+) -> None:
     application("mail", kafka=KAFKA, dsn="", topics=["^shop[.]"]).handler("Placed")(notify)
 
     (handled,) = find_defined("mail")

@@ -47,14 +47,14 @@ def id_of(
 
 
 @pytest.mark.parametrize("text", [str(ID), ID.hex, str(ID).upper(), ID.hex.upper()])
-def test_a_uuid_is_itself_in_every_scope(text: str) -> None:
+def test_a_uuid_event_id_is_used_unchanged_on_every_topic(text: str) -> None:
     assert packed_uuid(text.encode()) == ID.bytes
     assert id_of(("id", text.encode()), topic="a") == id_of(("id", text.encode()), topic="b") == ID.bytes
     assert unscoped_id(text.encode()) == ID.bytes
 
 
 @pytest.mark.parametrize("text", ALMOST)
-def test_another_text_belongs_to_its_source(text: bytes) -> None:
+def test_a_non_uuid_event_id_is_scoped_to_its_topic(text: bytes) -> None:
     assert packed_uuid(text) == b""
     found = id_of(("id", text))
     assert found == id_of(("id", text)) == scoped_id("orders", text)
@@ -63,7 +63,7 @@ def test_another_text_belongs_to_its_source(text: bytes) -> None:
     assert found != unscoped_id(text)
 
 
-def test_a_scope_joins_topics_and_parts_them() -> None:
+def test_events_are_deduplicated_across_topics_that_share_an_id_scope() -> None:
     seventeen = ("id", b"17")
     one = IdentityRules(scope="shop")
     assert id_of(seventeen, id_rules=one) == id_of(seventeen, topic="refunds", id_rules=one)
@@ -72,30 +72,30 @@ def test_a_scope_joins_topics_and_parts_them() -> None:
     assert id_of(seventeen, topic="refunds", id_rules=some) == scoped_id("refunds", b"17")
 
 
-def test_scope_and_text_cannot_be_taken_for_another_pair() -> None:
+def test_different_scope_and_id_pairs_do_not_collide() -> None:
     assert scoped_id("a", b"bc") != scoped_id("ab", b"c")
     assert scoped_id("a", b"\xff") != scoped_id("a", b"\\xff")  # the unscoped form took these for one
 
 
 @pytest.mark.parametrize("text", [*NOTHING, *NIL_UUIDS])
-def test_a_text_that_identifies_nothing_is_no_id(text: bytes) -> None:
+def test_a_placeholder_id_such_as_null_falls_back_to_the_record_position(text: bytes) -> None:
     assert is_placeholder(text)
     assert id_of(("id", text)) == position_id(*PLACE)
 
 
 @pytest.mark.parametrize("text", [b"0", b"1", b"nullable", b"-", b"{}x", b"NaN1", *ALMOST])
-def test_a_text_that_is_short_or_odd_is_an_id(text: bytes) -> None:
+def test_a_short_or_unusual_event_id_is_not_treated_as_a_placeholder(text: bytes) -> None:
     assert not is_placeholder(text)
     assert id_of(("id", text)) == scoped_id("orders", text)
 
 
 @pytest.mark.parametrize("text", [b"\xff\xfe", b"a\0b", b"x" * 100_000, b"\xed\xa0\x80"])
-def test_no_text_of_an_id_raises(text: bytes) -> None:
+def test_binary_or_very_long_event_ids_do_not_raise(text: bytes) -> None:
     assert len(id_of(("id", text))) == 16
     assert len(unscoped_id(text)) == 16
 
 
-def test_the_first_of_two_ids_counts() -> None:
+def test_the_first_of_two_id_headers_is_used() -> None:
     assert id_of(("id", b"1"), ("id", b"2")) == scoped_id("orders", b"1")
     assert id_of(("id", None), ("id", b"2")) == position_id(*PLACE)
 
@@ -107,7 +107,7 @@ def test_the_derived_ids_never_change() -> None:
     assert str(UUID(bytes=scoped_id("orders", b"order-17"))) == "a50272b6-4a14-583b-80de-748d963e3066"
 
 
-def test_a_dead_letter_keeps_its_id_on_another_topic() -> None:
+def test_a_dead_letter_keeps_its_event_id_when_copied_to_another_topic() -> None:
     kept = (DEAD_LETTER_ID_HEADER, str(ID).encode())
     assert id_of(("id", b"17"), kept, topic="billing.dead") == ID.bytes
     assert id_of(kept, topic="billing.dead") == ID.bytes
@@ -117,11 +117,11 @@ def test_a_dead_letter_keeps_its_id_on_another_topic() -> None:
 
 
 @pytest.mark.parametrize("kind", [None, b"", b" ", b"\0"])
-def test_a_type_that_says_nothing_is_none(kind: bytes | None) -> None:
+def test_a_blank_event_type_header_is_read_as_none(kind: bytes | None) -> None:
     assert type_of([("event_type", kind)]) is None
 
 
-def test_an_event_that_was_kept_keeps_id_and_type() -> None:
+def test_a_stored_event_keeps_its_id_and_type() -> None:
     event = Event._from_stored(Message("orders", 0, 0, b"k", b"{}", [("id", b"17")]), ID.bytes, b"Placed")
     assert (event.id, event.type, event.has_own_id) == (ID, "Placed", True)
 

@@ -33,7 +33,9 @@ def test_each_outage_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -
         assert last.startswith("Kafka at k:9092 is available again after 2 min")
 
 
-def test_one_failing_broker_is_logged_and_hides_no_other_problem(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_throttling_for_a_failing_broker_does_not_hide_other_errors(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level(logging.INFO)
     now = 0.0
     kafka_log = KafkaLog(Bootstrap("k:9092"), lambda: now)

@@ -32,7 +32,7 @@ def shown(histogram: LatencyHistogram) -> tuple[dict[str, float], float, float]:
     return buckets, count, next(s.value for s in samples if s.name.endswith("_sum"))
 
 
-def test_buckets_are_cumulative_and_hold_their_upper_bound() -> None:
+def test_latency_buckets_are_cumulative_and_include_their_upper_bound() -> None:
     histogram = LatencyHistogram()
     for seconds in (0.01, 0.011, 3.0, 10_000.0):
         histogram.observe(seconds)
@@ -42,13 +42,13 @@ def test_buckets_are_cumulative_and_hold_their_upper_bound() -> None:
     assert len(buckets) == len(BOUNDS) + 1
 
 
-def test_a_clock_that_is_behind_counts_as_zero() -> None:
+def test_a_negative_latency_is_recorded_as_zero() -> None:
     histogram = LatencyHistogram()
     histogram.observe(-2.0)
     assert shown(histogram)[1:] == (1, 0)
 
 
-def test_of_a_batch_a_few_events_are_measured_and_of_a_small_one_each() -> None:
+def test_latency_is_sampled_in_large_batches_and_always_measured_for_single_events() -> None:
     latencies = EventLatencies()
     latencies.note([event(1.0)] * 1000, NOW.timestamp())
     assert 8 <= shown(latencies.to_effect)[1] <= SAMPLED
@@ -58,7 +58,7 @@ def test_of_a_batch_a_few_events_are_measured_and_of_a_small_one_each() -> None:
     assert shown(single.to_effect)[1:] == (1, 1.0)
 
 
-def test_an_event_without_a_readable_time_or_a_record_without_timestamp_is_left_out() -> None:
+def test_events_without_a_usable_timestamp_are_excluded_from_latency_metrics() -> None:
     latencies = EventLatencies()
     without = event(1.0)
     without.message.set_headers([("occurred_at", b"\xff")])

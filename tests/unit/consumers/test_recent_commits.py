@@ -21,7 +21,7 @@ def ids_of(spans: list[CommitSpan]) -> set[bytes]:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_rewind_reaches_every_lost_record(seed: int) -> None:
+def test_rewind_after_lost_database_commits_covers_every_lost_record(seed: int) -> None:
     chance = random.Random(seed)
     every: list[CommitSpan] = []
     spans: list[CommitSpan] = []
@@ -41,7 +41,7 @@ def test_the_rewind_reaches_every_lost_record(seed: int) -> None:
         assert (lost + REWIND_MARGIN).timestamp() * 1000 <= oldest
 
 
-def test_a_short_loss_does_not_rewind_a_day() -> None:
+def test_consumer_rewinds_only_briefly_after_a_short_loss_of_database_commits() -> None:
     every = [commit(number, at=number * 5.0) for number in range(17_000)]
     spans: list[CommitSpan] = []
     for start in range(0, len(every), 100):
@@ -51,10 +51,10 @@ def test_a_short_loss_does_not_rewind_a_day() -> None:
     assert EPOCH + every[-1].last - (lost + REWIND_MARGIN).timestamp() < 120
 
 
-def test_commits_on_the_new_server_do_not_hide_the_loss() -> None:
+def test_commits_after_a_failover_do_not_hide_earlier_lost_commits() -> None:
     spans = [commit(number, at=number) for number in range(5)]
     assert find_loss(spans, ids_of(spans[2:3])) is not None
 
 
-def test_ids_that_may_have_expired_are_not_kept() -> None:
+def test_commits_older_than_a_day_are_no_longer_tracked_for_loss_detection() -> None:
     assert thinned([commit(1, at=0.0), commit(2, at=DAY)], DAY + 1) == [commit(2, at=DAY)]

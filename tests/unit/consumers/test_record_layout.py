@@ -75,7 +75,9 @@ SAME_EVENT = [
 
 
 @pytest.mark.parametrize(("layout", "message"), SAME_EVENT)
-def test_an_event_is_the_same_in_every_layout_and_in_a_table(layout: RecordLayout, message: Message) -> None:
+def test_an_event_reads_the_same_from_every_record_layout_and_after_storage(
+    layout: RecordLayout, message: Message
+) -> None:
     fresh = read(layout, message)
     values: dict[str, Any] = row("billing", fresh, NO_FAILURES, "")
     stored = event_of(values | {"headers": values["headers"].obj}, layout)
@@ -85,19 +87,19 @@ def test_an_event_is_the_same_in_every_layout_and_in_a_table(layout: RecordLayou
     assert stored.record_headers == fresh.record_headers
 
 
-def test_bytes_and_tombstones() -> None:
+def test_record_layouts_decode_binary_payloads_and_tombstones() -> None:
     assert read(RecordLayout(value_encoding="bytes"), record(b"\xff")).data == b"\xff"
     assert read(STRUCTURED, record({"data_base64": "/w=="})).data == b"\xff"
     assert read(RecordLayout(decode=len), record(None)).data is None
 
 
-def test_changing_the_data_does_not_change_the_fields() -> None:
+def test_mutating_event_data_does_not_change_the_key_or_version() -> None:
     event = read(RecordLayout(key="value:k", version="value:v"), record({"k": "a", "v": 2}))
     event.data.clear()
     assert (event.key, event.version) == ("a", 2)
 
 
-def test_a_number_is_unique_within_its_source_or_else_its_topic() -> None:
+def test_a_numeric_cloudevents_id_is_scoped_to_its_source_or_topic() -> None:
     def id_of(source: str | None, topic: str) -> bytes:
         return read(STRUCTURED, record({"id": 17, "source": source}, topic=topic))._packed_id
 
@@ -110,11 +112,11 @@ def test_a_number_is_unique_within_its_source_or_else_its_topic() -> None:
     ["2026-01-01t00:00:00z", "2026-01-01T01:00+01:00", "2026-01-01 00:00", "1767225600.0"]
     + ["1767225600" + "000" * n for n in range(4)],
 )
-def test_times(text: str) -> None:
+def test_iso_and_epoch_timestamps_are_parsed(text: str) -> None:
     assert parse_time(text.encode()) == datetime(2026, 1, 1, tzinfo=UTC)
 
 
-def test_a_topic_replaces_a_missing_type_only_if_it_has_a_handler() -> None:
+def test_topic_name_replaces_a_missing_event_type_only_if_a_handler_matches_it() -> None:
     message = record(DATA, id=ID, messageType="Placed")
     with pytest.raises(UntypedRecords, match="type='header:messageType'"):
         reader(DEBEZIUM).read([message])
@@ -123,7 +125,7 @@ def test_a_topic_replaces_a_missing_type_only_if_it_has_a_handler() -> None:
     assert not reader(RecordLayout(type="topic")).read([message]).events
 
 
-def test_a_decoder_that_is_unavailable_is_called_once_per_batch_and_nothing_is_skipped() -> None:
+def test_a_failing_decoder_is_called_once_per_batch_and_no_event_is_skipped() -> None:
     calls = []
 
     def decode(raw: bytes) -> None:
@@ -141,12 +143,12 @@ def test_a_decoder_that_is_unavailable_is_called_once_per_batch_and_nothing_is_s
         {"type": "topic:shop."}, {"data": "key"}, {"value_encoding": "avro"}, {"decode": "avro"},
     ],
 )  # fmt: skip
-def test_a_wrong_setting_is_refused_by_name(wrong: dict[str, Any]) -> None:
+def test_error_for_an_invalid_record_layout_mentions_the_setting(wrong: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=next(iter(wrong))):
         RecordLayout(**wrong)
 
 
-def test_names_of_layouts() -> None:
+def test_record_layouts_are_looked_up_by_name_and_unknown_names_are_rejected() -> None:
     assert foreign_layout("outbox") is foreign_layout(RecordLayout()) is None
     kafka = {"bootstrap.servers": "localhost:1"}
     with pytest.raises(UsageError, match="cloudevents-binary"):
@@ -163,7 +165,7 @@ PARTS = st.binary() | st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, 
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(PARTS, PARTS)
 @example(b"[" * 12_000, b"[" * 2000)
-def test_a_malformed_record_raises_nothing_but_reject(value: object, key: object) -> None:
+def test_reading_a_malformed_record_raises_only_reject_errors(value: object, key: object) -> None:
     for layout, _ in SAME_EVENT:
         event = read(layout, record(value, key))
         row("billing", event, NO_FAILURES, repr(event))

@@ -20,14 +20,14 @@ def part(day: date | None) -> Partition:
     return Partition(f"inbox_{day}", day, 0, 0)
 
 
-def test_an_id_falls_into_the_day_it_was_made() -> None:
+def test_a_uuid7_maps_to_the_day_it_was_created() -> None:
     assert day_of(first_id(NOW)) == NOW.date()
     assert first_id(NOW).bytes < first_id(NOW + timedelta(milliseconds=1)).bytes
     made = uuid7()
     assert first_id(datetime.now(UTC) - DAY) < made < first_id(datetime.now(UTC) + DAY)
 
 
-def test_only_ids_that_carry_a_time_can_be_too_old() -> None:
+def test_only_uuid7_ids_can_fall_outside_the_inbox_retention_window() -> None:
     window = first_id(NOW).bytes
     assert is_stale(UUID("01900000-0000-7000-8000-000000000000").bytes, window)
     assert not is_stale(UUID("01900000-0000-4000-8000-000000000000").bytes, window)
@@ -40,13 +40,13 @@ def test_only_ids_that_carry_a_time_can_be_too_old() -> None:
     assert not any(is_stale(uuid4().bytes, window) for _ in range(1000))
 
 
-def test_the_window_is_the_longest_retention_and_a_day() -> None:
+def test_inbox_retention_defaults_to_the_longest_topic_retention_plus_a_day() -> None:
     assert window_of({"a": 7 * DAY, "b": 3 * DAY}, None) == 8 * DAY
     assert window_of({"a": 7 * DAY}, 30 * DAY) == 30 * DAY
     assert window_of({"a": 7 * DAY, "b": None}, None) is None
 
 
-def test_a_shorter_window_is_refused() -> None:
+def test_inbox_retention_shorter_than_topic_retention_is_rejected() -> None:
     with pytest.raises(
         RefusedWindow,
         match=r"too short for topic a: .* plus one day of margin is 8 days",
@@ -56,7 +56,7 @@ def test_a_shorter_window_is_refused() -> None:
         window_of({"a": DAY, "b": None}, 30 * DAY)
 
 
-def test_future_days_are_created_and_days_before_the_window_dropped() -> None:
+def test_inbox_maintenance_creates_future_partitions_and_drops_expired_ones() -> None:
     there = [part(None), *(part(NOW.date() - n * DAY) for n in range(-2, 12))]
     todo = plan(there, NOW, 8 * DAY, ["billing"])
     assert todo.create == tuple(NOW.date() + n * DAY for n in range(3, 8))
@@ -65,7 +65,7 @@ def test_future_days_are_created_and_days_before_the_window_dropped() -> None:
     assert todo.before == NOW - 8 * DAY
 
 
-def test_nothing_is_dropped_when_a_topic_keeps_everything() -> None:
+def test_no_inbox_partition_is_dropped_when_topic_retention_is_unlimited() -> None:
     assert plan([part(date(1999, 1, 1))], NOW, None, ["billing"]).drop == ()
 
 

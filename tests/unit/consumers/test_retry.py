@@ -14,21 +14,21 @@ from outbox_consumers.errors import HandlerInterrupted, ReadOnlyDatabase, UsageE
 from outbox_consumers.handlers.retry import is_transient
 
 
-def test_the_wait_grows_to_its_limit() -> None:
+def test_retry_delay_grows_up_to_its_limit() -> None:
     retry = RetryStrategy(exponential_wait=2, max_wait=60, jitter=0)
     assert [retry.delay(n, 0.5) for n in (1, 2, 3, 5, 6, 7, 5000)] == [2, 4, 8, 32, 60, 60, 60]
     linear = RetryStrategy(wait=1, linear_wait=0.5, exponential_wait=0, jitter=0)
     assert [linear.delay(n, 0.9) for n in (1, 2, 3)] == [1.5, 2, 2.5]
 
 
-def test_jitter_spreads_the_wait_on_both_sides() -> None:
+def test_jitter_can_shorten_or_lengthen_the_retry_delay() -> None:
     retry = RetryStrategy(wait=10, exponential_wait=0, jitter=0.25)
     assert retry.delay(1, 0.0) == 7.5
     assert retry.delay(1, 0.5) == 10
     assert retry.delay(1, 0.9999) == pytest.approx(12.5, abs=0.01)
 
 
-def test_attempts_run_out() -> None:
+def test_retries_are_exhausted_after_max_attempts() -> None:
     assert not RetryStrategy().exhausted(10**6)
     assert [RetryStrategy(max_attempts=3).exhausted(n) for n in (1, 2, 3, 4)] == [False, False, True, True]
 
@@ -60,7 +60,7 @@ def test_invalid_strategies_are_refused(settings: dict[str, float]) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_transient_errors(error: Exception) -> None:
+def test_deadlocks_timeouts_and_connection_errors_are_transient(error: Exception) -> None:
     assert is_transient(error)
 
 
@@ -77,7 +77,7 @@ def test_transient_errors(error: Exception) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_permanent_errors(error: Exception) -> None:
+def test_constraint_violations_and_programming_errors_are_not_transient(error: Exception) -> None:
     assert not is_transient(error)
 
 
@@ -94,11 +94,11 @@ def test_a_transient_error_is_found_through_several_wrappers() -> None:
 @pytest.mark.parametrize(
     "outer", [Reject("no"), Skip(), HandlerInterrupted("too slow"), errors.UniqueViolation()]
 )
-def test_an_error_with_its_own_meaning_hides_a_transient_cause(outer: Exception) -> None:
+def test_a_permanent_error_stays_permanent_even_if_its_cause_is_transient(outer: Exception) -> None:
     assert not is_transient(raised_from(outer, errors.QueryCanceled()))
     assert not is_transient(raised_from(RuntimeError(), outer))
 
 
-def test_errors_that_cause_each_other_are_not_transient() -> None:
+def test_errors_with_a_circular_cause_chain_are_not_transient() -> None:
     first, second = RuntimeError(), LookupError()
     assert not is_transient(raised_from(first, second, first))

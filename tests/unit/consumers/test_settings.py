@@ -17,7 +17,7 @@ def complete(**given: Any) -> dict[str, Any]:
     return checked(BROKER | properties, name="billing", batch_size=100)
 
 
-def test_defaults() -> None:
+def test_consumer_gets_safe_default_kafka_settings() -> None:
     settings = complete()
     assert settings["group.id"] == "billing"
     assert settings["enable.auto.commit"] == "true"
@@ -29,7 +29,7 @@ def test_defaults() -> None:
     assert (settings["queued.min.messages"], settings["fetch.queue.backoff.ms"]) == (1000, 10)
 
 
-def test_the_caller_overrides_the_defaults() -> None:
+def test_user_kafka_settings_override_the_defaults_except_auto_offset_reset() -> None:
     settings = complete(
         group_id="g", fetch_wait_max_ms=5, auto_offset_reset="earliest", enable_auto_commit=True
     )
@@ -51,29 +51,31 @@ def test_the_caller_overrides_the_defaults() -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_refused_with_the_reason(given: dict[str, Any], reason: str) -> None:
+def test_unsafe_kafka_consumer_settings_are_rejected_with_the_reason(
+    given: dict[str, Any], reason: str
+) -> None:
     with pytest.raises(RefusedSetting) as caught:
         checked(BROKER | given, name="billing", batch_size=100)
     assert reason in str(caught.value)
     assert str(caught.value).startswith("Consumer('billing'): ")
 
 
-def test_the_age_of_metadata_follows_a_refresh_interval_other_than_the_default() -> None:
+def test_metadata_max_age_is_set_only_with_the_default_refresh_interval() -> None:
     assert complete()["metadata.max.age.ms"] == 900_000
     assert "metadata.max.age.ms" not in complete(topic_metadata_refresh_interval_ms=1000)
     assert "metadata.max.age.ms" not in checked(BROKER, name="billing", batch_size=1, patterns=True)
 
 
-def test_the_consumer_protocol_gets_no_classic_property() -> None:
+def test_assignment_strategy_is_not_set_with_the_new_consumer_group_protocol() -> None:
     assert "partition.assignment.strategy" not in complete(group_protocol="consumer")
 
 
-def test_no_brokers() -> None:
+def test_a_consumer_without_bootstrap_servers_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"bootstrap\.servers"):
         checked({}, name="billing", batch_size=1)
 
 
-def test_callbacks_never_raise_into_the_client(caplog: pytest.LogCaptureFixture) -> None:
+def test_exceptions_in_kafka_callbacks_are_logged_instead_of_raised(caplog: pytest.LogCaptureFixture) -> None:
     def broken(_: object) -> None:
         raise RuntimeError("mine")
 
@@ -83,7 +85,7 @@ def test_callbacks_never_raise_into_the_client(caplog: pytest.LogCaptureFixture)
     assert "stats_cb raised" in caplog.text
 
 
-def test_the_budget_is_a_third_of_the_poll_interval() -> None:
+def test_time_budget_between_polls_is_a_third_of_max_poll_interval() -> None:
     assert poll_budget({}) == 100
     assert poll_budget({"max.poll.interval.ms": "6000"}) == 2
 
@@ -95,7 +97,7 @@ def test_the_budget_is_a_third_of_the_poll_interval() -> None:
         ({"security_protocol": "SASL_SSL"}, "sasl.mechanism"),
     ],
 )
-def test_a_login_that_cannot_work_is_refused_with_the_property_to_set(
+def test_error_for_incomplete_sasl_settings_mentions_the_missing_property(
     given: dict[str, str], remedy: str
 ) -> None:
     with pytest.raises(UsageError, match=remedy) as caught:

@@ -12,7 +12,7 @@ from outbox_consumers.loop.group_member import CommitWatch, GroupMember
 from outbox_consumers.processes.counters import ConsumerCounters
 
 
-def test_commits_are_stalled_while_an_offset_waits_too_long() -> None:
+def test_offset_commits_are_flagged_as_stalled_after_the_time_limit() -> None:
     now = 0.0
     watch = CommitWatch(45, lambda: now)
     now = 1000.0
@@ -27,7 +27,7 @@ def test_commits_are_stalled_while_an_offset_waits_too_long() -> None:
     assert not watch.stalled()
 
 
-def test_commits_are_never_stalled_without_a_limit() -> None:
+def test_offset_commits_are_never_flagged_as_stalled_without_a_time_limit() -> None:
     now = 0.0
     watch = CommitWatch(math.inf, lambda: now)
     watch.stored()
@@ -46,7 +46,7 @@ def test_commits_are_never_stalled_without_a_limit() -> None:
         KafkaError._WAIT_COORD,
     ],
 )
-def test_an_offset_commit_that_kafka_refuses_is_counted_and_raises_nothing(code: int) -> None:
+def test_a_rejected_offset_commit_is_counted_and_does_not_raise(code: int) -> None:
     """The next owner finds the events in the inbox, so a refused commit loses and repeats nothing."""
     told: list[int] = []
     counters = ConsumerCounters()

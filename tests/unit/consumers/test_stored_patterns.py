@@ -23,19 +23,19 @@ def group(*patterns: str, has_read: bool = False, seconds: float = 60.0) -> Stor
 @pytest.mark.parametrize(
     "pattern", ["^shop[.]", "^stock[.]", "^event", "^x|event", r"^(\w+\.)+a+$", r"^(\w+\.)+b", "^shop$"]
 )
-def test_an_ordinary_pattern_matches_as_in_its_own_consumer(pattern: str) -> None:
+def test_a_stored_topic_pattern_matches_the_same_topics_as_the_original(pattern: str) -> None:
     assert group(pattern).handles(TOPIC, "Paid") == includes_topic([pattern], TOPIC)
     assert group(pattern, has_read=True).is_reader_of(TOPIC) == includes_topic([pattern], TOPIC)
 
 
 @pytest.mark.parametrize("pattern", ["^(", "^a{99999999999}", "^" + "(" * 3000 + ")" * 3000], ids=len)
-def test_an_invalid_pattern_stops_no_consumer_and_hides_none_from_an_audit(pattern: str) -> None:
+def test_an_invalid_stored_topic_pattern_does_not_break_consumers_or_audits(pattern: str) -> None:
     assert not group(pattern).handles(TOPIC, "Paid")
     assert group(pattern, has_read=True).is_reader_of(TOPIC)
 
 
 @pytest.mark.parametrize("pattern", ["^[[x]", "^[x--y]", "^(x)(?(+1)y)"])
-def test_unusual_syntax_causes_no_warning(pattern: str) -> None:
+def test_unusual_regex_syntax_in_a_stored_topic_pattern_causes_no_warning(pattern: str) -> None:
     assert not group(pattern).handles(TOPIC, "Paid")
 
 

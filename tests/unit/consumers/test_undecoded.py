@@ -16,7 +16,7 @@ def offsets(messages: list[Message]) -> list[tuple[int | None, int | None]]:
     return [(m.partition(), m.offset()) for m in messages]
 
 
-def test_records_of_a_held_partition_are_held_behind_the_failing_one_until_it_is_due() -> None:
+def test_records_after_a_decode_failure_are_held_until_the_retry_is_due() -> None:
     undecoded = UndecodedRecords()
     undecoded.hold(record(0, 5), due=10, history=FailureHistory(1))
     assert offsets(undecoded.hold_or_return([record(0, 6), record(1, 1), record(0, 7)])) == [(1, 1)]

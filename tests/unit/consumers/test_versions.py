@@ -17,19 +17,23 @@ KAFKA = {"bootstrap.servers": "127.0.0.1:1"}
 
 
 @pytest.mark.parametrize("version", ["2.0.23", "2.0.100", "2.1", "2.1.0b1", "2.1.99.dev0"])
-def test_releases_between_the_ends_are_accepted(version: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_supported_sqlalchemy_versions_are_accepted_without_a_warning(
+    version: str, caplog: pytest.LogCaptureFixture
+) -> None:
     require_supported("SQLAlchemy", version)
     assert caplog.messages == []
 
 
 @pytest.mark.parametrize("version", ["1.4.54", "2.0.22", "2.0"])
-def test_older_ones_are_refused_in_one_line(version: str) -> None:
+def test_a_sqlalchemy_version_that_is_too_old_is_rejected(version: str) -> None:
     with pytest.raises(UsageError, match=rf"^[^\n]*not {version}[^\n]*SQLAlchemy>=2.0.23'$"):
         require_supported("SQLAlchemy", version)
 
 
 @pytest.mark.parametrize("version", ["2.2.0a1", "3.0", "unknown"])
-def test_others_get_one_warning(version: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_untested_sqlalchemy_version_logs_one_warning(
+    version: str, caplog: pytest.LogCaptureFixture
+) -> None:
     require_supported("SQLAlchemy", version)
     require_supported("SQLAlchemy", version)
     (warning,) = caplog.records
@@ -37,7 +41,9 @@ def test_others_get_one_warning(version: str, caplog: pytest.LogCaptureFixture) 
     assert f"SQLAlchemy up to 2.1.x, not with {version};" in warning.message
 
 
-def test_consumers_and_workers_check_when_they_are_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consumer_and_durable_inbox_reject_an_old_psycopg_on_construction(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(psycopg, "__version__", "3.1.0")
     with pytest.raises(UsageError, match="psycopg"):
         Consumer("billing", kafka=KAFKA, topics=["orders"])
@@ -45,7 +51,7 @@ def test_consumers_and_workers_check_when_they_are_made(monkeypatch: pytest.Monk
         DurableInbox("billing")
 
 
-def test_newer_libraries_do_not_stop_an_application(
+def test_untested_newer_library_versions_only_log_warnings(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = sqlalchemy.create_engine("postgresql+psycopg://localhost/shop")

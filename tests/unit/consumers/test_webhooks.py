@@ -40,7 +40,7 @@ def test_only_public_addresses_are_allowed() -> None:
     )
 
 
-def test_an_allowed_network_allows_nothing_else() -> None:
+def test_allowing_one_private_network_does_not_allow_others() -> None:
     allowed = [address for address in NOT_PUBLIC.split() if is_allowed(address, ["10.0.0.0/8"])]
     assert allowed == ["10.0.0.1", "::ffff:10.0.0.1"]
 
@@ -62,7 +62,7 @@ def test_an_allowed_network_allows_nothing_else() -> None:
         "https://a/?accessT%6Fken=hidden",
     ],
 )
-def test_refused_urls(url: str) -> None:
+def test_unsafe_or_malformed_webhook_urls_are_rejected_without_showing_secrets(url: str) -> None:
     with pytest.raises(UsageError) as raised:
         check_url(url, allow_http=False)
     assert "hidden" not in str(raised.value)
@@ -90,7 +90,9 @@ def test_a_changed_header_is_refused(name: str, value: str) -> None:
         (b"{}", [SECRET], 699),
     ],
 )
-def test_another_body_secret_or_time_is_refused(body: bytes, secrets: list[str], now: int) -> None:
+def test_webhook_verification_fails_if_the_body_or_secret_or_timestamp_is_wrong(
+    body: bytes, secrets: list[str], now: int
+) -> None:
     with pytest.raises(InvalidSignature):
         verify(SIGNED, body, secrets, clock=lambda: now)
 
@@ -111,11 +113,13 @@ def test_a_weak_or_malformed_secret_is_refused_and_not_shown(secret: str) -> Non
         ("gone", [410]),
     ],
 )
-def test_outcomes(outcome: str, statuses: list[int | None]) -> None:
+def test_http_status_determines_the_webhook_delivery_outcome(
+    outcome: str, statuses: list[int | None]
+) -> None:
     assert {outcome_of(AttemptResult(status), 1, DeliveryPolicy()) for status in statuses} == {outcome}
 
 
-def test_the_last_attempt_is_after_about_a_day() -> None:
+def test_webhooks_are_retried_for_about_a_day_by_default() -> None:
     policy = DeliveryPolicy()
     retried = [n for n in range(1, 100) if outcome_of(AttemptResult(500), n, policy) == "retry"]
     assert 23 < sum(policy.retry.delay(n, 0.5) for n in retried) / 3600 < 25
@@ -154,7 +158,7 @@ def test_request_limits_grow_with_successes_and_shrink_with_failures() -> None:
     assert seen == [2, 3, 4, 4, 2, 1, 1]
 
 
-def test_requests_are_left_when_fifty_busy_endpoints_begin_to_hang() -> None:
+def test_fifty_hanging_endpoints_do_not_use_up_all_webhook_concurrency() -> None:
     limits = RequestLimits(64)
     for name in [str(number) for number in range(50)] * 64:
         limits.begin(name)
@@ -180,5 +184,5 @@ def test_a_payload_that_is_not_json_is_rejected(payload: bytes) -> None:
 
 
 @pytest.mark.parametrize("query", ["partition_key=1", "routingKey=a&country-code=de", "monkey=1", "q=token"])
-def test_a_parameter_that_is_no_credential_is_accepted(query: str) -> None:
+def test_a_webhook_url_with_harmless_query_parameters_is_accepted(query: str) -> None:
     check_url(f"https://a/?{query}", allow_http=False)

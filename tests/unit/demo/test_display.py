@@ -15,7 +15,7 @@ class Terminal(StringIO):
 
 
 @pytest.mark.parametrize("kind", [Terminal, StringIO])
-def test_only_stages_add_lines(kind: type[StringIO]) -> None:
+def test_demo_progress_updates_do_not_add_output_lines(kind: type[StringIO]) -> None:
     stream = kind()
     display = Display(stream)
     display.show_progress("written 1")

@@ -13,13 +13,13 @@ A, B, C, D = (UUID(int=number) for number in range(1, 5))
 GOOD = Reconciliation(orders=3, written=[A, B, C], delivered=[A, B, C], claimed=[A, B, C], applied=[A, B, C])
 
 
-def test_a_run_that_passed() -> None:
+def test_demo_passes_when_every_event_is_delivered_and_applied_once() -> None:
     assert GOOD.passed
     assert GOOD.problems() == []
     assert GOOD.last_line() == "demo: written=3 delivered=3 applied=3 missing=0 duplicated=0"
 
 
-def test_redelivered_records_are_counted_separately_and_are_no_failure() -> None:
+def test_demo_counts_redelivered_records_but_still_passes() -> None:
     result = replace(GOOD, delivered=[A, B, A, C, A])
     assert result.passed
     assert result.redelivered == 2
@@ -73,7 +73,9 @@ def test_redelivered_records_are_counted_separately_and_are_no_failure() -> None
         ),
     ],
 )
-def test_a_failed_run_names_an_example_id(result: Reconciliation, line: str, problem: str) -> None:
+def test_a_failed_demo_run_reports_the_problem_with_an_example_id(
+    result: Reconciliation, line: str, problem: str
+) -> None:
     assert not result.passed
     assert result.last_line() == line
     assert problem in result.problems()

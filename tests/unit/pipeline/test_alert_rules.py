@@ -67,7 +67,7 @@ def scrape_of(answer: Assessment, instance: str = "watch") -> Scrape:
     return {name: value for name, value in served.items() if "last_sample_timestamp" not in name}
 
 
-def test_every_verdict_fires_the_alert_of_its_severity(tmp_path: Path) -> None:
+def test_every_status_verdict_fires_the_prometheus_alert_for_its_severity(tmp_path: Path) -> None:
     cases = []
     for key in declared():
         answer = answer_after(SAMPLES[key])
@@ -165,7 +165,7 @@ LIFETIMES = pytest.mark.parametrize("lifetime", [NEVER, 5], ids=["steady watch",
 
 
 @LIFETIMES
-def test_an_outage_pages_within_ten_minutes(lifetime: int, tmp_path: Path) -> None:
+def test_an_outage_triggers_a_paging_alert_within_ten_minutes(lifetime: int, tmp_path: Path) -> None:
     any_page = f'label_replace(group({EVER_PAGED}), "alertname", "any", "", "")'
     cases = [
         AlertCase(name, watched(samples, lifetime), any_page, ["any"]) for name, samples in OUTAGES.items()

@@ -18,7 +18,7 @@ def ids(*numbers: int) -> list[bytes]:
     return [number.to_bytes(16, "big") for number in numbers]
 
 
-def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket() -> None:
+def test_ids_spooled_during_an_audit_are_all_returned_with_equal_ids_together() -> None:
     rng = random.Random(7)
     some = [rng.randbytes(16) for _ in range(60_000)]
     with open_spool() as first, open_spool() as second:
@@ -44,11 +44,11 @@ def test_every_id_comes_back_and_equal_ids_meet_in_one_bucket() -> None:
         (AuditReport(missing=1, unknown=1), ExitCode.CRITICAL),
     ],
 )
-def test_not_known_is_not_fine(report: AuditReport, code: ExitCode) -> None:
+def test_audit_exit_code_reflects_missing_and_unverified_events(report: AuditReport, code: ExitCode) -> None:
     assert report.outcome is code
 
 
-def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
+def test_ids_spooled_during_an_audit_keep_their_order_when_spilled_to_disk() -> None:
     some = ids(*range(0, 256 * 9000, 256))
     with open_spool() as spool:
         for at in range(0, len(some), 1000):
@@ -56,7 +56,7 @@ def test_a_bucket_that_is_partly_on_disk_keeps_its_order() -> None:
         assert next(spool.buckets()) == some
 
 
-def test_the_warning_says_why_a_gap_stays_open(capsys: pytest.CaptureFixture[str]) -> None:
+def test_audit_warning_explains_why_a_recorded_loss_is_still_open(capsys: pytest.CaptureFixture[str]) -> None:
     gaps = (Gap("slot_lost", "slot s was lost", 60.0), Gap("history_diverged", "restored", position=7))
     report = AuditReport(gaps=gaps, why_open="the audit checked only part of the outbox")
     output.show(output.CommandResult(None, audit_lines(report)), as_json=False)

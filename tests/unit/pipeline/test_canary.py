@@ -62,7 +62,9 @@ HEALTHY = PathState(slot=SLOT, connect_problem="", connector=RUNNING, topic_exis
         ),
     ],
 )
-def test_the_first_station_that_explains_it_is_named(seen: PathState, problem: str, remedy: str) -> None:
+def test_canary_failure_reports_the_first_broken_pipeline_stage(
+    seen: PathState, problem: str, remedy: str
+) -> None:
     said, advice = explain_failure(seen, DEFINITION, POSITION)
     assert problem in said.replace(DEFINITION.connect.connector, "shop-outbox")
     assert remedy in advice

@@ -33,7 +33,9 @@ SETS = st.sets(POSITIONS)
 
 
 @given(SETS, SETS, POSITIONS)
-def test_a_position_set_behaves_like_a_set(one: set[int], other: set[int], limit: int) -> None:
+def test_compressed_position_set_supports_the_same_operations_as_a_python_set(
+    one: set[int], other: set[int], limit: int
+) -> None:
     ours, theirs = PositionSet.of(one), PositionSet.of(other)
     assert ours | theirs == PositionSet.of(one | other)
     assert ours & theirs == PositionSet.of(one & other)
@@ -47,28 +49,30 @@ def test_a_position_set_behaves_like_a_set(one: set[int], other: set[int], limit
 
 
 @given(SETS, st.integers(1, 4))
-def test_a_few_spans_cover_a_position_set(positions: set[int], most: int) -> None:
+def test_compressed_position_set_can_be_summarized_in_a_limited_number_of_ranges(
+    positions: set[int], most: int
+) -> None:
     spans = PositionSet.of(positions).spans(most)
     assert len(spans) <= most
     assert all(sum(first <= n <= last for first, last in spans) == 1 for n in positions)
 
 
-def test_spans_leave_out_the_widest_gaps() -> None:
+def test_position_ranges_are_split_at_the_widest_gaps_when_summarized() -> None:
     assert PositionSet.of([1, 9000, 4_096_000]).spans(2) == [(1, 9000), (4_096_000, 4_096_000)]
 
 
-def test_a_long_reading_says_how_much_time_is_left() -> None:
+def test_reconciliation_progress_message_includes_the_remaining_time() -> None:
     line = describe_reading(1_000_000, 4_000_000, seconds=30.0)
     assert line == "compared 1,000,000 of 4,000,000 records (25 %), about 1 min 30 s left"
 
 
-def test_a_million_missing_rows_take_little_room() -> None:
+def test_a_million_consecutive_missing_positions_are_encoded_compactly() -> None:
     assert len(PositionSet.of(range(1_000_000)).encoded()) < 5000
     assert PositionSet.of([1, 2, 3, 7]).multirange() == "{[1,4),[7,8)}"
 
 
 @pytest.mark.parametrize("lag", [1, 30, 600])
-def test_a_slow_slot_reaches_a_mark_while_an_old_row_stays_in_flight(lag: int) -> None:
+def test_reconciliation_keeps_track_of_a_lagging_slot_while_an_old_row_is_undelivered(lag: int) -> None:
     checkpoint = Checkpoint(in_flight=PositionSet.of([1]))
     for now in range(1, 2000):
         checkpoint.add_mark(Mark(now, [], {}, now, []))
@@ -77,13 +81,13 @@ def test_a_slow_slot_reaches_a_mark_while_an_old_row_stays_in_flight(lag: int) -
     assert checkpoint.passed_position(1999 - lag) >= 1999 - 3 * lag
 
 
-def test_a_prepared_transaction_from_before_a_restart_settles_nothing() -> None:
+def test_reconciliation_waits_for_a_prepared_transaction_from_before_a_restart() -> None:
     checkpoint = Checkpoint(marks=[Mark(1, [], {}, 5, ["3/17"])])
     checkpoint.settle(["-1/740"], 9)
     assert checkpoint.target is None
 
 
-def test_a_row_that_commits_late_is_due_only_once_the_slot_has_passed_its_commit() -> None:
+def test_a_late_committed_row_is_expected_in_kafka_only_after_the_slot_passes_it() -> None:
     """A writer has taken position 2 long before its INSERT, so the slot has passed that position already."""
     rows = {"t": PositionSet.of([1, 3])}
     checkpoint = Checkpoint(marks=[Mark(1.0, [100], {"t": []}, 3, [], lsn=100)])
@@ -99,7 +103,7 @@ def test_a_row_that_commits_late_is_due_only_once_the_slot_has_passed_its_commit
     assert due(200) == [1, 2, 3]
 
 
-def test_another_server_keeps_the_rows_and_drops_the_marks() -> None:
+def test_reconciliation_discards_saved_wal_positions_when_the_server_changes() -> None:
     checkpoint = Checkpoint(position=5, server="a", marks=[Mark(1, [], {}, 9, [], 77)])
     checkpoint.follow_server("b")
     assert (checkpoint.position, checkpoint.marks) == (5, [])
@@ -129,7 +133,7 @@ def damaged(value: Any, wrong: Any) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("wrong", ["x", None, -1, 2**70, 1e300, True, [], [[]], {}, {"a": 1}], ids=repr)
-def test_a_damaged_checkpoint_is_refused_or_can_be_used(wrong: Any) -> None:
+def test_a_corrupted_reconciliation_checkpoint_is_either_rejected_or_usable(wrong: Any) -> None:
     for document in damaged(stored_example(), wrong):
         with suppress(MalformedCheckpoint, UnknownFormat):
             checkpoint = stored_form.parse(json.dumps(document))
@@ -146,12 +150,12 @@ def test_a_checkpoint_of_another_format_is_refused(number: int) -> None:
         stored_form.parse(json.dumps({**stored_example(), "format": number}))
 
 
-def test_what_the_slots_have_confirmed() -> None:
+def test_confirmed_position_of_a_shard_is_the_minimum_of_the_slots_covering_it() -> None:
     assert confirmed({CaptureShard(2, 2): 7}, 2) == [MAX_BIGINT, 7]
     assert confirmed({CaptureShard(1, 1): 3, CaptureShard(2, 2): 7}, 2) == [3, 3]
 
 
-def test_the_first_step_of_a_relay_keeps_what_an_audit_has_found_missing() -> None:
+def test_starting_the_relay_keeps_missing_events_that_an_audit_found() -> None:
     audited, stored = Checkpoint(position=3, relayed=True), Checkpoint()
     audited.set_outcome(Outcome.MISSING, "orders", ReasonCode.NONE, PositionSet.of([2, 3]), 1.0)
     stored.apply_comparison(audited, PositionSet.of([1]), 1.0)
@@ -160,7 +164,7 @@ def test_the_first_step_of_a_relay_keeps_what_an_audit_has_found_missing() -> No
     assert stored.status(2.0).missing == 2
 
 
-def test_events_with_a_reason_of_a_later_release_are_not_forgotten() -> None:
+def test_reconciliation_keeps_events_with_a_reason_code_from_a_newer_release() -> None:
     group = {"outcome": "unknown", "topic": "t", "reason": "new_code", "since": 1.0, "unlisted": 2}
     checkpoint = stored_form.parse(json.dumps({"format": stored_form.FORMAT, "groups": [group]}))
     (counted,) = checkpoint.status(2.0).groups

@@ -8,7 +8,7 @@ from outbox_connectors.definition import Kafka, TopicSpec
 from outbox_pipeline.servers.kafka import ClientPool, PerCluster
 
 
-def test_only_equal_settings_share_a_pool() -> None:
+def test_kafka_clients_share_a_pool_only_if_their_settings_are_equal() -> None:
     pools = PerCluster(ClientPool[object])
     a, again, b = (
         pools.of(Kafka({"sasl.username": user}, "t", TopicSpec("t", 1, 1, {}), {})) for user in "aab"

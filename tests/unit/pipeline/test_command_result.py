@@ -32,13 +32,13 @@ NOTE, WARNING, CRITICAL = (Finding("no_such_table", severity, "a cause") for sev
         (ExitCode.REFUSED, [CRITICAL], [], ExitCode.REFUSED),
     ],
 )
-def test_the_exit_code(
+def test_exit_code_combines_the_command_outcome_and_its_findings(
     outcome: ExitCode, findings: list[Finding], advice: list[Finding], code: ExitCode
 ) -> None:
     assert CommandResult(None, (), outcome, findings=findings, advice=advice).exit_code is code
 
 
-def test_which_findings_of_register_are_advice() -> None:
+def test_connector_registration_treats_only_precautionary_warnings_as_advisory() -> None:
     assert not is_advice(WARNING)
     assert is_advice(replace(WARNING, is_precaution=True))
     assert is_advice(replace(WARNING, code="literal_secret"))
@@ -47,7 +47,7 @@ def test_which_findings_of_register_are_advice() -> None:
 
 @pytest.mark.parametrize("finding", [WARNING, CRITICAL])
 @pytest.mark.parametrize("options", [[], ["--json"]])
-def test_the_suite_fails_if_a_command_does_not_return_a_printed_finding(
+def test_test_harness_fails_a_command_that_prints_a_finding_but_exits_zero(
     monkeypatch: pytest.MonkeyPatch, finding: Finding, options: list[str]
 ) -> None:
     result = CommandResult(finding.document(), list(status.finding_lines(finding)))

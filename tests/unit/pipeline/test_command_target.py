@@ -42,7 +42,9 @@ def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("my shop.yaml", {}, "outboxctl -f 'my shop.yaml' recover"),
     ],
 )
-def test_outboxctl_gets_the_file(file: str, environ: dict[str, str], printed: str) -> None:
+def test_suggested_commands_include_the_definition_file_when_needed(
+    file: str, environ: dict[str, str], printed: str
+) -> None:
     assert target_of(file, **environ).address(REPAIR).commands[-1] == printed
 
 
@@ -53,7 +55,7 @@ def test_outboxctl_gets_the_file(file: str, environ: dict[str, str], printed: st
         "host=db port=6543 user=boss password=hunter2 sslpassword=x",
     ],
 )
-def test_psql_gets_the_server_and_no_secret(admin: str) -> None:
+def test_suggested_psql_command_includes_the_server_but_no_password(admin: str) -> None:
     words = shlex.split(target_of("shop.yaml", ADMIN=admin).address(REPAIR).commands[0])
     assert conninfo_to_dict(words[2]) == {
         "host": "db",
@@ -63,7 +65,7 @@ def test_psql_gets_the_server_and_no_secret(admin: str) -> None:
     }
 
 
-def test_without_a_file_a_repair_that_needs_one_begins_with_adopt() -> None:
+def test_suggested_fix_starts_with_adopt_when_there_is_no_definition_file() -> None:
     target = CommandTarget(("--connector", "orders", "--url", "http://connect:8083"))
     assert target.address(REPAIR).commands[1:] == (
         "outboxctl --connector orders --url http://connect:8083 connectors resume",
@@ -71,7 +73,7 @@ def test_without_a_file_a_repair_that_needs_one_begins_with_adopt() -> None:
     )
 
 
-def test_a_step_that_needs_the_api_of_an_external_connector_becomes_advice() -> None:
+def test_connect_api_commands_become_plain_advice_for_an_external_connector() -> None:
     target = CommandTarget(external=True)
     assert target.address(REPAIR) == NextStep("in the service that runs the connector: repair")
     assert target.address(NextStep("repair", ("outboxctl recover",))).commands == ("outboxctl recover",)

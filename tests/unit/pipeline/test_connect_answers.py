@@ -52,11 +52,11 @@ Caused by: org.postgresql.util.PSQLException: ERROR: cannot read from logical re
         ("a.B: slot active for PID 7; see log", "B: slot active for PID 7; see log"),
     ],
 )
-def test_the_line_that_matters_is_the_innermost_cause_that_says_something(trace: str, line: str) -> None:
+def test_stack_trace_summary_is_the_innermost_informative_cause(trace: str, line: str) -> None:
     assert trace_line(trace) == line
 
 
-def test_a_status_knows_its_tasks_and_the_first_trace() -> None:
+def test_connector_status_includes_its_tasks_and_a_summary_of_the_first_stack_trace() -> None:
     status = answers.status(
         {
             "name": "shop",
@@ -70,14 +70,14 @@ def test_a_status_knows_its_tasks_and_the_first_trace() -> None:
     assert status.trace_line.startswith("NullPointerException")
 
 
-def test_stopped_means_that_no_task_is_left() -> None:
+def test_a_connector_is_considered_stopped_only_when_no_task_is_left() -> None:
     body = {"name": "shop", "connector": {"state": "STOPPED", "worker_id": "w"}}
     task = {"id": 0, "state": "RUNNING", "worker_id": "w"}
     assert answers.status({**body, "tasks": []}).stopped
     assert not answers.status({**body, "tasks": [task]}).stopped
 
 
-def test_the_offset_of_the_topic_prefix_is_picked_among_strays() -> None:
+def test_stored_offset_is_selected_by_topic_prefix() -> None:
     stray = {"partition": {"server": "typo"}, "offset": {"lsn": 1}}
     real = {
         "partition": {"server": "shop"},
@@ -95,25 +95,25 @@ def test_the_offset_of_the_topic_prefix_is_picked_among_strays() -> None:
 @pytest.mark.parametrize(
     "body", [{}, {"offsets": []}, {"offsets": [{"partition": {"server": "s"}, "offset": None}]}]
 )
-def test_no_stored_position_is_none(body: dict[str, object]) -> None:
+def test_an_empty_connect_offsets_response_is_parsed_as_none(body: dict[str, object]) -> None:
     assert answers.source_offset(body, "s") is None
 
 
-def test_nonsense_that_connect_accepted_is_no_position() -> None:
+def test_non_numeric_lsns_in_a_stored_offset_are_parsed_as_none() -> None:
     body = {"offsets": [{"partition": {"server": "s"}, "offset": {"lsn": "abc", "lsn_commit": True}}]}
     offset = answers.source_offset(body, "s")
     assert offset is not None
     assert (offset.lsn, offset.lsn_proc, offset.lsn_commit, offset.resume_at) == (None, None, None, None)
 
 
-def test_a_snapshot_under_way_is_seen() -> None:
+def test_a_running_snapshot_is_detected_from_the_stored_offset() -> None:
     body = {"offsets": [{"partition": {"server": "s"}, "offset": {"lsn": 5, "snapshot": "INITIAL"}}]}
     offset = answers.source_offset(body, "s")
     assert offset is not None
     assert offset.snapshot
 
 
-def test_complaints_come_one_a_line_and_once() -> None:
+def test_connect_validation_errors_are_deduplicated_and_flattened_to_one_line() -> None:
     body = {
         "error_count": 2,
         "configs": [

@@ -131,7 +131,7 @@ def test_a_rebalance_is_waited_out_with_growing_delay(serve: Serve) -> None:
     assert time.sleeps == [0.1, 0.2, 0.4]
 
 
-def test_a_rebalance_without_end_is_unreachable(serve: Serve) -> None:
+def test_connect_is_reported_unreachable_if_a_rebalance_never_finishes(serve: Serve) -> None:
     time = Time()
     error = failure(serve(REBALANCE).url, time=time)
     assert isinstance(error, Unreachable)
@@ -140,7 +140,7 @@ def test_a_rebalance_without_end_is_unreachable(serve: Serve) -> None:
     assert max(time.sleeps) == 5.0
 
 
-def test_a_connector_that_exists_is_no_rebalance(serve: Serve) -> None:
+def test_http_409_for_an_existing_connector_is_not_retried(serve: Serve) -> None:
     body = json.dumps({"error_code": 409, "message": "Connector shop already exists"})
     script, time = serve((409, "application/json", body)), Time()
     with client(script.url, time=time) as connect, pytest.raises(Failed, match="already exists"):
@@ -148,19 +148,19 @@ def test_a_connector_that_exists_is_no_rebalance(serve: Serve) -> None:
     assert time.sleeps == []
 
 
-def test_a_worker_that_starts_is_waited_for(serve: Serve) -> None:
+def test_connect_client_retries_while_the_worker_is_starting(serve: Serve) -> None:
     starting = (503, "application/json", json.dumps({"status": "starting", "message": "Worker is starting"}))
     with client(serve(starting, WORKER).url) as connect:
         assert connect.names() == ("shop",)
 
 
-def test_a_worker_whose_web_server_is_up_first_is_waited_for(serve: Serve) -> None:
+def test_connect_client_retries_a_404_from_a_worker_that_is_still_starting(serve: Serve) -> None:
     body = json.dumps({"message": "Not Found", "url": "/", "status": "404"})
     with client(serve((404, "application/json", body), WORKER).url) as connect:
         assert connect.names() == ("shop",)
 
 
-def test_a_worker_that_cannot_reach_its_leader_says_so(serve: Serve) -> None:
+def test_error_explains_that_a_connect_worker_cannot_reach_its_leader(serve: Serve) -> None:
     body = json.dumps({"error_code": 500, "message": "IO Error trying to forward REST request: refused"})
     error = failure(serve((500, "application/json", body)).url)
     assert isinstance(error, Unreachable)
@@ -168,7 +168,7 @@ def test_a_worker_that_cannot_reach_its_leader_says_so(serve: Serve) -> None:
     assert "rest.advertised.host.name" in error.remedy
 
 
-def test_a_worker_that_expects_a_rebalance_needs_only_time(serve: Serve) -> None:
+def test_a_persistent_connect_rebalance_error_suggests_trying_again(serve: Serve) -> None:
     message = "Request cannot be completed because a rebalance is expected"
     error = failure(serve((500, "application/json", json.dumps({"error_code": 500, "message": message}))).url)
     assert "still rebalancing" in error.problem
@@ -176,20 +176,20 @@ def test_a_worker_that_expects_a_rebalance_needs_only_time(serve: Serve) -> None
 
 
 @pytest.mark.parametrize("status", [200, 404, 502])
-def test_a_page_is_not_kafka_connect(serve: Serve, status: int) -> None:
+def test_an_html_response_is_reported_as_not_coming_from_kafka_connect(serve: Serve, status: int) -> None:
     error = failure(serve((status, "text/html; charset=utf-8", "<html>\nnginx</html>")).url + "/prefix")
     assert isinstance(error, NotKafkaConnect)
     assert error.problem == f"answers GET /connectors with {status} and text/html, not with JSON"
     assert "path prefix" in error.remedy
 
 
-def test_bare_json_is_not_kafka_connect(serve: Serve) -> None:
+def test_a_json_null_response_is_reported_as_not_coming_from_kafka_connect(serve: Serve) -> None:
     error = failure(serve((200, "application/json", "null")).url)
     assert isinstance(error, NotKafkaConnect)
     assert "another service listens there" in error.remedy
 
 
-def test_a_wrong_path_prefix_is_told_apart_from_an_absent_connector(serve: Serve) -> None:
+def test_a_wrong_connect_url_path_is_not_mistaken_for_a_missing_connector(serve: Serve) -> None:
     body = json.dumps({"error_code": 404, "message": "HTTP 404 Not Found"})
     error = failure(serve((404, "application/json", body)).url + "/wrong")
     assert isinstance(error, NotKafkaConnect)
@@ -204,7 +204,7 @@ def test_a_path_prefix_stands_before_every_path(serve: Serve) -> None:
 
 
 @pytest.mark.parametrize(("status", "kind"), [(401, LoginFailed), (403, AccessDenied)])
-def test_a_refusal_points_at_the_credentials_and_shows_none(
+def test_connect_authentication_errors_are_reported_without_showing_credentials(
     serve: Serve, status: int, kind: type[Unreachable]
 ) -> None:
     url = serve((status, "text/html", "no")).url.replace("http://", "http://ann:hunter2@")
@@ -235,14 +235,14 @@ def test_a_bearer_token_is_sent(serve: Serve) -> None:
     assert script.requests[0][2]["Authorization"] == "Bearer t0ken"
 
 
-def test_a_name_is_quoted_in_the_path(serve: Serve) -> None:
+def test_connector_name_is_url_encoded_in_the_request_path(serve: Serve) -> None:
     script = serve((200, "application/json", "{}"))
     with client(script.url) as connect:
         connect.config("a/b c")
     assert script.requests[0][1] == "/connectors/a%2Fb%20c/config"
 
 
-def test_a_refused_connection_names_the_address_without_credentials() -> None:
+def test_connection_refused_error_shows_the_connect_url_without_credentials() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         error = failure(f"http://ann:hunter2@127.0.0.1:{unused.getsockname()[1]}")
@@ -252,14 +252,14 @@ def test_a_refused_connection_names_the_address_without_credentials() -> None:
     assert "hunter2" not in str(error)
 
 
-def test_an_unknown_host_is_named() -> None:
+def test_error_for_an_unknown_connect_host_includes_the_hostname() -> None:
     error = failure("http://connect.invalid:8083")
     assert isinstance(error, Unreachable)
     assert "not known" in error.problem
     assert "connect.invalid" in error.where
 
 
-def test_a_silent_server_is_left_after_the_time_out() -> None:
+def test_connect_client_times_out_when_the_server_does_not_respond() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
@@ -268,7 +268,7 @@ def test_a_silent_server_is_left_after_the_time_out() -> None:
     assert "no answer to GET /connectors within" in error.problem
 
 
-def test_a_server_that_hangs_up_is_described() -> None:
+def test_error_explains_that_connect_closed_the_connection_without_responding() -> None:
     with socket.socket() as rude:
         rude.bind(("127.0.0.1", 0))
         rude.listen()
@@ -286,7 +286,7 @@ def test_a_server_that_hangs_up_is_described() -> None:
     assert "connection closed without an answer" in error.problem
 
 
-def test_tls_towards_a_plain_server_is_explained(serve: Serve) -> None:
+def test_https_to_a_plain_http_connect_worker_gives_a_tls_error(serve: Serve) -> None:
     error = failure(serve(WORKER).url.replace("http://", "https://"))
     assert isinstance(error, Unreachable)
     assert "TLS failed" in error.problem
@@ -295,17 +295,17 @@ def test_tls_towards_a_plain_server_is_explained(serve: Serve) -> None:
 @pytest.mark.parametrize(
     "url", ["connect:8083", "ftp://connect", "http://", "http://h:port", "http://h:99999", "http://[::1", ""]
 )
-def test_an_address_that_is_none_is_the_definitions_fault(url: str) -> None:
+def test_an_invalid_connect_url_is_a_definition_error(url: str) -> None:
     with pytest.raises(DefinitionError, match=r"connect\.url"):
         client(url)
 
 
-def test_a_missing_tls_file_is_named() -> None:
+def test_error_for_a_missing_ca_file_includes_its_path() -> None:
     with pytest.raises(DefinitionError, match=r"ca_file: no such file: /nowhere/ca\.pem"):
         client("https://connect:8083", auth=ConnectAuth(ca_file="/nowhere/ca.pem"))
 
 
-def test_a_new_connector_has_a_status_a_little_later(serve: Serve) -> None:
+def test_connect_client_waits_for_the_status_of_a_new_connector(serve: Serve) -> None:
     none_yet = (404, "application/json", json.dumps({"error_code": 404, "message": "No status found"}))
     config = (200, "application/json", json.dumps({"name": "shop"}))
     running = {"name": "shop", "connector": {"state": "RUNNING", "worker_id": "w"}, "tasks": []}
@@ -316,13 +316,13 @@ def test_a_new_connector_has_a_status_a_little_later(serve: Serve) -> None:
     assert status.state == "RUNNING"
 
 
-def test_a_connector_that_is_not_there_has_no_status(serve: Serve) -> None:
+def test_status_of_a_nonexistent_connector_is_none(serve: Serve) -> None:
     absent = (404, "application/json", json.dumps({"error_code": 404, "message": "Connector x not found"}))
     with client(serve(absent).url) as connect:
         assert connect.status("x") is None
 
 
-def test_a_deleted_connector_is_gone_when_it_has_no_status_either(serve: Serve) -> None:
+def test_deleting_a_connector_waits_until_its_status_disappears(serve: Serve) -> None:
     absent = (404, "application/json", json.dumps({"error_code": 404, "message": "Connector shop not found"}))
     left = {"name": "shop", "connector": {"state": "UNASSIGNED", "worker_id": "w"}, "tasks": []}
     stale = (200, "application/json", json.dumps(left))
@@ -333,7 +333,7 @@ def test_a_deleted_connector_is_gone_when_it_has_no_status_either(serve: Serve) 
     assert [path for _, path, _ in script.requests].count("/connectors/shop/status") == 4
 
 
-def test_a_refused_configuration_is_one_line(serve: Serve) -> None:
+def test_a_rejected_connector_config_gives_a_one_line_error(serve: Serve) -> None:
     message = (
         "Connector configuration is invalid and contains the following 2 error(s):\nA is wrong\nB is wrong\n"
         "You can also find the above list of errors at the endpoint `/connector-plugins/x/config/validate`"

@@ -81,7 +81,7 @@ def set_variable(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
 
 @pytest.mark.parametrize("command", WITH_URL)
 @pytest.mark.parametrize("source", ["definition", "variable"])
-def test_the_login_goes_only_to_its_address(
+def test_connect_credentials_are_sent_only_to_their_configured_address(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, command: str, source: str
 ) -> None:
     others = ("http://127.0.0.1:1", listener.url.replace("http", "https"), listener.url.replace(".1:", ".2:"))
@@ -97,7 +97,7 @@ def test_the_login_goes_only_to_its_address(
 
 
 @pytest.mark.parametrize("command", ["status", "doctor", "connectors list", "adopt", "adopt --url {}"])
-def test_without_a_file_the_variable_is_enough(
+def test_connect_url_environment_variable_works_without_a_definition_file(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     set_variable(monkeypatch, listener.url)
@@ -105,12 +105,14 @@ def test_without_a_file_the_variable_is_enough(
     assert listener.logins == {BASIC}
 
 
-def test_a_file_that_was_named_must_exist(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_explicitly_given_definition_file_must_exist(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     set_variable(monkeypatch, listener.url)
     assert "no such file" in run("-f outbox.yaml status").err
 
 
-def test_the_variable_serves_a_definition_and_no_redirect(
+def test_connect_credentials_from_the_environment_are_not_sent_to_a_redirect_target(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     define(url=listener.url)
@@ -122,14 +124,16 @@ def test_the_variable_serves_a_definition_and_no_redirect(
     assert "/elsewhere" not in listener.paths
 
 
-def test_a_token_and_a_certificate_stay_with_their_address() -> None:
+def test_connect_token_and_client_certificate_are_not_used_for_another_host() -> None:
     auth = ConnectAuth(bearer=Secret("token"), ca_file="ca", cert_file="certificate", key_file="key")
     defined = Connect(url="https://connect/api", auth=auth)
     assert connect_login.choose("https://CONNECT:443/", defined, {}).auth == auth
     assert connect_login.choose("https://other/api", defined, {}).auth == ConnectAuth()
 
 
-def test_a_guessed_broker_gets_no_password(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kafka_credentials_are_not_sent_to_a_guessed_broker_address(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
     Path("kafka").write_text("sasl.mechanism=PLAIN\nsasl.username=ann\nsasl.password=hunter2\n")
     monkeypatch.setenv("OUTBOX_KAFKA_CONFIG", "kafka")
     monkeypatch.delenv("OUTBOX_KAFKA_BOOTSTRAP", raising=False)

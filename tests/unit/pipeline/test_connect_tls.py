@@ -75,13 +75,15 @@ def client(url: str, auth: ConnectAuth) -> ConnectClient:
     return ConnectClient(Connect(url=url, connector="shop", auth=auth, config={}), timeout=5)
 
 
-def test_the_files_of_the_definition_are_used(url: str, certificate: tuple[Path, Path]) -> None:
+def test_connect_client_uses_the_tls_files_from_the_definition(
+    url: str, certificate: tuple[Path, Path]
+) -> None:
     cert, key = (str(path) for path in certificate)
     with client(url, ConnectAuth(ca_file=cert, cert_file=cert, key_file=key)) as connect:
         assert connect.names() == ("shop",)
 
 
-def test_an_unknown_authority_is_named(url: str) -> None:
+def test_error_for_an_untrusted_connect_certificate_mentions_ca_file(url: str) -> None:
     with client(url, ConnectAuth()) as connect, pytest.raises(Unreachable) as caught:
         connect.names()
     assert "TLS failed: " in str(caught.value)
@@ -100,7 +102,9 @@ def test_the_definition_wins_over_the_environment(
 
 
 @pytest.mark.parametrize("url", ["client certificate"], indirect=True)
-def test_a_server_that_wants_a_certificate_says_so(url: str, certificate: tuple[Path, Path]) -> None:
+def test_error_for_a_missing_client_certificate_mentions_cert_file(
+    url: str, certificate: tuple[Path, Path]
+) -> None:
     with (
         client(url, ConnectAuth(ca_file=str(certificate[0]))) as connect,
         pytest.raises(Unreachable) as caught,

@@ -36,7 +36,7 @@ def test_the_content_decides_the_format(text: str, monkeypatch: pytest.MonkeyPat
     ]
 
 
-def test_a_folder_names_what_it_skips_and_keeps_what_is_broken() -> None:
+def test_reading_a_connector_folder_reports_skipped_and_broken_files() -> None:
     files = {
         "a.yaml": JSON,
         "a.json.bak": JSON,
@@ -56,7 +56,7 @@ def test_a_folder_names_what_it_skips_and_keeps_what_is_broken() -> None:
 
 
 @pytest.mark.parametrize("port", ['"${PORT}"', "${PORT}", '"${PORT:-5432}"'])
-def test_only_the_users_variables_are_to_be_expanded(port: str) -> None:
+def test_envsubst_hint_lists_only_the_users_own_variables(port: str) -> None:
     config = CONFIG | {"name": "${APP}", "a": "${routedByValue}", "b": "${env:SECRET}", "database.port": "?"}
     Path("c.json").write_text(json.dumps(config).replace('"?"', port), "utf-8")
 

@@ -91,7 +91,9 @@ DELETED_FROM = replace(KEYLESS, was_deleted_from=True)
         ("not_published", database(UNPUBLISHED)),
     ],
 )
-def test_a_new_connector_with_one_problem(code: str, source: SourceDatabase) -> None:
+def test_each_database_problem_of_a_new_connector_gives_one_critical_finding(
+    code: str, source: SourceDatabase
+) -> None:
     findings = check(source, NEW).of_database
     assert critical_codes(findings) == [code]
     assert all(finding.next_step for finding in findings if finding.code == code)
@@ -110,7 +112,7 @@ def test_a_new_connector_with_one_problem(code: str, source: SourceDatabase) -> 
         database(ORDERS, KEYLESS, properties={"snapshot.mode": "initial_only"}, privileges=CANNOT_REPLICATE),
     ],
 )
-def test_a_working_set_up_has_no_critical_finding(source: SourceDatabase) -> None:
+def test_a_working_database_setup_has_no_critical_finding(source: SourceDatabase) -> None:
     checked = check(source, NEW)
     assert (critical_codes(checked.of_database), checked.present_problems) == ([], ())
 
@@ -121,17 +123,17 @@ def test_an_unreadable_table_matters_only_while_a_snapshot_is_due() -> None:
     assert not check(source, LIVE).present_problems
 
 
-def test_harm_that_only_the_next_start_would_do_is_not_a_present_problem() -> None:
+def test_a_problem_that_only_affects_the_next_connector_start_is_not_reported_as_current() -> None:
     checked = check(database(ORDERS, KEYLESS, publication_exists=False), LIVE)
     assert (critical_codes(checked.of_database), checked.present_problems) == (["no_replica_identity"], ())
 
 
-def test_a_slot_that_is_older_than_its_publication() -> None:
+def test_a_slot_created_before_its_publication_is_reported() -> None:
     findings = check(database(slot=UNUSED_SLOT, publication_exists=False), NEW).of_database
     assert "publication_late" in [finding.code for finding in findings]
 
 
-def test_the_warning_about_all_tables_is_dropped_once_the_publication_exists() -> None:
+def test_the_warning_about_publishing_all_tables_disappears_once_the_publication_exists() -> None:
     def warns(source: SourceDatabase | None) -> bool:
         return "all_tables" in [one.code for one in connector_checks.run(CONFIG, source, NEW).of_config]
 
@@ -150,7 +152,7 @@ def watched(source: SourceDatabase, sample: Sample = TABLES) -> Sample:
 
 
 @pytest.mark.parametrize("sample", [TABLES, HEALTHY], ids=["tables", "outbox"])
-def test_failing_writes_are_in_status_and_in_the_overview(sample: Sample) -> None:
+def test_writes_failing_for_lack_of_a_replica_identity_are_critical_in_status(sample: Sample) -> None:
     source = database(ORDERS, DELETED_FROM, slot=SLOT, privileges=CANNOT_REPLICATE)
     answer = answer_after([watched(source, sample)])
 
@@ -159,7 +161,7 @@ def test_failing_writes_are_in_status_and_in_the_overview(sample: Sample) -> Non
     assert "lacks the REPLICATION" in answer.verdict.cause
 
 
-def test_a_keyless_table_without_updates_or_deletes_is_a_warning_below_present_problems() -> None:
+def test_a_keyless_table_without_updates_or_deletes_is_a_low_priority_warning() -> None:
     source = database(ORDERS, KEYLESS, slot=SLOT)
     answer = verdict(watched(source))
     assert (answer.key, answer.severity, answer.is_precaution) == ("database_problem", Severity.WARNING, True)
@@ -177,7 +179,7 @@ def partition(number: int, **changes: Any) -> SourceTable:
     return replace(KEYLESS, oid=100 + number, name=name, quoted=name, root="public.log", **changes)
 
 
-def test_a_new_keyless_table_is_named_among_many_older_ones() -> None:
+def test_keyless_table_warning_lists_the_newest_table_first() -> None:
     older = [replace(KEYLESS, oid=oid, name=f"public.a{oid}", root=f"public.a{oid}") for oid in range(3, 9)]
     source = database(*older, replace(KEYLESS, oid=50), *map(partition, range(30)), ORDERS, slot=SLOT)
     finding = verdict(watched(source)).finding
@@ -186,31 +188,35 @@ def test_a_new_keyless_table_is_named_among_many_older_ones() -> None:
 
 
 @pytest.mark.parametrize(("was_updated", "severity"), [(True, Severity.CRITICAL), (False, Severity.WARNING)])
-def test_a_new_partition_is_judged_by_the_older_ones(was_updated: bool, severity: Severity) -> None:
+def test_severity_for_a_keyless_partition_depends_on_updates_to_older_partitions(
+    was_updated: bool, severity: Severity
+) -> None:
     older = partition(1, has_identity=True, full_identity=True, was_updated=was_updated)
     (problem,) = check(database(ORDERS, older, partition(2), slot=SLOT), LIVE).present_problems
     assert (problem.severity, problem.evidence["tables"]) == (severity, ["public.log_2"])
 
 
 @pytest.mark.parametrize(("published", "severity"), [("delete", "critical"), ("update", "warning")])
-def test_only_the_statements_that_fail_are_evidence(published: str, severity: str) -> None:
+def test_missing_replica_identity_is_critical_only_if_the_failing_operation_is_published(
+    published: str, severity: str
+) -> None:
     tables = replace(database(ORDERS, DELETED_FROM).tables, operations=("insert", published))
     assert [finding.severity for finding in captured_table.replica_identity(tables)] == [severity]
 
 
-def test_a_problem_with_a_verdict_of_its_own_is_reported_once() -> None:
+def test_an_unpublished_table_is_not_also_reported_as_a_generic_database_problem() -> None:
     answer = verdict(watched(database(UNPUBLISHED, slot=SLOT)))
     assert answer.key == "table_not_published"
     assert "database_problem" not in outranked(answer)
 
 
-def test_a_lasting_problem_does_not_hide_that_delivery_has_stopped() -> None:
+def test_a_persistent_database_problem_does_not_hide_a_stopped_connector() -> None:
     problems = check(database(ORDERS, DELETED_FROM, slot=SLOT), LIVE).present_problems
     stopped = with_postgres(down(), problems=problems)
     assert verdict(stopped, later(stopped, 600)).key == "connector_down"
 
 
-def test_a_missing_heartbeat_table_explains_why_nobody_reads_the_slot() -> None:
+def test_a_missing_heartbeat_table_is_reported_as_the_cause_of_a_stopped_connector() -> None:
     (write,) = writes_of("INSERT INTO beat VALUES (1)")
     privileges = replace(PRIVILEGED, writes=(FeatureWrite(HEARTBEAT_QUERY, write, None),))
     finding = check(database(slot=UNUSED_SLOT, privileges=privileges), LIVE).missing_heartbeat_table
@@ -224,7 +230,7 @@ def test_checks_that_could_not_run_are_mentioned_with_a_good_verdict() -> None:
     assert any("statement timeout" in caveat for caveat in answer.caveats)
 
 
-def test_the_watch_repeats_the_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_reruns_the_database_checks_periodically(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     catalogs: SourceDatabase | None = database(slot=SLOT)
 

@@ -21,7 +21,7 @@ def codes(report: Report) -> list[str]:
     return [finding.code for finding in report.findings]
 
 
-def test_the_faults_of_status_are_listed_with_the_others_the_worst_first() -> None:
+def test_doctor_merges_status_findings_and_lists_the_most_severe_first() -> None:
     healthy = Finding("healthy", Severity.OK, "all is well")
     assert codes(with_status(Report((NO_TLS,), ()), [STOPPED, LOST, healthy])) == [
         "slot_lost",
@@ -30,7 +30,7 @@ def test_the_faults_of_status_are_listed_with_the_others_the_worst_first() -> No
     ]
 
 
-def test_status_has_the_last_word_on_a_fault_that_both_see() -> None:
+def test_doctor_prefers_the_status_finding_when_both_detect_the_same_problem() -> None:
     same_code = Finding("slot_lost", Severity.WARNING, "it is gone", NextStep("apply"))
     same_fault = Finding("connector_blocked", Severity.WARNING, "it is STOPPED", NextStep("resume"))
     report = with_status(Report((same_code, same_fault), ()), [LOST, STOPPED])
@@ -45,7 +45,7 @@ def test_a_problem_of_the_database_is_listed_once() -> None:
     assert codes(with_status(Report((), ()), [verdict])) == ["database_problem"]
 
 
-def test_doctor_does_not_send_its_reader_to_doctor() -> None:
+def test_doctor_does_not_suggest_running_doctor() -> None:
     step = NextStep("find out why", ("outboxctl --connector inventory doctor",))
     (finding,) = with_status(
         Report((), ()), [Finding("heartbeat_missing", Severity.WARNING, "", step)]
@@ -53,16 +53,16 @@ def test_doctor_does_not_send_its_reader_to_doctor() -> None:
     assert finding.next_step == NextStep("find out why")
 
 
-def test_on_a_copy_no_other_step_is_printed() -> None:
+def test_doctor_reports_nothing_else_when_connected_to_a_database_copy() -> None:
     copy = Finding("other_database", Severity.CRITICAL, "this is a copy")
     assert codes(with_status(Report((NO_TLS,), ()), [copy])) == ["other_database"]
 
 
-def test_what_was_not_checked_is_never_fine() -> None:
+def test_doctor_is_inconclusive_when_a_check_could_not_run() -> None:
     assert with_status(Report((), ()), [], ["the bindings"]).is_inconclusive
 
 
-def test_no_check_of_the_set_up_makes_a_finding_under_the_key_of_a_verdict() -> None:
+def test_doctor_check_codes_do_not_collide_with_verdict_names() -> None:
     packages = (checks, database_checks, provision)
     files = [path for package in packages for path in Path(package.__path__[0]).glob("*.py")]
     files.append(Path(doctor.__file__))

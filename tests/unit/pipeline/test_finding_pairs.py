@@ -614,7 +614,7 @@ DATABASE_PAIRS = [
 @pytest.mark.parametrize(
     "pair", [*CONFIGURATION_PAIRS, *OUTBOX_TABLE_PAIRS, *DATABASE_PAIRS], ids=lambda pair: pair.name
 )
-def test_a_finding_claims_only_what_the_set_up_shows(pair: Pair) -> None:
+def test_checks_distinguish_harmful_setups_from_similar_harmless_ones(pair: Pair) -> None:
     for side, (findings, expected) in (("harmful", pair.harmful), ("harmless", pair.harmless)):
         matching = [finding for finding in findings if finding.code == pair.code]
         assert checks.worst(matching) is expected, (side, findings)

@@ -44,14 +44,14 @@ def test_a_misspelt_command_gets_a_suggestion(capsys: Capture) -> None:
     assert capsys.readouterr().err == "error: No such command 'pln'; did you mean plan?\n"
 
 
-def test_a_missing_definition_leads_to_init(capsys: Capture) -> None:
+def test_error_for_a_missing_definition_suggests_running_init(capsys: Capture) -> None:
     assert outboxctl("plan") == 2
     assert "run outboxctl init PIPELINE," in capsys.readouterr().err
     assert outboxctl("init shop") == 0
     assert Path("outbox.yaml").exists()
 
 
-def test_a_finding_has_one_severity(capsys: Capture) -> None:
+def test_a_critical_finding_is_not_also_prefixed_with_warning(capsys: Capture) -> None:
     config = {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "slot.drop.on.stop": "true",
@@ -72,11 +72,15 @@ def test_a_finding_has_one_severity(capsys: Capture) -> None:
         ("--since= --until 2026-01-01", "not an ISO 8601 time"),  # as an unset shell variable gives it
     ],
 )
-def test_forget_checks_the_selection_before_it_asks(options: str, problem: str, capsys: Capture) -> None:
+def test_the_inbox_forget_command_validates_its_selection_before_prompting(
+    options: str, problem: str, capsys: Capture
+) -> None:
     assert outboxctl(f"inbox forget --dsn dbname=shop --consumer billing --reason test {options}") == 2
     assert problem in capsys.readouterr().err
 
 
-def test_discard_checks_the_selection_before_it_asks(capsys: Capture) -> None:
+def test_the_command_to_discard_dead_letters_validates_its_selection_before_prompting(
+    capsys: Capture,
+) -> None:
     assert outboxctl("dead-letters outbox discard") == 2
     assert "no dead letters are selected" in capsys.readouterr().err

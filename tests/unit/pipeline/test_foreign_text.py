@@ -48,7 +48,9 @@ def assert_harmless(text: str) -> None:
     assert "\nforged" not in text
 
 
-def test_status_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_output_escapes_control_characters_and_truncates_long_messages(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     output.show(output.CommandResult(None, status._lines(ANSWER, evidence=True)), as_json=False)
     output.show(status._nagios(ANSWER), as_json=False)
     output.show(output.CommandResult(None, output.table([[HOSTILE]], ["NAME"])), as_json=False)
@@ -60,7 +62,7 @@ def test_status_and_messages(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(len(line.encode()) < 8100 and line.endswith("; the remedy") for line in err.splitlines())
 
 
-def test_screen_page_and_notification_of_the_watch() -> None:
+def test_watch_user_interfaces_and_notifications_escape_control_characters() -> None:
     screen = io.StringIO()
     Console(file=screen, width=200, color_system=None).print(view.screen(ANSWER, (), 200))
     assert_harmless(screen.getvalue())
@@ -69,7 +71,9 @@ def test_screen_page_and_notification_of_the_watch() -> None:
 
 
 @pytest.mark.parametrize("text", [HOSTILE, "owned\ud800", "owned\U000e0001"], ids=ascii)
-def test_json_keeps_the_value(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_escapes_control_characters_without_changing_the_value(
+    text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     output.show(output.CommandResult({"payload": text}), as_json=True)
     tailed = topic_reader.Arrival("orders", 0, 0, None, None, json.dumps(text).encode(), ())
     for printed in (capsys.readouterr().out, json_text(topic_reader.document(tailed))):
@@ -78,7 +82,9 @@ def test_json_keeps_the_value(text: str, capsys: pytest.CaptureFixture[str]) -> 
 
 
 @pytest.mark.parametrize("formatter", [logging.Formatter(), JsonLines()], ids=["text", "json"])
-def test_log_of_a_consumer(formatter: logging.Formatter, caplog: pytest.LogCaptureFixture) -> None:
+def test_consumer_logs_escape_control_characters_and_truncate_long_values(
+    formatter: logging.Formatter, caplog: pytest.LogCaptureFixture
+) -> None:
     huge = HOSTILE + "x" * 10_000_000
     event, error = Event(huge, key=huge), ValueError(huge)
     logging.getLogger("outbox_consumers").error(
@@ -92,7 +98,7 @@ def test_log_of_a_consumer(formatter: logging.Formatter, caplog: pytest.LogCaptu
 @pytest.mark.parametrize(
     "name", ["a b", "x;touch y", "$(touch y)", "it's `touch y`", "\\'\n'\"'\"'", HOSTILE]
 )
-def test_a_pasted_command_gets_its_names_unchanged(name: str, tmp_path: Path) -> None:
+def test_printed_psql_commands_are_safe_from_shell_injection(name: str, tmp_path: Path) -> None:
     command = CommandTarget(conninfo=name).address(NextStep(commands=(psql(name),))).command_line
     assert command.isprintable()
     script = f"psql() {{ printf '%s\\0' \"$@\"; }}; {command}"
@@ -109,13 +115,13 @@ def test_a_pasted_command_gets_its_names_unchanged(name: str, tmp_path: Path) ->
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_name_of_a_foreign_connector_is_one_word() -> None:
+def test_connector_name_is_shell_quoted_in_a_suggested_command() -> None:
     offset = SourceOffset("shop", 0x108, 0x108, 0x100, "BEGIN", False, {})
     step = restart_guard.remedy("a; touch y", offset, stopped=True)
     assert shlex.split(step, comments=True).count("a; touch y") == 2
 
 
-def test_commands_print_only_through_the_module_that_escapes() -> None:
+def test_cli_commands_print_only_through_the_escaping_output_module() -> None:
     modules = Path(output.__file__).parent.glob("*.py")
     assert [path.name for path in modules if "echo(" in path.read_text("utf-8")] == ["output.py"]
 
@@ -123,6 +129,6 @@ def test_commands_print_only_through_the_module_that_escapes() -> None:
 @given(
     st.lists(st.sampled_from(["$", "${", "}", ":", ":-", "env:", "SECRET", "${SECRET}", "a"])).map("".join)
 )
-def test_a_connectors_property_cannot_read_the_operators_environment(value: str) -> None:
+def test_an_adopted_connector_property_cannot_expand_environment_variables(value: str) -> None:
     written = yaml.safe_load(description.write({"key": value}))["key"]
     assert "leaked" not in interpolate(written, {"SECRET": "leaked"})

@@ -37,6 +37,8 @@ def rule(number: int, line: str) -> HbaRule:
         ("host all cdc 0.0.0.0/0 reject; host all all ::1/128 md5", "shop", [2]),
     ],
 )
-def test_the_first_matching_line_decides(lines: str, database: str | None, expected: list[int]) -> None:
+def test_the_first_matching_pg_hba_line_decides_access(
+    lines: str, database: str | None, expected: list[int]
+) -> None:
     rules = [rule(number, line) for number, line in enumerate(lines.split(";"), 1)]
     assert [found.line for found in admitting(rules, "cdc", ["readers"], database)] == expected

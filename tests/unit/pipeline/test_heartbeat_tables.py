@@ -37,7 +37,7 @@ def table(name: str) -> SourceTable:
         ("public.device_heartbeat", ROUTED, False),
     ],
 )
-def test_only_a_heartbeat_table_may_be_published_without_being_captured(
+def test_a_published_but_uncaptured_table_is_reported_unless_it_holds_heartbeats(
     name: str, properties: dict[str, str], expected: bool
 ) -> None:
     live = database(ORDERS, table(name), properties=properties).tables
@@ -49,7 +49,7 @@ def test_only_a_heartbeat_table_may_be_published_without_being_captured(
     ("name", "has_heartbeat"),
     [("public.debezium_heartbeat", True), ("public.device_heartbeats", False), ("public.pulse", False)],
 )
-def test_a_standby_needs_a_heartbeat_table_that_its_query_does_not_stand_for(
+def test_a_table_written_by_the_heartbeat_query_does_not_count_as_heartbeat_on_a_standby(
     name: str, has_heartbeat: bool
 ) -> None:
     properties = {"table.include.list": name, HEARTBEAT_QUERY: "UPDATE pulse SET at = now()"}
@@ -61,13 +61,15 @@ def test_a_standby_needs_a_heartbeat_table_that_its_query_does_not_stand_for(
     ("name", "has_heartbeat"),
     [("outbox_heartbeat", True), ("device_heartbeat", False), ("outbox_heartbeats", False)],
 )
-def test_an_application_table_does_not_advance_the_slot_of_an_outbox(name: str, has_heartbeat: bool) -> None:
+def test_a_table_with_heartbeat_in_its_name_is_not_mistaken_for_the_heartbeat_table(
+    name: str, has_heartbeat: bool
+) -> None:
     config = CONFIG | ROUTED | {"table.include.list": rf"public\.outbox,public\.{name}"}
     codes = {finding.code for finding in checks.check(config, own_format=True)}
     assert ("no_heartbeat" not in codes) is has_heartbeat
 
 
-def test_an_outbox_that_the_heartbeat_query_writes_to_is_still_the_outbox() -> None:
+def test_an_outbox_written_by_the_heartbeat_query_is_still_recognized_as_the_outbox() -> None:
     config = ROUTED | {
         "table.include.list": "public.outbox",
         HEARTBEAT_QUERY: "INSERT INTO outbox VALUES (1)",
@@ -75,7 +77,7 @@ def test_an_outbox_that_the_heartbeat_query_writes_to_is_still_the_outbox() -> N
     assert View(config).tables == ("public.outbox",)
 
 
-def test_a_new_publication_gets_the_heartbeat_table_or_the_advice_mentions_it() -> None:
+def test_fix_for_a_missing_publication_covers_the_heartbeat_table() -> None:
     def step(query: str) -> NextStep:
         properties = {MODE: "disabled", HEARTBEAT_QUERY: query}
         source = database(ORDERS, table("public.pulse"), properties=properties, publication_exists=False)

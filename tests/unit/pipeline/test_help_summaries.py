@@ -30,7 +30,7 @@ def test_no_summary_is_cut_off_at_80_columns() -> None:
     assert [line for line in lines if line.endswith("...")] == []
 
 
-def test_the_everyday_commands_come_first_and_none_is_left_out() -> None:
+def test_help_lists_all_commands_with_the_everyday_ones_first() -> None:
     text = click.Context(cli, info_name="outboxctl", terminal_width=200).get_help()
     listed = text.partition("\nEveryday commands:\n")[2].partition("Exit:")[0].splitlines()
     assert [line.split()[0] for line in listed if line.startswith("  ") and line.strip()] == list(COMMANDS)

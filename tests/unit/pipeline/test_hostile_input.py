@@ -31,7 +31,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("arguments", "content"), CASES.values(), ids=CASES.keys())
-def test_it_is_refused_in_one_line(
+def test_malicious_files_and_arguments_are_rejected_with_a_one_line_error(
     arguments: tuple[str, ...],
     content: str,
     tmp_path: Path,
@@ -49,7 +49,9 @@ def test_it_is_refused_in_one_line(
     ("pattern", "reported"),
     [("((.*)*)*!", False), ("a{99999999999}", False), (r"(\w+\.)+outbox", False), (r"(\w+\.)+other", True)],
 )
-def test_a_pattern_is_judged_only_if_it_can_be_evaluated(pattern: str, reported: bool) -> None:
+def test_a_predicate_regex_too_slow_to_evaluate_is_not_reported_as_a_mismatch(
+    pattern: str, reported: bool
+) -> None:
     config = profile.render(definition(), debezium=Version(3, 7), postgres_major=18)
     found = checks.check(config | {"predicates.isOutbox.pattern": pattern})
     assert ("predicate_pattern" in {finding.code for finding in found}) is reported

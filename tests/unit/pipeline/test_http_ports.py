@@ -66,7 +66,9 @@ def test_a_huge_request_is_not_read(option: str) -> None:
         assert ask(address, "localhost" + f"\r\nFiller: {'x' * 50_000}" * 10) == ""
 
 
-def test_only_addresses_and_allowed_names_are_answered(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_server_rejects_host_headers_that_are_not_allowed(
+    option: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("OUTBOX_ALLOWED_HOSTS", "watch, Watch.Example")
     with listening(option) as address:
         for host in ("localhost:1", "10.0.0.7:9187", "[::1]:80", "[::1]", "watch:9187", "WATCH.example."):
@@ -77,13 +79,13 @@ def test_only_addresses_and_allowed_names_are_answered(option: str, monkeypatch:
             assert "outbox_" not in answer
 
 
-def test_answers_cannot_be_framed_and_load_nothing(option: str) -> None:
+def test_http_responses_include_csp_and_anti_framing_headers(option: str) -> None:
     with listening(option) as address:
         answer = ask(address)
     for words in ("Content-Security-Policy: default-src 'none'", "frame-ancestors 'none'", "Options: DENY"):
         assert words in answer
 
 
-def test_ipv6_loopback(option: str) -> None:
+def test_http_server_can_listen_on_ipv6_loopback(option: str) -> None:
     with listening(option, "::1") as address:
         assert "200 OK" in ask(address, "[::1]")

@@ -33,7 +33,7 @@ def passwords_of(folder: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("name", ["shop", "on", "1_0", "all"])
-def test_the_definition_leads_to_the_servers(tmp_path: Path, name: str) -> None:
+def test_generated_definition_matches_the_generated_compose_services(tmp_path: Path, name: str) -> None:
     assert init(tmp_path, name).code == 0
     definition = loading.load(tmp_path / "outbox.yaml", {})
     services = compose_of(tmp_path)["services"]
@@ -50,7 +50,7 @@ def test_the_definition_leads_to_the_servers(tmp_path: Path, name: str) -> None:
     assert f'CREATE ROLE "{login.user}"' in compose_of(tmp_path)["configs"]["connector_role"]["content"]
 
 
-def test_the_images_are_the_tested_ones_and_the_ports_are_local(tmp_path: Path) -> None:
+def test_generated_compose_file_uses_tested_images_and_localhost_ports(tmp_path: Path) -> None:
     init(tmp_path, "shop")
     tested = compose_of(ROOT)["services"]
     for name, service in compose_of(tmp_path)["services"].items():
@@ -60,7 +60,9 @@ def test_the_images_are_the_tested_ones_and_the_ports_are_local(tmp_path: Path) 
         assert all(port.startswith("127.0.0.1:") for port in service["ports"])
 
 
-def test_passwords_are_private(tmp_path: Path) -> None:
+def test_generated_passwords_are_kept_out_of_output_and_git_and_are_not_world_readable(
+    tmp_path: Path,
+) -> None:
     answer = init(tmp_path, "shop", "--json")
     subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
     listing = ["git", "ls-files", "--others", "--exclude-standard"]
@@ -71,7 +73,7 @@ def test_passwords_are_private(tmp_path: Path) -> None:
     assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / ".outbox").iterdir()} == {0o600}
 
 
-def test_new_passwords_come_with_new_volumes(tmp_path: Path) -> None:
+def test_each_init_compose_run_generates_new_passwords_and_volume_names(tmp_path: Path) -> None:
     """Compose would give a folder that was deleted and made again the volumes of the old one."""
     first, second = tmp_path / "first", tmp_path / "second"
     for folder in first, second:
@@ -102,7 +104,7 @@ def files_of(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_a_checkout_gets_its_passwords_and_nothing_else(tmp_path: Path) -> None:
+def test_init_compose_in_a_fresh_checkout_creates_only_the_password_files(tmp_path: Path) -> None:
     init(tmp_path, "shop", "--database", "orders")
     shutil.rmtree(tmp_path / ".outbox")
     (tmp_path / "outbox.schema.json").unlink()
@@ -123,7 +125,9 @@ def test_a_checkout_gets_its_passwords_and_nothing_else(tmp_path: Path) -> None:
     assert files_of(tmp_path) == completed
 
 
-def test_the_password_is_found_from_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_passfile_path_is_resolved_relative_to_the_definition_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     project = Path("Ada's project")
     project.mkdir()

@@ -17,7 +17,7 @@ from fixtures.provision import PROGRAM, run_outboxctl
 from outbox_consumers import Event
 
 
-def test_init_refers_to_the_schema_that_it_writes(tmp_path: Path) -> None:
+def test_definition_created_by_init_references_the_schema_file_it_writes(tmp_path: Path) -> None:
     file = tmp_path / "outbox.yaml"
     assert run_outboxctl(["-f", str(file), "init", "shop"], ()).code == 0
     text = file.read_text("utf-8")
@@ -31,14 +31,14 @@ def test_init_refers_to_the_schema_that_it_writes(tmp_path: Path) -> None:
     assert named.read_text() == "mine"
 
 
-def test_the_schema_lists_values_and_accepts_variables() -> None:
+def test_json_schema_lists_allowed_values_and_accepts_variables() -> None:
     payload = run_outboxctl(["schema"], ()).document()["properties"]["outbox"]["properties"]["payload"]
     assert {"enum": ["jsonb", "bytea"]} in payload["anyOf"]
     is_valid = jsonschema.Draft202012Validator(payload).is_valid
     assert [is_valid(value) for value in ("bytea", "${PAYLOAD}", None, "xml")] == [True, True, True, False]
 
 
-def test_the_dashboard_is_printed_as_grafana_imports_it() -> None:
+def test_dashboard_command_prints_importable_grafana_json() -> None:
     printed = json.loads(run_outboxctl(["dashboard"], ()).out)
     assert printed == run_outboxctl(["dashboard", "--json"], ()).document()
     assert printed["uid"] == "outbox-pipeline"
@@ -72,7 +72,7 @@ def test_escaping_does_not_change_a_completion_script(shell: str) -> None:
     assert run_outboxctl(["completion", shell], ()).out == f"{script}\n"
 
 
-def test_a_missing_libpq_is_one_line() -> None:
+def test_missing_libpq_gives_a_one_line_error_with_an_install_hint() -> None:
     program = (
         "import sys; sys.modules |= dict.fromkeys(['psycopg_c', 'psycopg_binary', 'psycopg.pq.pq_ctypes']);"
         "from outbox_pipeline.__main__ import main; main()"

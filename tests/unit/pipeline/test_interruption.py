@@ -61,7 +61,7 @@ def test_an_error_after_ctrl_c_is_an_interruption(capsys: pytest.CaptureFixture[
     assert document["error"]["problem"] == "interrupted; completed steps are kept"
 
 
-def test_a_command_that_ends_well_keeps_its_code(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_command_that_succeeds_despite_ctrl_c_exits_with_zero(capsys: pytest.CaptureFixture[str]) -> None:
     interruption = Interruption()
     interruption.received = True
     assert run(["--version"], interruption) == 0
@@ -69,7 +69,7 @@ def test_a_command_that_ends_well_keeps_its_code(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.parametrize("where", [IN_SET_NAME, IN_DESTRUCTOR], ids=["__set_name__", "__del__"])
-def test_a_ctrl_c_is_one_wherever_it_comes(where: str) -> None:
+def test_ctrl_c_during_imports_is_reported_as_an_interruption(where: str) -> None:
     command = [sys.executable, "-c", PROGRAM.format(where), "plan"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (

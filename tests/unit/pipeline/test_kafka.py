@@ -29,13 +29,13 @@ def options(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     return made
 
 
-def test_a_client_that_was_told_of_no_controller_soon_asks_again(options: list[dict[str, Any]]) -> None:
+def test_kafka_admin_client_refreshes_metadata_every_second_by_default(options: list[dict[str, Any]]) -> None:
     """With the client's own five minutes it waits for a controller until its request times out."""
     kafka.open_administrator(reached_by(bootstrap_servers="kafka:9092"))
     assert options[0]["topic.metadata.refresh.interval.ms"] == 1000
 
 
-def test_the_definition_has_the_last_word(options: list[dict[str, Any]]) -> None:
+def test_definition_overrides_the_kafka_admin_client_defaults(options: list[dict[str, Any]]) -> None:
     kafka.open_administrator(reached_by(topic_metadata_refresh_interval_ms="30000"))
     assert options[0]["topic.metadata.refresh.interval.ms"] == "30000"
 
@@ -49,7 +49,7 @@ def test_the_definition_has_the_last_word(options: list[dict[str, Any]]) -> None
         (KafkaError._SSL, Unreachable),
     ],
 )
-def test_a_rejected_login_is_told_from_a_broker_that_does_not_answer(
+def test_kafka_login_failure_is_distinguished_from_an_unreachable_broker(
     code: int, kind: type[Unreachable]
 ) -> None:
     error = kafka.unreachable(Bootstrap("kafka:9092"), [KafkaError(code)])
@@ -82,7 +82,7 @@ UNRESOLVED = "Failed to resolve 'kafka:9092': Name or service not known (after 2
         (["kafka:9092/1: Disconnected: connection closed by peer (after 9000ms in state UP)"], None),
     ],
 )
-def test_an_advertised_address_is_told_from_a_bootstrap_address(
+def test_kafka_error_distinguishes_a_bad_advertised_address_from_a_bad_bootstrap_one(
     messages: list[str], advertised: str | None
 ) -> None:
     reasons = [KafkaError(KafkaError._TRANSPORT, message) for message in messages]
@@ -111,7 +111,7 @@ def test_connection_errors_have_the_same_code_only_if_they_have_the_same_remedy(
 
 
 @pytest.mark.parametrize("code", sorted(kafka.AUTHORIZATION_ERRORS))
-def test_a_missing_right_is_access_denied(code: int) -> None:
+def test_kafka_authorization_errors_are_raised_as_access_denied(code: int) -> None:
     answer: Future[None] = Future()
     answer.set_exception(KafkaException(KafkaError(code)))
     admin = kafka.open_administrator(reached_by(bootstrap_servers="127.0.0.1:1"))
@@ -120,6 +120,6 @@ def test_a_missing_right_is_access_denied(code: int) -> None:
 
 
 @pytest.mark.parametrize("module", ["os:system", "unittest.__main__", "", "no_such_module", "os"])
-def test_oauth_cb_names_a_module_with_a_function_of_that_name(module: str) -> None:
+def test_the_oauth_callback_setting_must_name_a_module_that_defines_the_callback(module: str) -> None:
     with pytest.raises(DefinitionError, match="defines the function oauth_cb"):
         kafka.open_administrator(replace(reached_by(), client={"oauth_cb": module}))

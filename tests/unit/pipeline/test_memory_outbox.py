@@ -65,7 +65,7 @@ def session(engine: sqlalchemy.Engine) -> Iterator[Session]:
         yield session
 
 
-def test_the_latest_collects_from_all_threads_until_it_is_stopped(session: Session) -> None:
+def test_innermost_memory_outbox_collects_events_from_all_threads(session: Session) -> None:
     with MemoryOutbox() as outer, ThreadPoolExecutor() as pool:
         with MemoryOutbox() as inner:
             first_id = pool.submit(lambda: outbox.add(session, {}, **ORDER)).result()
@@ -77,7 +77,7 @@ def test_the_latest_collects_from_all_threads_until_it_is_stopped(session: Sessi
     assert [event.id for event in outer.events] == later_ids
 
 
-def test_a_dedup_key_holds_while_its_event_is_in_the_list(session: Session) -> None:
+def test_memory_outbox_deduplicates_by_key_until_its_events_are_cleared(session: Session) -> None:
     with MemoryOutbox() as memory:
         assert outbox.add(session, {}, **ORDER, dedup_key="request") is not None
         assert outbox.add(session, {}, **ORDER, dedup_key="request") is None
@@ -85,7 +85,9 @@ def test_a_dedup_key_holds_while_its_event_is_in_the_list(session: Session) -> N
         assert outbox.add(session, {}, **ORDER, dedup_key="request") is not None
 
 
-def test_mistakes_are_refused_as_on_postgresql(engine: sqlalchemy.Engine, session: Session) -> None:
+def test_memory_outbox_rejects_the_same_mistakes_as_postgres(
+    engine: sqlalchemy.Engine, session: Session
+) -> None:
     with MemoryOutbox() as memory, engine.connect() as conn:
         with pytest.raises(outbox.EventError):
             outbox.add(session, {"total": float("nan")}, **ORDER)
@@ -101,7 +103,7 @@ def test_mistakes_are_refused_as_on_postgresql(engine: sqlalchemy.Engine, sessio
 
 
 @pytest.mark.parametrize("runner", ["django test", "pytest"])
-def test_a_django_project_on_sqlite_follows_the_guide(tmp_path: Path, runner: str) -> None:
+def test_testing_guide_examples_work_in_a_django_project_on_sqlite(tmp_path: Path, runner: str) -> None:
     section = pages.read("how-to/testing").split("## Without PostgreSQL\n")[1]
     with_pytest, switch, with_django = (block.text for block in pages.blocks(section)[:3])
     if runner == "pytest":

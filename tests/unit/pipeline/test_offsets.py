@@ -74,25 +74,27 @@ ELSEWHERE = replace(SLOT, database="billing")
         ),
     ],
 )
-def test_each_state_has_its_verdict(seen: Positions, code: str, severity: Severity) -> None:
+def test_each_slot_and_offset_state_gets_the_expected_finding(
+    seen: Positions, code: str, severity: Severity
+) -> None:
     first = verdicts(seen)[0]
     assert (first.code, first.severity) == (code, severity)
     assert first.cause
     assert bool(first.next_step) is (code != "resumes")
 
 
-def test_the_worst_comes_first() -> None:
+def test_offset_findings_are_sorted_by_severity() -> None:
     seen = positions(None, replace(SLOT, sender=replace(SENDER, application="other")), SNAPSHOT)
     assert [v.code for v in verdicts(seen)] == ["slot_taken", "snapshot_ahead"]
 
 
-def test_a_missing_slot_is_worse_where_nobody_checks() -> None:
+def test_a_missing_slot_is_reported_as_data_loss_if_the_connector_skips_its_offset_check() -> None:
     unchecked = positions(stored(0x300), None, {**CONFIG, "offset.mismatch.strategy": "trust_slot"})
     assert "never sent" in verdicts(unchecked)[0].cause
     assert "fails" in verdicts(positions(stored(0x300), None))[0].cause
 
 
-def test_only_a_critical_verdict_refuses_a_start() -> None:
+def test_only_a_critical_offset_finding_blocks_resuming_a_connector() -> None:
     refuse_unsafe_start("resume", positions(stored(0x300)))
     refuse_unsafe_start("resume", positions(stored(0x150)))
     with pytest.raises(Refused, match="resume refused: the stored offset lies"):
@@ -121,7 +123,7 @@ def held(commit: int, rows: int, up_to: int = 0, meets: bool = False, known: int
         ([held(0x600, 5, up_to=3)], 0x500, None, ResumeEffect(0, 0)),
     ],
 )
-def test_rows_are_counted(
+def test_skipped_and_resent_rows_are_counted_for_an_offset_change(
     transactions: list[HeldTransaction], position: int, offset: SourceOffset | None, expected: ResumeEffect
 ) -> None:
     assert effect(transactions, position, 0x200, offset) == expected
@@ -130,7 +132,7 @@ def test_rows_are_counted(
 STOPPED = ConnectorStatus("shop", "STOPPED", "w", ())
 
 
-def test_a_reset_names_where_the_connector_starts_then() -> None:
+def test_offset_reset_plan_shows_where_the_connector_will_start() -> None:
     change = plan_reset(STOPPED, positions(stored(0x300)), False)
     assert (change.have, change.want) == ("0/300", None)
     assert "then starts at 0/200" in change.text
@@ -140,14 +142,14 @@ def test_a_reset_names_where_the_connector_starts_then() -> None:
     assert plan_reset(STOPPED, never, False).text == change.text
 
 
-def test_a_reset_without_a_slot_needs_permission() -> None:
+def test_offset_reset_without_a_usable_slot_requires_an_override() -> None:
     for slot in (None, LOST):
         with pytest.raises(Refused, match="never sent"):
             plan_reset(STOPPED, positions(stored(0x300), slot), False)
         assert plan_reset(STOPPED, positions(stored(0x300), slot), True).action == "reset"
 
 
-def test_offsets_of_what_runs_are_left_alone() -> None:
+def test_offsets_of_a_running_connector_cannot_be_reset() -> None:
     running = ConnectorStatus("shop", "RUNNING", "w", ())
     with pytest.raises(Refused, match="it is RUNNING"):
         plan_reset(running, positions(stored(0x300)), True)

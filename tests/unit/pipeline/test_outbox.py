@@ -34,13 +34,13 @@ def placed(payload: Json | bytes = None) -> outbox.OutboxEvent:
     )
 
 
-def test_ids_are_version_7_and_grow() -> None:
+def test_event_ids_are_increasing_uuid7_values() -> None:
     ids = [outbox.new_id() for _ in range(20_000)]
     assert all(earlier < later for earlier, later in pairwise(ids))
     assert {id.version for id in ids} == {7}
 
 
-def test_ids_of_threads_grow_and_never_meet() -> None:
+def test_event_ids_from_concurrent_threads_are_increasing_and_unique() -> None:
     made: list[list[UUID]] = []
 
     def work() -> None:
@@ -96,7 +96,7 @@ print(*(outbox.new_id() for _ in range(1000)))
     assert len({first_id[-12:] for first_id in ids[::1000]}) == 5
 
 
-def test_event_fills_in_an_id_and_the_time_of_now() -> None:
+def test_event_gets_a_default_id_and_the_current_time() -> None:
     before = datetime.now(UTC)
     event = outbox.event(aggregate_type="order", aggregate_id="1", event_type="OrderPlaced", payload={})
     assert event.id.version == 7
@@ -105,7 +105,9 @@ def test_event_fills_in_an_id_and_the_time_of_now() -> None:
 
 
 @pytest.mark.parametrize("function", [outbox.event, outbox.add, outbox.add_async])
-def test_help_shows_every_field_with_its_default(function: Callable[..., object]) -> None:
+def test_outbox_function_signatures_expose_every_field_and_its_default(
+    function: Callable[..., object],
+) -> None:
     shown = inspect.signature(function).parameters
     required = ["payload", "aggregate_type", "aggregate_id"]
     nothing = ("headers", "correlation_id", "causation_id", "traceparent", "event_id", "occurred_at")
@@ -125,7 +127,7 @@ def test_help_shows_every_field_with_its_default(function: Callable[..., object]
         ("numeric_dollar", ["CAST($1 AS uuid)", "CAST($7 AS timestamptz)"]),
     ],
 )
-def test_statement_numbers_its_parameters(style: str, placeholders: list[str]) -> None:
+def test_insert_statement_supports_positional_parameter_styles(style: str, placeholders: list[str]) -> None:
     text, values = outbox.statement(placed({"total": 99}), style)  # type: ignore[call-overload] # any str
     assert all(placeholder in text for placeholder in placeholders)
     assert values[:7] == (str(ID), "order", "42", "OrderPlaced", 1, '{"total": 99}', WHEN)
@@ -133,7 +135,7 @@ def test_statement_numbers_its_parameters(style: str, placeholders: list[str]) -
     assert text.startswith('INSERT INTO "public"."outbox" (')
 
 
-def test_statement_names_its_parameters() -> None:
+def test_insert_statement_supports_named_parameter_styles() -> None:
     named, values = outbox.statement(placed({"total": 99}), "named")
     assert "CAST(:id AS uuid)" in named
     assert values["payload"] == '{"total": 99}'
@@ -142,12 +144,12 @@ def test_statement_names_its_parameters() -> None:
     assert values == same
 
 
-def test_statement_of_an_unknown_style() -> None:
+def test_an_unknown_sql_parameter_style_is_rejected() -> None:
     with pytest.raises(UsageError, match="'shell' is not a parameter style; use pyformat, format"):
         outbox.statement(placed(), "shell")  # type: ignore[call-overload] # what a user without mypy writes
 
 
-def test_statement_follows_the_payload() -> None:
+def test_insert_statement_casts_the_payload_according_to_its_type() -> None:
     """NULL cast to jsonb does not fit a bytea column, so a tombstone has a statement without the cast."""
     json_text, _ = outbox.statement(placed([1]))
     bytes_text, values = outbox.statement(placed(b"\x00"), "format")
@@ -171,26 +173,26 @@ def test_statement_quotes_the_table(table: str | TableName, quoted: str) -> None
     assert outbox.statement(placed(), table=table)[0].startswith(f"INSERT INTO {quoted} (")
 
 
-def test_statement_doubles_percent_signs_of_the_table_for_percent_styles() -> None:
+def test_percent_signs_in_table_names_are_escaped_only_for_percent_parameter_styles() -> None:
     table = TableName("public", "100%s")
     assert '"100%%s"' in outbox.statement(placed(), "format", table=table)[0]
     assert '"100%s"' in outbox.statement(placed(), "qmark", table=table)[0]
 
 
 @pytest.mark.parametrize("table", ["", "a.b.c", "a.", ".b"])
-def test_statement_refuses_what_is_no_table_name(table: str) -> None:
+def test_insert_statement_rejects_an_invalid_table_name(table: str) -> None:
     with pytest.raises(UsageError, match="is not a table name"):
         outbox.statement(placed(), table=table)
 
 
-def test_statement_refuses_what_could_never_be_delivered() -> None:
+def test_insert_statement_rejects_a_payload_with_nan_or_nul() -> None:
     with pytest.raises(EventError, match="NaN"):
         outbox.statement(placed({"total": float("nan")}))
     with pytest.raises(ValueError, match="NUL"):
         outbox.statement(placed("\0"))
 
 
-def test_importing_the_writer_needs_no_server_and_no_environment() -> None:
+def test_importing_the_outbox_module_needs_no_server_or_environment() -> None:
     environment = {"PATH": os.environ["PATH"]}
     command = [sys.executable, "-c", "from outbox_pipeline import outbox; print(outbox.new_id())"]
     assert subprocess.run(command, check=True, capture_output=True, env=environment).stdout

@@ -10,7 +10,7 @@ from outbox_pipeline.destinations.kafka.producers import local_error
 from outbox_pipeline.watch.sources.postgres import _describe_failure
 
 
-def test_a_record_that_never_left_the_client() -> None:
+def test_error_for_a_record_over_the_client_size_limit_does_not_blame_the_broker() -> None:
     producer = Producer({"message.max.bytes": 1000, "log_level": 0})
     with pytest.raises(KafkaException) as raised:
         producer.produce("orders", b"x" * 2000)
@@ -21,6 +21,6 @@ def test_a_record_that_never_left_the_client() -> None:
     assert "Broker" not in error.str()
 
 
-def test_a_timeout_that_the_watch_has_set() -> None:
+def test_statement_timeout_error_explains_that_outboxctl_set_the_limit() -> None:
     canceled = errors.QueryCanceled("canceling statement due to statement timeout")
     assert "outboxctl sets statement_timeout to 3s" in _describe_failure(canceled)

@@ -21,7 +21,7 @@ def codes(live: LiveServer, configuration: dict[str, Any] | None, *, failover: b
     return [finding.code for finding in patroni.judge(live, replace(SLOT, failover=failover), configuration)]
 
 
-def test_a_listed_slot_that_a_standby_keeps_survives() -> None:
+def test_a_permanent_patroni_slot_copied_to_a_standby_survives_failover() -> None:
     assert codes(LIVE, LISTED) == []
 
 
@@ -36,17 +36,19 @@ def test_a_listed_slot_that_a_standby_keeps_survives() -> None:
         LISTED | {"postgresql": {"use_slots": False}},
     ],
 )
-def test_a_slot_that_patroni_does_not_copy_is_lost(configuration: dict[str, Any]) -> None:
+def test_a_slot_that_patroni_does_not_copy_is_reported_as_lost_on_failover(
+    configuration: dict[str, Any],
+) -> None:
     assert codes(LIVE, configuration) == ["failover_loses_slot"]
 
 
 @pytest.mark.parametrize("configuration", [LISTED, None])
-def test_without_a_standby_that_keeps_a_slot_it_is_lost(configuration: dict[str, Any] | None) -> None:
+def test_patroni_check_warns_when_no_standby_retains_the_slot(configuration: dict[str, Any] | None) -> None:
     live = replace(LIVE, slots=[SLOT, replace(STANDBY, catalog_xmin_age=None)])
     assert codes(live, configuration) == ["failover_loses_slot"]
 
 
-def test_without_the_configuration_it_is_not_known() -> None:
+def test_failover_is_reported_as_unchecked_without_the_patroni_configuration() -> None:
     assert codes(LIVE, None) == ["failover_not_checked"]
 
 

@@ -65,12 +65,14 @@ def definition(**sections: Any) -> Definition:
         ((State.BLOCKED,), True, ExitCode.UNREACHABLE),
     ],
 )
-def test_exit_code(states: tuple[State, ...], unreachable: bool, code: ExitCode) -> None:
+def test_plan_exit_code_reflects_differences_and_unreachable_servers(
+    states: tuple[State, ...], unreachable: bool, code: ExitCode
+) -> None:
     objects = tuple(ObjectPlan("slot", "s", state, unreachable=unreachable) for state in states)
     assert Plan(objects).exit_code is code
 
 
-def test_document_of_a_plan() -> None:
+def test_plan_json_includes_changes_reason_and_remedy() -> None:
     plan = Plan((blocked("slot", "s", "lost", "make it anew", changes=[FieldChange("a", "1", "2")]),))
     found = plan.document()
     assert found["differences"] == 1
@@ -78,7 +80,7 @@ def test_document_of_a_plan() -> None:
     assert (found["objects"][0]["why"], found["objects"][0]["remedy"]) == ("lost", "make it anew")
 
 
-def test_a_script_ends_each_statement() -> None:
+def test_generated_sql_script_ends_each_statement_with_a_semicolon() -> None:
     statements = [sql.SQL("-- one\nSELECT {}").format(1), sql.SQL("-- two\nSELECT {}").format("it's")]
     assert text_of(statements) == "-- one\nSELECT 1;\n-- two\nSELECT 'it''s';"
 
@@ -100,7 +102,7 @@ def live_server(**settings: str) -> LiveServer:
     return LiveServer(False, values, 1, major=18, slots=[replace(SLOT, name="standby", kind="physical")])
 
 
-def test_a_sound_server_has_nothing_to_say() -> None:
+def test_a_correctly_configured_postgres_server_has_no_findings() -> None:
     live = live_server()
     assert server.plan(live, new_slots=1, new_senders=1).state is State.PRESENT
     assert list(server.findings(live)) == []
@@ -116,14 +118,14 @@ def test_a_sound_server_has_nothing_to_say() -> None:
         (replace(live_server(), in_recovery=True), "role"),
     ],
 )
-def test_a_server_that_cannot_decode_is_blocked(live: LiveServer, field: str) -> None:
+def test_plan_is_blocked_if_the_server_cannot_do_logical_decoding(live: LiveServer, field: str) -> None:
     found = server.plan(live, new_slots=1, new_senders=1)
     assert found.state is State.BLOCKED
     assert [change.field for change in found.changes] == [field]
     assert found.remedy
 
 
-def test_unused_slots_are_named_before_a_restart_is_advised() -> None:
+def test_advice_for_exhausted_slots_lists_the_inactive_ones_first() -> None:
     slots = [
         replace(SLOT, name="left_over", sender=None),
         replace(SLOT, name="copy", sender=None, synced=True),
@@ -134,12 +136,12 @@ def test_unused_slots_are_named_before_a_restart_is_advised() -> None:
     assert "-c 'SELECT * FROM pg_replication_slots" in wrong.next_step.command_line
 
 
-def test_no_room_is_needed_for_what_is_there_already() -> None:
+def test_plan_needs_no_spare_slot_or_sender_for_an_existing_pipeline() -> None:
     live = live_server(max_replication_slots="1", max_wal_senders="1")
     assert server.plan(live, new_slots=0, new_senders=0).state is State.PRESENT
 
 
-def test_a_setting_we_may_not_see_is_no_difference() -> None:
+def test_plan_ignores_a_server_setting_that_the_role_cannot_read() -> None:
     live = live_server()
     hidden = {name: value for name, value in live.settings.items() if name != "output_plugin_libraries"}
     found = server.plan(replace(live, settings=hidden), new_slots=1, new_senders=1)
@@ -156,7 +158,9 @@ def test_a_setting_we_may_not_see_is_no_difference() -> None:
         ({"max_wal_senders": "2"}, "no_spare_senders", Severity.WARNING),
     ],
 )
-def test_findings_on_a_server(settings: dict[str, str], code: str, severity: Severity) -> None:
+def test_risky_postgres_settings_produce_warnings(
+    settings: dict[str, str], code: str, severity: Severity
+) -> None:
     assert [(f.code, f.severity) for f in server.findings(live_server(**settings))] == [(code, severity)]
 
 
@@ -183,13 +187,15 @@ def live_slot(**changed: Any) -> Slot:
         ({"sender": None}, State.PRESENT, ""),
     ],
 )
-def test_slot(changed: dict[str, Any], state: State, text: str) -> None:
+def test_plan_classifies_an_existing_slot_as_present_different_or_blocked(
+    changed: dict[str, Any], state: State, text: str
+) -> None:
     found = slots.plan(live_slot(**changed), definition(), ADMIN)
     assert found.state is state
     assert text in found.why
 
 
-def test_failover_is_wanted_from_17_on() -> None:
+def test_plan_does_not_require_a_failover_slot_before_postgres_17() -> None:
     live = live_slot(failover=False, sender=None)
     assert slots.plan(live, definition(), replace(ADMIN, server_major=16)).state is State.PRESENT
 
@@ -210,13 +216,15 @@ def planned_publication(live: Publication | None, major: int = 18, slot: Slot | 
         ({"operations": [], "ours": False}, State.BLOCKED, ["publish"]),
     ],
 )
-def test_publication(changed: dict[str, Any], state: State, fields: list[str]) -> None:
+def test_plan_detects_missing_tables_and_operations_in_a_publication(
+    changed: dict[str, Any], state: State, fields: list[str]
+) -> None:
     found = planned_publication(replace(PUBLICATION, **changed))
     assert found.state is state
     assert [change.field for change in found.changes] == fields
 
 
-def test_a_missing_publication_beside_a_slot_names_the_time_that_is_in_danger() -> None:
+def test_plan_warns_of_data_loss_when_a_slot_exists_without_its_publication() -> None:
     [warning] = planned_publication(None, slot=live_slot()).warnings
     assert "ended at 2026-11-29 12:00:00 UTC" in warning
     assert "without any error" in warning
@@ -235,13 +243,13 @@ def planned_role(rights: Rights, live: roles.LiveRole | None = None) -> ObjectPl
     return roles.plan_role(live, None, definition(postgres={"connector": login}), rights)
 
 
-def test_a_role_with_replication_is_made_by_who_may() -> None:
+def test_creating_a_replication_role_requires_sufficient_privileges() -> None:
     assert planned_role(CUSTOMER).state is State.BLOCKED
     assert planned_role(replace(CUSTOMER, replication=True)).state is State.MISSING
     assert planned_role(replace(CUSTOMER, replication=True, server_major=15)).state is State.BLOCKED
 
 
-def test_on_rds_replication_is_a_membership() -> None:
+def test_replication_is_granted_through_the_rds_replication_role_on_rds() -> None:
     found = planned_role(replace(CUSTOMER, rds_replication=True))
     assert found.state is State.MISSING
     assert [text.as_string(None).split("\n")[1][:40] for text in found.sql] == [
@@ -277,11 +285,11 @@ def live_topic(partitions: int = 6, config: Mapping[str, str] | None = None) -> 
         (live_topic(config={"max.message.bytes": "1000"}), State.DIFFERENT),
     ],
 )
-def test_topic(live: TopicState | None, state: State) -> None:
+def test_plan_classifies_a_topic_by_its_partitions_and_config(live: TopicState | None, state: State) -> None:
     assert event_topics.plan(live, SPEC).state is state
 
 
-def test_partitions_are_added_on_request() -> None:
+def test_plan_adds_topic_partitions_when_requested() -> None:
     found = event_topics.plan(live_topic(3), SPEC, add_partitions=True)
     assert (found.state, found.changes) == (State.DIFFERENT, (FieldChange("partitions", "3", "6"),))
 
@@ -292,7 +300,7 @@ def test_fewer_replicas_than_asked_for_are_a_warning() -> None:
     assert "has 1 replicas" in found.warnings[0]
 
 
-def test_topics_of_a_pipeline_in_both_heartbeat_forms() -> None:
+def test_debezium_heartbeat_topic_is_planned_only_when_watch_heartbeats_are_off() -> None:
     own = ["outbox.event.order", "shop.public.outbox_heartbeat"]
     assert [spec.name for spec in event_topics.specs(definition())] == own
     off = definition(watch={"heartbeat_interval": "off"})
@@ -329,7 +337,7 @@ def status(state: str, *tasks: str) -> ConnectorStatus:
         ({**WANTED, "slot.name": "other"}, status("RUNNING"), State.BLOCKED, ["slot.name"]),
     ],
 )
-def test_connector(
+def test_plan_detects_config_and_state_differences_of_a_connector(
     live: dict[str, str] | None, seen: ConnectorStatus | None, state: State, fields: list[str]
 ) -> None:
     found = debezium_connector.plan(live, seen, WANTED, "shop")
@@ -353,14 +361,14 @@ def test_both_forms_of_the_table_have_the_same_checks() -> None:
     assert len(tables.expected_checks(plain)) == 8
 
 
-def test_partitions_of_a_day() -> None:
+def test_daily_outbox_partitions_are_named_by_date_and_planned_ahead() -> None:
     names = tables.expected_partitions(definition().outbox, date(2026, 12, 30))
     assert names[:3] == ("outbox_default", "outbox_20261230", "outbox_20261231")
     assert names[3] == "outbox_20270101"
     assert len(names) == tables.DAYS_AHEAD + 2
 
 
-def test_missing_columns_and_partitions_say_their_kind_and_name() -> None:
+def test_plan_lists_missing_columns_and_partitions_by_name() -> None:
     outbox = definition(outbox={"partition": "daily"}).outbox
     today = date(2026, 12, 30)
     present, missing = (
@@ -404,7 +412,7 @@ def live_columns(outbox: Outbox) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize(("seconds", "state"), [(60.0, State.PRESENT), (0.0, State.MISSING)])
-def test_a_change_gets_time_to_reach_every_broker(seconds: float, state: State) -> None:
+def test_apply_waits_for_a_topic_change_to_reach_the_brokers(seconds: float, state: State) -> None:
     answers = (ObjectPlan("topic", "t", seen) for seen in (State.MISSING, State.PRESENT, State.MISSING))
     step = ProvisioningStep("topic", "t", answers.__next__, lambda planned: None)
     assert plan_after_change(step, seconds).state is state

@@ -120,7 +120,9 @@ def worst(slot: str, offset: str, mode: str) -> Finding:
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_each_state_has_one_code_severity_and_step(slot: str, offset: str, mode: str) -> None:
+def test_each_combination_of_slot_and_offset_gets_the_expected_finding_and_fix(
+    slot: str, offset: str, mode: str
+) -> None:
     code, severity, step = expected(slot, offset, mode)
     found = worst(slot, offset, mode)
     assert (found.code, found.severity) == (code, severity)
@@ -128,7 +130,7 @@ def test_each_state_has_one_code_severity_and_step(slot: str, offset: str, mode:
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_status_and_watch_agree(slot: str, offset: str, mode: str) -> None:
+def test_watch_agrees_with_the_offset_check_for_every_slot_state(slot: str, offset: str, mode: str) -> None:
     found, seen = worst(slot, offset, mode), watched(slot, offset, mode)
     if found.code in (PositionCode.RESUMES, PositionCode.SNAPSHOT_AHEAD):  # both are about the next start
         assert seen is None
@@ -159,7 +161,9 @@ def watched(slot: str, offset: str, mode: str) -> Finding | None:
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_a_start_is_refused_with_the_same_step(slot: str, offset: str, mode: str) -> None:
+def test_an_unsafe_resume_is_rejected_with_the_same_fix_as_the_offset_check(
+    slot: str, offset: str, mode: str
+) -> None:
     found, seen = worst(slot, offset, mode), positions(slot, offset, mode)
     if found.severity is not Severity.CRITICAL:
         refuse_unsafe_start("resume", seen)
@@ -170,7 +174,7 @@ def test_a_start_is_refused_with_the_same_step(slot: str, offset: str, mode: str
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_a_canary_that_does_not_arrive_gives_the_same_step(slot: str, offset: str, mode: str) -> None:
+def test_a_failed_canary_suggests_the_same_fix_as_the_offset_check(slot: str, offset: str, mode: str) -> None:
     found, seen = worst(slot, offset, mode), positions(slot, offset, mode)
     running = ConnectorStatus("shop", "RUNNING", "w", (TaskStatus(0, "RUNNING", "w"),))
     state = canary.PathState(seen.slot, "", running, True, WAL, seen.config, seen.offset, seen.diverged)
@@ -180,7 +184,7 @@ def test_a_canary_that_does_not_arrive_gives_the_same_step(slot: str, offset: st
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_plan_and_doctor_give_the_same_step(slot: str, offset: str, mode: str) -> None:
+def test_plan_and_doctor_suggest_the_same_fix_as_the_offset_check(slot: str, offset: str, mode: str) -> None:
     found, planned = worst(slot, offset, mode), plan(slot)
     assert (planned.state is State.BLOCKED) is (found.code in ("slot_foreign", "slot_lost", "slot_taken"))
     assert (planned.state is State.MISSING) is (found.code == "slot_missing")
@@ -198,7 +202,7 @@ def plan(slot: str) -> ObjectPlan:
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_recover_repairs_what_sends_people_to_it(slot: str, offset: str, mode: str) -> None:
+def test_recover_is_suggested_only_for_problems_that_it_can_repair(slot: str, offset: str, mode: str) -> None:
     found = worst(slot, offset, mode)
     if found.severity is Severity.CRITICAL:
         repaired = found.next_step.command_line == RECOVER or found.code == PositionCode.SLOT_MISSING
@@ -206,7 +210,7 @@ def test_recover_repairs_what_sends_people_to_it(slot: str, offset: str, mode: s
 
 
 @pytest.mark.parametrize("slot", [name for name in SLOTS if name == "missing" or name.startswith("lost")])
-def test_a_refused_reset_gives_the_same_step(slot: str) -> None:
+def test_a_rejected_offset_reset_suggests_the_same_fix_as_the_offset_check(slot: str) -> None:
     seen = positions(slot, "at confirmed", "no_data")
     with pytest.raises(Refused) as refused:
         plan_reset(ConnectorStatus("shop", "STOPPED", "w", ()), seen, False)

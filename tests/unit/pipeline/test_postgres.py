@@ -26,7 +26,9 @@ from outbox_pipeline.servers import postgres
         (errors.SerializationFailure("could not serialize"), ExitCode.FAILED),
     ],
 )
-def test_an_ended_session_is_worth_another_try(error: psycopg.Error, code: ExitCode) -> None:
+def test_a_lost_postgres_connection_exits_as_unreachable_and_suggests_retrying(
+    error: psycopg.Error, code: ExitCode
+) -> None:
     """Scripts that repeat a command on exit code 6 do so when a server is restarted."""
     said = postgres.failure(error)
     assert said.exit_code == code
@@ -47,11 +49,13 @@ def test_an_ended_session_is_worth_another_try(error: psycopg.Error, code: ExitC
         (psycopg.OperationalError("the connection is lost"), False),
     ],
 )
-def test_what_waiting_cannot_mend(error: psycopg.Error, refused: bool) -> None:
+def test_permission_and_missing_object_errors_are_classified_as_permanent(
+    error: psycopg.Error, refused: bool
+) -> None:
     assert postgres.is_refused(error) is refused
 
 
-def test_a_missing_right_is_denied_access_and_not_worth_another_try() -> None:
+def test_a_postgres_permission_error_does_not_suggest_retrying() -> None:
     said = postgres.failure(errors.InsufficientPrivilege("permission denied"))
     assert said.exit_code is ExitCode.UNREACHABLE
     assert "run it again" not in said.remedy

@@ -92,7 +92,7 @@ def test_a_password_in_the_address_is_kept_secret() -> None:
     assert "hunter" not in repr(definition)
 
 
-def test_the_sections_for_kafka_are_not_used() -> None:
+def test_a_rabbitmq_definition_ignores_the_kafka_sections() -> None:
     kafka = {"client": {"bootstrap.servers": "kafka"}}
     found = load({}, postgres={"connector": {"database": "other"}}, kafka=kafka, watch={"groups": ["a"]})
     assert (found.postgres.database, found.postgres.login, found.watch.groups) == ("other", None, ())
@@ -119,7 +119,9 @@ def test_the_sections_for_kafka_are_not_used() -> None:
         ("management_url", "http://app:hunter2@broker", "without credentials"),
     ],
 )
-def test_a_mistake_is_named_without_the_password(key: str, value: str | None, problem: str) -> None:
+def test_invalid_rabbitmq_settings_are_reported_without_the_password(
+    key: str, value: str | None, problem: str
+) -> None:
     with pytest.raises(DefinitionError, match=problem) as raised:
         load({key: value})
     assert "hunter2" not in str(raised.value)
@@ -141,7 +143,7 @@ def test_references_are_resolved(tmp_path: Path) -> None:
         resolve(Secret(f"${{file:{tmp_path}}}"), {})
 
 
-def test_it_is_decided_for_every_command_whether_it_needs_kafka() -> None:
+def test_every_command_is_classified_as_needing_kafka_or_not() -> None:
     others = cli.COMMANDS.keys() - WORKING - WITHOUT_DEFINITION
     assert (
         others
@@ -151,7 +153,7 @@ def test_it_is_decided_for_every_command_whether_it_needs_kafka() -> None:
 
 
 @pytest.mark.parametrize("command", [*REFUSED, *REFUSED_OPTIONS])
-def test_what_needs_kafka_is_refused_in_one_line(
+def test_kafka_only_commands_are_rejected_for_a_rabbitmq_pipeline(
     command: str, file: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.run(["-f", file, *command.split()], Interruption()) == 2
@@ -159,7 +161,7 @@ def test_what_needs_kafka_is_refused_in_one_line(
     assert "is for pipelines to Kafka" in line
 
 
-def test_without_the_extra_every_command_loads_and_one_line_names_it(file: str) -> None:
+def test_missing_rabbitmq_extra_gives_a_one_line_install_hint(file: str) -> None:
     program = """if True:
         import sys
         sys.modules["pika"] = None

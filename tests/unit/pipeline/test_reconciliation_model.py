@@ -406,7 +406,7 @@ def live(life: Life, history: Sequence[tuple[str, int]]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("serial_ids", [False, True], ids=["uuid", "serial"])
-def test_random_lives(serial_ids: bool) -> None:
+def test_reconciliation_stays_correct_under_random_simulated_failures(serial_ids: bool) -> None:
     for seed in range(SEED, SEED + sized(100, 5000)):
         random = Random(seed)
         actions = random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=100)
@@ -431,7 +431,7 @@ def after(history: str, *, serial_ids: bool) -> Checkpoint:
     [("", ReasonCode.REMOVED_EARLY), ("confirm step step forge:0 audit", REMOVED_AFTER_DELIVERY)],
     ids=["first look", "forged"],
 )
-def test_retention_excuses_no_young_row_before_the_first_record_of_a_quiet_partition(
+def test_a_recent_row_missing_from_kafka_is_not_assumed_to_have_expired(
     looks: str, reason: ReasonCode
 ) -> None:
     history = f"write:0 send age:0 age:0 write:0 lose write:0 send {looks}"
@@ -448,7 +448,7 @@ def test_retention_excuses_no_young_row_before_the_first_record_of_a_quiet_parti
         "audit write:1 send step truncate:1 write:1 write:1 send recover:0",  # the comparison starts over
     ],
 )
-def test_a_lowered_retention_leaves_compared_rows_unknown_and_lost_ones_missing(then: str) -> None:
+def test_reconciliation_separates_purged_records_from_events_that_never_arrived(then: str) -> None:
     before = f"write:0 send {'confirm ' * 10} write:0 send write:0 lose confirm step step"
     checkpoint = after(f"{before} purge:0 {then}", serial_ids=False)
     assert list(checkpoint.positions(Outcome.UNKNOWN)) == [1, 2]
@@ -460,13 +460,13 @@ def test_a_lowered_retention_leaves_compared_rows_unknown_and_lost_ones_missing(
     "move",
     ["mirror", "mirror:1", "mirror:1 step restart_sequence", "mirror:0", "delete_topic write:0 write:0 send"],
 )
-def test_no_count_of_records_ends_the_alarm_about_a_replaced_topic(move: str) -> None:
+def test_pruned_events_stay_unverified_after_their_topic_is_replaced(move: str) -> None:
     history = f"write:0 write:0 send step {'confirm ' * 10} prune {move}"
     status = after(history, serial_ids=False).status(0.0)
     assert (status.missing, status.unknown) == (0, 2)
 
 
-def test_a_partition_that_looks_idle_is_checked_before_a_row_is_called_missing() -> None:
+def test_an_idle_partition_is_rechecked_before_a_row_is_reported_missing() -> None:
     life = Life(serial_ids=False)
     for action in ("write", "send", "step", "truncate", "write", "send", "step_without_idle", "confirm"):
         life.act(action, 1)
@@ -475,7 +475,7 @@ def test_a_partition_that_looks_idle_is_checked_before_a_row_is_called_missing()
     assert list(life.checkpoint().positions(Outcome.MISSING)) == [1]
 
 
-def test_topics_are_former_ones_until_their_template_is_used_again() -> None:
+def test_reconciliation_remembers_old_topics_when_the_topic_template_changes() -> None:
     checkpoint = Checkpoint(position=7, topics={"v1.order": TopicProgress("id")})
     checkpoint.follow_template("v1.{aggregate_type}")
     assert (checkpoint.former_topics, checkpoint.renamed_after) == ([], 0)
@@ -486,12 +486,12 @@ def test_topics_are_former_ones_until_their_template_is_used_again() -> None:
     assert checkpoint.former_topics == ["v2.order"]
 
 
-def test_an_older_record_proves_no_reused_id_though_nobody_saw_the_restart() -> None:
+def test_an_old_record_with_a_reused_serial_id_does_not_prove_delivery() -> None:
     checkpoint = after("write:0 send restart_sequence:1 write:0 lose", serial_ids=True)
     assert list(checkpoint.positions(Outcome.UNKNOWN)) == [1]
 
 
-def test_an_unsent_row_is_not_missing_once_the_older_record_of_its_id_has_expired() -> None:
+def test_an_unsent_row_that_reuses_an_expired_event_id_is_not_reported_missing() -> None:
     life = Life(serial_ids=True)
     for action in ("write", "begin", "rewrite_row", "step", "trim", "audit"):
         life.act(action, 4)
@@ -499,7 +499,7 @@ def test_an_unsent_row_is_not_missing_once_the_older_record_of_its_id_has_expire
     assert not life.settle().unresolved
 
 
-def test_a_truncation_is_noticed_although_the_rows_that_refilled_the_partition_are_deleted() -> None:
+def test_partition_truncation_is_detected_even_if_later_rows_were_deleted() -> None:
     life = Life(serial_ids=False)
     for action in ("write", "send", "step", "truncate", "write", "send", "step"):
         life.act(action, ALL_RECORDS if action == "step" else 0)
@@ -508,7 +508,7 @@ def test_a_truncation_is_noticed_although_the_rows_that_refilled_the_partition_a
 
 
 @pytest.mark.parametrize(("expiry", "lost"), [("", 1), ("age:0 age:0 step", 0)], ids=["kept", "expired"])
-def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expiry: str, lost: int) -> None:
+def test_deleting_a_topic_marks_its_unexpired_pruned_events_as_unverified(expiry: str, lost: int) -> None:
     history = f"write:0 send step {'confirm ' * 10} prune {expiry} delete_topic"
     assert after(history, serial_ids=False).status(0.0).unknown == lost
 
@@ -552,7 +552,9 @@ def test_a_deleted_topic_loses_the_records_of_pruned_rows_that_it_still_had(expi
         ("write lose confirm step forge:1 audit", [1], []),
     ],
 )
-def test_lives_with_one_fault(history: str, missing: list[int], unknown: list[int], serial_ids: bool) -> None:
+def test_reconciliation_identifies_the_affected_rows_after_each_simulated_failure(
+    history: str, missing: list[int], unknown: list[int], serial_ids: bool
+) -> None:
     checkpoint = after(history, serial_ids=serial_ids)
     assert list(checkpoint.positions(Outcome.MISSING)) == missing
     assert list(checkpoint.positions(Outcome.UNKNOWN)) == unknown
@@ -573,7 +575,9 @@ def test_lives_with_one_fault(history: str, missing: list[int], unknown: list[in
         ("toggle_trigger write lose toggle_trigger write send confirm step", False),
     ],
 )
-def test_whether_an_audit_may_close_a_gap_that_is_seen_after(history: str, closes: bool) -> None:
+def test_audit_can_clear_a_recorded_loss_only_if_no_rows_could_have_been_deleted(
+    history: str, closes: bool
+) -> None:
     life = Life(serial_ids=False)
     for action in history.split():
         life.act(action)
@@ -585,7 +589,7 @@ def test_whether_an_audit_may_close_a_gap_that_is_seen_after(history: str, close
 
 
 @pytest.mark.parametrize("first", ["step", "recover", "audit"])
-def test_a_remaining_row_does_not_hide_the_pruned_events_of_a_deleted_topic(first: str) -> None:
+def test_recovering_a_deleted_topic_still_reports_pruned_events_as_unverified(first: str) -> None:
     history = (
         f"write:0 send step {'confirm ' * 10} prune write:0 send confirm step delete_topic {first} recover"
     )
@@ -594,7 +598,7 @@ def test_a_remaining_row_does_not_hide_the_pruned_events_of_a_deleted_topic(firs
 
 
 @pytest.mark.parametrize("has_open_writer", [False, True])
-def test_a_row_that_waits_for_the_relay_after_a_switch_is_not_missing(has_open_writer: bool) -> None:
+def test_a_row_waiting_for_the_relay_after_a_switch_is_not_reported_missing(has_open_writer: bool) -> None:
     """While a writer is open, a round uses an earlier mark, for which the slot was gone without a relay."""
     life, checkpoint = Life(serial_ids=False), Checkpoint()
 

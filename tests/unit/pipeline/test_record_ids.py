@@ -35,7 +35,7 @@ NAMES = HeaderNames(("id", "event_id"), ("occurred_at", "when"))
         [("id", b"42"), ("id", TEXT)],
     ],
 )
-def test_found(headers: Headers) -> None:
+def test_event_id_is_parsed_from_any_supported_header_format(headers: Headers) -> None:
     assert packed_id(headers, NAMES) == ONE.bytes
 
 
@@ -43,13 +43,13 @@ def test_found(headers: Headers) -> None:
     "value",
     [None, b"", b"null", b'"', b"{", b'{"payload": 7}', b"\xff\xfe", b"[" * 9000, b'{"a":' * 9000, TEXT[1:]],
 )
-def test_none_and_no_error(value: bytes | None) -> None:
+def test_malformed_id_and_time_headers_are_ignored_without_an_error(value: bytes | None) -> None:
     assert packed_id([("id", value)], NAMES) is None
     assert packed_id([], NAMES) is None
     assert not occurred_before([("occurred_at", value)], NAMES, b"2026")
 
 
-def test_older_only_where_a_header_says_so() -> None:
+def test_record_age_is_taken_only_from_an_iso_timestamp_header() -> None:
     since = b"2026-01-02T00:00:00.000000Z"
     old, new = b"2026-01-01T00:00:00.000000Z", b"2026-01-03T00:00:00.000000Z"
     assert occurred_before([("x", b""), ("occurred_at", old)], NAMES, since)

@@ -25,7 +25,7 @@ from outbox_pipeline.connect.registration import (
 )
 
 
-def test_differences_are_field_by_field_with_secrets_hidden() -> None:
+def test_config_diff_lists_changed_properties_with_secrets_masked() -> None:
     same = {"connector.class": "PostgresConnector"}
     have = {**same, "name": "shop", "b": "2", "database.password": "old", "slot.name": "x"}
     want = {**same, "b": "3", "database.password": "${env:PW}", "topic.prefix": "y"}
@@ -51,7 +51,9 @@ def test_differences_are_field_by_field_with_secrets_hidden() -> None:
         ({"table.include.list": "public.c", "database.hostname": "other"}, False),
     ],
 )
-def test_who_can_share_a_filtered_publication(change: dict[str, str], contend: bool) -> None:
+def test_connectors_with_different_tables_conflict_over_a_filtered_publication(
+    change: dict[str, str], contend: bool
+) -> None:
     config = {
         "plugin.name": "pgoutput",
         "publication.autocreate.mode": "filtered",
@@ -61,7 +63,7 @@ def test_who_can_share_a_filtered_publication(change: dict[str, str], contend: b
     assert contend_for_publication(config | change, config) is contend
 
 
-def test_values_become_the_text_that_connect_stores(tmp_path: Path) -> None:
+def test_connector_file_values_are_converted_to_strings(tmp_path: Path) -> None:
     file = tmp_path / "c.json"
     document = {"name": "shop", "config": {"connector.class": "c", "n": 1, "f": True, "name": "shop"}}
     file.write_text(json.dumps(document))
@@ -69,7 +71,7 @@ def test_values_become_the_text_that_connect_stores(tmp_path: Path) -> None:
     assert read_file(file, "other")[0] == "other"
 
 
-def test_broken_json_is_found_by_line(tmp_path: Path) -> None:
+def test_error_for_an_invalid_json_connector_file_includes_the_line_number(tmp_path: Path) -> None:
     file = tmp_path / "c.json"
     file.write_text('{\n"name": "x"\n"config": {}}')
     with pytest.raises(UsageError) as caught:
@@ -94,7 +96,7 @@ def status(state: str, *tasks: str, trace: str = "") -> ConnectorStatus:
         (status("FAILED"), "failed with no stack trace"),
     ],
 )
-def test_a_state_is_explained(seen: ConnectorStatus, text: str) -> None:
+def test_abnormal_connector_states_get_a_readable_explanation(seen: ConnectorStatus, text: str) -> None:
     assert (text in explain(seen)) if text else explain(seen) == ""
 
 
@@ -133,7 +135,7 @@ def checked(config: dict[str, str], table: checks.CapturedTable | None = None) -
         heartbeat_bypass(LIVE, "public.debezium_heartbeat_s"),
     ],
 )
-def test_an_everyday_update_and_its_undoing_need_no_consent(change: dict[str, str]) -> None:
+def test_routine_connector_updates_and_their_reversal_need_no_confirmation(change: dict[str, str]) -> None:
     assert objections(checked(LIVE), checked(LIVE | change)) == ()
     assert objections(checked(LIVE | change), checked(LIVE)) == ()
 
@@ -156,19 +158,21 @@ def test_an_everyday_update_and_its_undoing_need_no_consent(change: dict[str, st
         ("producer.override.acks", "1", "introduce a problem"),
     ],
 )
-def test_an_objection_names_the_risk_and_the_property(key: str, value: str, reason: str) -> None:
+def test_warning_for_a_risky_connector_update_includes_the_risk_and_property(
+    key: str, value: str, reason: str
+) -> None:
     first, *_ = objections(checked(LIVE), checked(LIVE | {key: value}))
     assert reason in first
     assert key in first
 
 
-def test_another_server_matters_once_the_connector_has_run() -> None:
+def test_changing_the_database_server_needs_confirmation_only_after_the_first_run() -> None:
     live, moved = checked(LIVE), checked(LIVE | {"database.hostname": "staging"})
     assert "staging:5432" in objections(live, moved, is_other_server=True)[0]
     assert objections(live, moved, is_other_server=True, has_run=False) == ()
 
 
-def test_correcting_the_routers_column_is_no_new_format() -> None:
+def test_fixing_a_wrong_router_column_is_not_treated_as_a_format_change() -> None:
     names = ("id", "aggregatetype", "aggregate_id", "payload")
     table = checks.CapturedTable(tuple(checks.TableColumn(name, "text", False) for name in names))
     broken = LIVE | {"transforms": "o", "transforms.o.type": ROUTER}
@@ -178,7 +182,7 @@ def test_correcting_the_routers_column_is_no_new_format() -> None:
     assert len(objections(checked(mended, table), checked(broken, table))) == 2
 
 
-def test_a_setting_that_may_be_harmless_still_needs_consent() -> None:
+def test_a_connector_update_that_might_lose_events_needs_confirmation() -> None:
     strict = LIVE | {"errors.tolerance": "none"}
     assert "errors.tolerance=all" in objections(checked(strict), checked(LIVE))[0]
 
@@ -186,7 +190,7 @@ def test_a_setting_that_may_be_harmless_still_needs_consent() -> None:
     assert "has no predicate" in objections(checked(routed), checked(routed | WITH_ITEMS))[0]
 
 
-def test_a_configuration_is_kept_for_its_owner_alone_and_never_overwrites(tmp_path: Path) -> None:
+def test_connector_config_backup_is_private_and_never_overwritten(tmp_path: Path) -> None:
     moment = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
     kept = save_copy(tmp_path, "a/../b", {**SOURCE, "name": "a/../b"}, moment)
     assert kept.parent == tmp_path

@@ -28,7 +28,7 @@ ROW = Row("id", "order", "42", "OrderPlaced", "1", "{}", "2026-11-29 12:00:00+00
 
 
 @pytest.mark.parametrize(("stripes", "workers"), [(8, 1), (8, 2), (8, 3), (8, 4), (8, 8), (8, 12), (16, 5)])
-def test_workers_come_to_their_shares_and_leave_no_stripe(stripes: int, workers: int) -> None:
+def test_relay_workers_converge_on_an_even_share_of_the_outbox(stripes: int, workers: int) -> None:
     rng = random.Random(stripes * workers)
     owned: list[set[int]] = [set() for _ in range(workers)]
     owned[0] = set(range(stripes))
@@ -43,12 +43,12 @@ def test_workers_come_to_their_shares_and_leave_no_stripe(stripes: int, workers:
     assert max(map(len, owned)) <= -(-stripes // workers)
 
 
-def test_a_lonely_worker_takes_everything_free_and_nothing_held() -> None:
+def test_a_single_relay_worker_takes_over_all_unowned_work() -> None:
     todo = moves(8, 1, mine=(), held=(3, 4), rng=random.Random(1))
     assert sorted(todo.take) == [0, 1, 2, 5, 6, 7]
 
 
-def test_stripes_share_one_budget_that_waiting_batches_do_not_use_up() -> None:
+def test_background_batches_do_not_count_toward_the_relay_memory_limit() -> None:
     batches = [Batch(mock.Mock(), [ROW], Future(), MAX_WORKER_BYTES // 2) for _ in range(2)]
     stripes = [OwnedStripe(number, batches=[batch]) for number, batch in enumerate(batches)]
     assert (is_within_budget(stripes[:1]), is_within_budget(stripes)) == (True, False)
@@ -57,7 +57,7 @@ def test_stripes_share_one_budget_that_waiting_batches_do_not_use_up() -> None:
     assert is_within_budget(stripes)
 
 
-def test_a_request_is_given_up_only_while_kafka_responds_to_others() -> None:
+def test_a_relay_request_times_out_only_while_kafka_responds_to_other_requests() -> None:
     assert not TimeLimit(responded_at=6).is_exceeded(0, 0, now=9)
     assert TimeLimit(responded_at=6).is_exceeded(0, 0, now=11)
     assert not TimeLimit(responded_at=6, failed_at=8).is_exceeded(0, 0, now=1000)
@@ -65,7 +65,7 @@ def test_a_request_is_given_up_only_while_kafka_responds_to_others() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "repeats"), [(2, 0), (9, 0), (12, 1), (25, 2), (55, 3), (150, 4)])
-def test_a_request_to_a_slow_broker_is_confirmed_after_a_few_repeats(seconds: int, repeats: int) -> None:
+def test_relay_timeout_grows_until_a_slow_broker_can_confirm(seconds: int, repeats: int) -> None:
     limit = TimeLimit(responded_at=1e9)
     given_up = [limit.is_exceeded(0, failures, now=seconds) for failures in range(10)]
     assert given_up.index(False) == repeats
@@ -79,12 +79,12 @@ def test_a_request_to_a_slow_broker_is_confirmed_after_a_few_repeats(seconds: in
         ("character varying(200)", "character varying(30)"),
     ],
 )
-def test_only_a_wider_column_stores_every_value(wide: str, narrow: str) -> None:
+def test_a_wider_column_type_can_store_a_narrower_one_but_not_the_reverse(wide: str, narrow: str) -> None:
     assert (can_store(wide, narrow), can_store(narrow, wide)) == (True, False)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
-def test_halving_finds_the_refused_row_and_sends_every_other_one(size: int) -> None:
+def test_relay_bisects_a_rejected_batch_to_isolate_the_bad_row(size: int) -> None:
     for poison in {0, size // 2, size - 1}:
         left, retry, sent, rounds = list(range(size)), TypeRetry(), [], 0
         while left:
@@ -114,7 +114,9 @@ def test_halving_finds_the_refused_row_and_sends_every_other_one(size: int) -> N
         (KafkaError.NOT_ENOUGH_REPLICAS, Fault.OTHER),
     ],
 )
-def test_whom_a_refusal_is_about(code: int, fault: Fault) -> None:
+def test_a_kafka_error_is_classified_by_whether_the_row_or_the_topic_caused_it(
+    code: int, fault: Fault
+) -> None:
     assert fault_of(code) is fault
 
 
@@ -131,7 +133,7 @@ def test_whom_a_refusal_is_about(code: int, fault: Fault) -> None:
         ({"aggregate_type": ""}, "aggregate_type '' cannot be part of a topic name"),
     ],
 )
-def test_rows_that_can_never_become_records(change: dict[str, str | None], why: str) -> None:
+def test_relay_explains_why_an_invalid_row_is_undeliverable(change: dict[str, str | None], why: str) -> None:
     assert RowFormat.why_undeliverable(Row(**{**ROW._asdict(), **change})) == (why or None)
 
 
@@ -151,7 +153,7 @@ def test_records_that_are_sent_together_fit_into_one_request(
     assert count_fitting([Record("t", b"", b"v" * size, ()) for size in sizes], config) == count
 
 
-def test_parked_types_wait_longer_each_time() -> None:
+def test_relay_backs_off_increasingly_when_a_topic_keeps_failing() -> None:
     owned, now, waits = OwnedStripe(0, retries={"order": TypeRetry()}), 100.0, []
     for _ in range(10):
         owned.retries["order"] = owned.retries["order"].refused(Fault.TOPIC, 1, now)
@@ -165,7 +167,7 @@ def test_parked_types_wait_longer_each_time() -> None:
     assert waits == sorted(waits)
 
 
-def test_an_idle_worker_asks_less_than_once_a_second() -> None:
+def test_an_idle_relay_worker_polls_every_two_seconds() -> None:
     pace = PollingDelay()
     for _ in range(30):
         pace.missed()
@@ -199,7 +201,9 @@ def test_only_a_worker_that_hangs_fails_liveness(
         pytest.param([], None, id="no records"),
     ],
 )
-def test_which_other_databases_are_publishing(stripes: list[str], others: str | None) -> None:
+def test_relay_detects_other_databases_publishing_to_the_same_topics(
+    stripes: list[str], others: str | None
+) -> None:
     records = [[ProgressRecord(int(one), one, at) for at, one in enumerate(ids)] for ids in stripes]
     assert find_others(1, records) == (None if others is None else {int(one): one for one in others})
 

@@ -26,7 +26,9 @@ EMPTY, STALLED, BLOCKED = BacklogReading(0, 0), BacklogReading(90, 0), BacklogRe
         pytest.param([(5, 9), (5, 9), (1, 9)], [0, 1, 2], id="a retry during a stall"),
     ],
 )
-def test_the_wait(readings: list[tuple[int | None, int | None]], waits: list[float]) -> None:
+def test_relay_backlog_wait_time_is_derived_from_pending_row_positions(
+    readings: list[tuple[int | None, int | None]], waits: list[float]
+) -> None:
     timer = WaitTimer()
     assert [timer.measure(lowest, highest, now) for now, (lowest, highest) in enumerate(readings)] == waits
 
@@ -43,7 +45,7 @@ def test_the_wait(readings: list[tuple[int | None, int | None]], waits: list[flo
         (600, PUBLISHER, None, False),
     ],
 )
-def test_a_comparison_that_waits(
+def test_overdue_reconciliation_is_stale_unless_a_relay_backlog_explains_the_delay(
     compared_until: float | None, waiting_for: str, backlog: BacklogReading | None, is_current: bool
 ) -> None:
     status = ReconciliationStatus(at=1000, compared_until=compared_until, waiting_for=waiting_for)
@@ -51,13 +53,13 @@ def test_a_comparison_that_waits(
 
 
 @pytest.mark.parametrize("compared_at", [None, 0])
-def test_a_comparison_that_has_failed_or_hangs(compared_at: float | None) -> None:
+def test_a_failed_or_hanging_reconciliation_is_reported_as_stale(compared_at: float | None) -> None:
     status = ReconciliationStatus(at=1000, compared_until=1000)
     assert not is_comparison_current(MaintenanceReport(status, compared_at), EMPTY, 100)
 
 
 @pytest.mark.parametrize(("excused_at", "stale"), [(None, [1]), (100.0, [1]), (190.0, [])])
-def test_a_relay_that_starts_or_stands_by_does_not_report_a_stale_comparison(
+def test_a_starting_or_standby_relay_does_not_report_stale_reconciliation(
     excused_at: float | None, stale: list[int]
 ) -> None:
     *_, findings = collect("shop", MaintenanceReport(excused_at=excused_at), BLOCKED, 200, compares=True)

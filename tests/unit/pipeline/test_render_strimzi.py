@@ -59,7 +59,7 @@ def test_every_topic_and_every_shard_has_a_resource(
     ],
     ids=["secret", "name"],
 )
-def test_what_cannot_be_committed_is_refused(
+def test_strimzi_output_rejects_literal_secrets_and_invalid_kubernetes_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, message: str
 ) -> None:
     assert render(tmp_path, text) == 2

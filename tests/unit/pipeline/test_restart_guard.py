@@ -40,22 +40,22 @@ def test_a_restart_waits_only_where_rows_could_be_lost(
     assert bool(reason_to_wait(offset(kind), debezium, transactions)) is held_up
 
 
-def test_without_an_offset_nothing_can_be_lost() -> None:
+def test_connector_restart_does_not_wait_when_no_offset_is_stored() -> None:
     assert reason_to_wait(None, V36, (WRITER,)) == ""
 
 
-def test_a_prerelease_is_not_trusted() -> None:
+def test_a_debezium_prerelease_is_treated_as_unsafe_to_restart_after_a_commit() -> None:
     assert "COMMIT" in risky_types(Version.parse("3.7.0.Alpha1"))
 
 
-def test_the_oldest_transaction_is_named() -> None:
+def test_restart_wait_message_identifies_the_oldest_open_transaction() -> None:
     reason = reason_to_wait(offset("COMMIT"), V36, (PREPARED, WRITER))
     assert "prepared transaction 'two-phase-1' (user shop_app, open for 3600 s) and 1 more" in reason
     reason = reason_to_wait(offset("COMMIT"), V36, (WRITER,))
     assert reason.endswith("pid 4711 (user shop_app, application import, open for 12 s)")
 
 
-def test_one_byte_back_no_record_begins() -> None:
+def test_stepping_an_offset_back_one_byte_lands_between_wal_records() -> None:
     position = step_back(offset("BEGIN"))
     assert position == 0x107
     assert position % 8 != 0

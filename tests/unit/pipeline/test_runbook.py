@@ -22,7 +22,7 @@ def runbook(*arguments: str) -> int:
     return cli.run(["-f", "missing.yaml", "runbook", *arguments], Interruption())
 
 
-def test_it_is_printed_without_code_fences(capsys: pytest.CaptureFixture[str]) -> None:
+def test_runbook_is_printed_without_code_fences(capsys: pytest.CaptureFixture[str]) -> None:
     assert runbook("slot_lost") == ExitCode.OK
     assert "## Look here\n\noutboxctl status\n" in capsys.readouterr().out
 
@@ -35,12 +35,12 @@ def test_the_heartbeat_runbook_covers_a_connector_without_an_outbox(
     assert "connector of ordinary tables" in " ".join(steps.split())
 
 
-def test_json_has_the_markdown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_runbook_json_output_contains_the_markdown(capsys: pytest.CaptureFixture[str]) -> None:
     assert runbook("OutboxWarning", "--json") == ExitCode.OK
     assert json.loads(capsys.readouterr().out)["markdown"].startswith("# OutboxWarning\n")
 
 
-def test_both_lists_have_every_verdict(capsys: pytest.CaptureFixture[str]) -> None:
+def test_runbook_list_includes_every_verdict_in_text_and_json(capsys: pytest.CaptureFixture[str]) -> None:
     runbook()
     names = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
     runbook("--json")
@@ -63,7 +63,9 @@ def test_both_lists_have_every_verdict(capsys: pytest.CaptureFixture[str]) -> No
         (str(pages.ROOT / "README.md"), "there is no page"),
     ],
 )
-def test_an_unknown_name(name: str, remedy: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_runbook_name_gives_a_one_line_hint(
+    name: str, remedy: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert runbook(name) == ExitCode.USAGE
     (line,) = capsys.readouterr().err.splitlines()
     assert remedy in line

@@ -19,11 +19,11 @@ PENCIL = (
 )
 
 
-def test_the_example_of_rfc_7677() -> None:
+def test_scram_verifier_matches_the_rfc_7677_example() -> None:
     assert roles.scram_verifier(Secret("pencil"), salt=SALT) == PENCIL
 
 
-def test_the_server_signature_of_rfc_7677_follows_from_the_server_key() -> None:
+def test_scram_server_key_reproduces_the_rfc_7677_signature() -> None:
     server_key = base64.b64decode(PENCIL.rpartition(":")[2])
     nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
     message = f"n=user,r=rOprNGfwEbeRWgbNEkqO,r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,c=biws,r={nonce}"
@@ -46,7 +46,9 @@ def test_every_verifier_has_a_salt_of_its_own() -> None:
         ("pencil", PENCIL.replace("SHA-256", "SHA-512"), None),
     ],
 )
-def test_matches(password: str, stored: str, answer: bool | None) -> None:
+def test_password_is_checked_against_a_stored_scram_verifier(
+    password: str, stored: str, answer: bool | None
+) -> None:
     assert roles.scram_matches(Secret(password), stored) is answer
 
 
@@ -66,5 +68,5 @@ def test_matches(password: str, stored: str, answer: bool | None) -> None:
         ("e\u0301", "é"),
     ],
 )
-def test_saslprep(given: str, prepared: str) -> None:
+def test_saslprep_normalizes_passwords_as_postgres_does(given: str, prepared: str) -> None:
     assert roles.saslprep(given) == prepared

@@ -46,7 +46,9 @@ def test_a_password_is_taken_only_from_a_file(
     assert SECRET not in refused + tried
 
 
-def test_a_webhook_with_a_token_is_no_argument(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_notify_url_with_a_token_is_rejected_as_a_command_line_argument(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     urls: list[str] = []
 
     def watch(_: object, options: WatchOptions, *more: object, **others: object) -> CommandResult:
@@ -62,7 +64,7 @@ def test_a_webhook_with_a_token_is_no_argument(monkeypatch: pytest.MonkeyPatch) 
     assert urls == ["http://alerts.monitoring.example/hook", WEBHOOK, WEBHOOK]
 
 
-def test_render_masks_literals_unless_asked(capsys: pytest.CaptureFixture[str]) -> None:
+def test_render_masks_literal_secrets_by_default(capsys: pytest.CaptureFixture[str]) -> None:
     render = ("render", "--debezium", "3.7.0", "--postgres", "18")
     assert run(*render) == ExitCode.OK
     out, err = capsys.readouterr()

@@ -30,7 +30,7 @@ from outbox_pipeline.watch.run.turns import AT_ONCE, Turns
         ("watch", "has no *.yaml"),
     ],
 )
-def test_bad_input_is_one_line(
+def test_invalid_commands_on_a_pipeline_folder_give_a_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str, message: str
 ) -> None:
     assert cli.run(["-f", str(tmp_path), *command.split()], Interruption()) == ExitCode.USAGE
@@ -38,7 +38,7 @@ def test_bad_input_is_one_line(
     assert message in line
 
 
-def test_exit_codes_are_combined() -> None:
+def test_exit_codes_of_several_pipelines_are_combined_by_precedence() -> None:
     assert set(PRECEDENCE) == set(ExitCode)
     assert exit_code([0, 3, 0], {}) == 3
     assert exit_code([4, 6, 5], {}) == 5

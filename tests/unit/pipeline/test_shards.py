@@ -56,7 +56,7 @@ def assessed(*shards: Sample) -> Assessment:
     return combine([watching(iter([sample]).__next__).step() for sample in shards])
 
 
-def test_one_shard_is_the_pipeline_without_the_key() -> None:
+def test_a_one_shard_definition_equals_an_unsharded_one() -> None:
     plain = loads(text({}), source="outbox.yaml", environ={})
     assert sharded(1).shards == sharded(4).shards[2].with_shards(1).shards == (plain,)
 
@@ -84,30 +84,32 @@ def test_connectors_differ_only_in_their_names(tmp_path: Path, capsys: pytest.Ca
         (2, {"record": {"context_headers": True}}, "would differ"),
     ],
 )
-def test_unusable_numbers(shards: int, sections: dict[str, Any], problem: str) -> None:
+def test_invalid_or_incompatible_shard_settings_are_rejected(
+    shards: int, sections: dict[str, Any], problem: str
+) -> None:
     with pytest.raises(DefinitionError, match=f"postgres.shards .*{problem}"):
         sharded(shards, **sections)
 
 
 @pytest.mark.parametrize("name", ["a_b", "a_1of1", "a_0of2", "a_3of2", "a_1of99", "a_b_1of2"])
-def test_slots_of_others_are_no_shards(name: str) -> None:
+def test_unrelated_slot_names_are_not_parsed_as_shards(name: str) -> None:
     assert CaptureShard.named(name, "a") is None
 
 
-def test_the_worst_shard_gives_the_verdict_and_is_named() -> None:
+def test_status_of_a_sharded_pipeline_identifies_the_worst_shard() -> None:
     paused, failed = with_connect(HEALTHY, state="PAUSED"), with_connect(HEALTHY, state="FAILED")
     found = assessed(paused, HEALTHY, failed, paused).verdict
     assert (found.key, found.cause.partition(":")[0]) == ("task_failed", "shard 3 of 4")
     assert [one.cause.partition(":")[0] for one in found.findings] == ["shards 1, 4 of 4"]
 
 
-def test_healthy_needs_a_proof_for_every_shard() -> None:
+def test_pipeline_is_healthy_only_if_delivery_is_verified_on_every_shard() -> None:
     assert assessed(HEALTHY, HEALTHY).verdict.key == "healthy"
     assert assessed(HEALTHY, with_reconciliation(HEALTHY, compared_until=None)).verdict.key == "verifying"
 
 
 @pytest.mark.parametrize("pending", [0, 3])
-def test_a_shard_is_stuck_only_if_its_own_rows_wait(pending: int) -> None:
+def test_a_shard_is_reported_stuck_only_if_it_has_pending_rows(pending: int) -> None:
     status = replace(RECONCILED, in_flight=pending, compared_until=NOW if pending else NOW + 300)
     samples = [
         replace(one, names=replace(NAMES, shard=CaptureShard(1, 2)), reconciliation=status)
@@ -137,7 +139,7 @@ def test_an_unfinished_reshard_shows_the_time_left() -> None:
     assert "until the slot is invalidated" in dict(found.details)["time left"]
 
 
-def test_metrics_of_a_slot_are_labelled_and_the_others_appear_once() -> None:
+def test_slot_metrics_have_a_shard_label_and_shared_metrics_appear_once() -> None:
     lines = metrics.exposition(assessed(HEALTHY, down()), WatchCounts()).decode().splitlines()
     assert 'outbox_slot_active{pipeline="shop",shard="2"} 0.0' in lines
     assert 'outbox_rows_inserted_total{pipeline="shop"} 5000.0' in lines

@@ -33,7 +33,9 @@ def process(user: str | None = "their_cdc", application: str | None = "Debezium 
         (process(application=""), LIVE, HolderKind.CONNECTOR),
     ],
 )
-def test_the_live_login_decides(found: Sender, config: dict[str, str] | None, expected: HolderKind) -> None:
+def test_slot_holder_is_identified_by_user_and_application_name(
+    found: Sender, config: dict[str, str] | None, expected: HolderKind
+) -> None:
     assert holder_kind(found, config, expected_user="shop_cdc") is expected
 
 
@@ -47,7 +49,7 @@ def test_the_live_login_decides(found: Sender, config: dict[str, str] | None, ex
         ("127.0.0.1:8083", False, HolderKind.CONNECTOR),
     ],
 )
-def test_an_address_counts_only_where_the_task_does_not_run(
+def test_slot_holder_address_is_compared_only_when_the_task_is_not_running(
     worker: str, running: bool, expected: HolderKind
 ) -> None:
     assert holder_kind(process(), LIVE, worker=worker, running=running) is expected

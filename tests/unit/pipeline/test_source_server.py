@@ -22,13 +22,13 @@ from support.watch_samples import SENDER, SLOT, WAL
         (Address(frozenset({"10.0.0.2"}), 5432), False),
     ],
 )
-def test_only_a_name_that_does_not_resolve_may_be_another_name_of_the_server(
+def test_an_unresolvable_connector_hostname_is_not_treated_as_a_different_server(
     named: Address, may_be_it: bool
 ) -> None:
     assert (address_doubt(named, 5432) is None) == may_be_it
 
 
-def test_a_rival_has_the_same_slot_and_database_on_another_server() -> None:
+def test_a_connector_with_the_same_slot_and_database_on_another_server_is_detected() -> None:
     ours = {"database.hostname": "a", "database.dbname": "app"}
     others = {
         "same server": {**ours, "database.port": "5432"},
@@ -55,7 +55,9 @@ def test_a_rival_has_the_same_slot_and_database_on_another_server() -> None:
         (replace(SLOT, sender=replace(SENDER, application="pg_recvlogical")), None, False),
     ],
 )
-def test_the_slot_must_fit_the_stored_offset(slot: Slot | None, stored: int | None, fits: bool) -> None:
+def test_slot_and_stored_offset_are_used_to_verify_the_source_server(
+    slot: Slot | None, stored: int | None, fits: bool
+) -> None:
     offset = None if stored is None else SourceOffset("shop", stored, stored, None, "INSERT", False, {})
     positions = Positions(SLOT.name, {"database.dbname": "shop"}, offset, slot, WAL)
     assert (slot_doubt(positions) is None) == fits

@@ -11,7 +11,9 @@ from outbox_connectors.errors import Failed
 from outbox_pipeline.operations.spool import Spool, open_spool
 
 
-def test_no_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_for_a_missing_temporary_directory_suggests_setting_tmpdir(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def find_none() -> str:
         raise FileNotFoundError("No usable temporary directory found")
 
@@ -20,6 +22,6 @@ def test_no_temporary_folder(monkeypatch: pytest.MonkeyPatch) -> None:
         pass
 
 
-def test_a_file_that_cannot_be_written(tmp_path: Path) -> None:
+def test_error_for_an_unwritable_spool_file_suggests_setting_tmpdir(tmp_path: Path) -> None:
     with pytest.raises(Failed, match="set TMPDIR"):
         Spool(tmp_path / "removed").put(0, bytes(1 << 20))

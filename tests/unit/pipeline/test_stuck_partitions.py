@@ -38,7 +38,7 @@ def lagging(answer: Verdict) -> list[str]:
     return [f"{cause} | {step}" for code, cause, step in told if code == "group_lagging"]
 
 
-def test_a_record_that_is_not_passed_is_named_within_a_minute() -> None:
+def test_a_consumer_stuck_on_one_partition_is_reported_within_a_minute() -> None:
     steps = [with_group(s, (17, 100 + s), (20 + s, 100 + s)) for s in range(0, 50, 5)]
     [said] = lagging(verdict(*steps))
     assert f"billing has been stuck at offset 17 (topic {TOPIC}, partition 0) for 45 s" in said
@@ -47,14 +47,14 @@ def test_a_record_that_is_not_passed_is_named_within_a_minute() -> None:
     assert f"--topic {TOPIC} --partition 0 --offset 17 --max-messages 1" in said
 
 
-def test_a_single_partition_that_stands_is_named_too() -> None:
+def test_a_consumer_stuck_on_its_only_active_partition_is_reported() -> None:
     steps = [with_group(s, (17, 0), (20 + s, 0)) for s in range(0, 50, 5)]
     [said] = lagging(verdict(*steps))
     assert f"offset 17 (topic {TOPIC}, partition 0)" in said
     assert "other partitions" not in said
 
 
-def test_a_quiet_partition_beside_a_busy_one_is_named() -> None:
+def test_a_stuck_quiet_partition_is_reported_while_another_one_is_busy() -> None:
     steps = [with_group(s, (17, 100 + s), (18, 100 + s)) for s in range(0, 50, 5)]
     [said] = lagging(verdict(*steps))
     assert f"stuck at offset 17 (topic {TOPIC}, partition 0) for 45 s" in said
@@ -71,7 +71,7 @@ def with_unread(sample: Sample, unread: Unread) -> Sample:
     [((), 3, "10 min"), ((-300,), 3, "5 min"), ((-20,), 3, None), ((), 5000, None)],
     ids=["first run", "moved since the last run", "moved a moment ago", "working down a backlog"],
 )
-def test_two_samples_from_cron_judge_by_the_age_of_the_record(
+def test_status_run_from_cron_detects_a_stuck_consumer_by_record_age(
     earlier: tuple[int, ...], records: int, waited: str | None
 ) -> None:
     unread = Unread(17, records, HEALTHY.at - 600)
@@ -80,13 +80,13 @@ def test_two_samples_from_cron_judge_by_the_age_of_the_record(
     assert f"record at that offset is {waited}" in said if waited else "offset 17" not in said
 
 
-def test_an_event_whose_id_was_read_is_shown_without_kafkas_scripts() -> None:
+def test_advice_for_a_stuck_consumer_suggests_trace_when_the_event_id_is_known() -> None:
     unread = Unread(17, 3, HEALTHY.at - 600, event_id="42")
     [said] = lagging(verdict(*(with_unread(with_group(s, (17, 0), (20, 0)), unread) for s in (0, 2))))
     assert "outboxctl trace 42" in said
 
 
-def test_a_marker_is_no_lag() -> None:
+def test_a_kafka_transaction_marker_is_not_counted_as_consumer_lag() -> None:
     steps = [with_unread(with_group(s, (17, 0), (18, 0)), Unread(18, 0)) for s in range(0, 400, 20)]
     assert verdict(*steps).severity is Severity.OK
 
@@ -98,11 +98,11 @@ def test_a_marker_is_no_lag() -> None:
         [with_group(s, (17, 0), (20 + s, 0)) for s in range(0, 30, 5)],  # not for long
     ],
 )
-def test_what_moves_is_not_stuck(steps: list[Sample]) -> None:
+def test_a_slow_or_briefly_paused_consumer_is_not_reported_as_stuck(steps: list[Sample]) -> None:
     assert not lagging(verdict(*steps))
 
 
-def test_a_topic_that_was_there_a_moment_ago_is_missed_at_once() -> None:
+def test_a_deleted_topic_is_reported_immediately() -> None:
     names = replace(HEALTHY.names, topics=(TOPIC,))
     there = replace(with_group(0, (0, 0), (1, 1)), names=names)
     kafka = KafkaSample(ends={}, starts={}, groups=(), missing_topics=(TOPIC,))
@@ -113,7 +113,7 @@ def test_a_topic_that_was_there_a_moment_ago_is_missed_at_once() -> None:
     assert str(answer.next_step).startswith("outboxctl apply && outboxctl recover")
 
 
-def test_a_topic_that_connect_creates_with_its_first_event_is_not_missed() -> None:
+def test_a_missing_topic_is_not_reported_if_connect_will_create_it() -> None:
     names = replace(HEALTHY.names, topics=(TOPIC,))
     kafka = KafkaSample(ends={}, starts={}, groups=(), missing_topics=(TOPIC,))
     creating = with_connect(
@@ -123,7 +123,7 @@ def test_a_topic_that_connect_creates_with_its_first_event_is_not_missed() -> No
     assert verdict(*steps).key == "healthy"
 
 
-def test_the_age_of_a_lag_is_that_of_the_record_however_long_ago_the_last_sample_was() -> None:
+def test_consumer_lag_age_comes_from_the_record_timestamp() -> None:
     caught_up, behind = with_group(0, (17, 0), (17, 0)), with_group(900, (17, 0), (5017, 0))
     behind = with_unread(behind, Unread(17, 5000, written_at=behind.at - 10))
     assert not lagging(verdict(caught_up, behind))

@@ -33,7 +33,7 @@ def arrived(
     return topic_reader.Arrival("outbox.event.order", 3, 17, WHEN, key, value, headers)
 
 
-def test_row_shows_time_topic_key_type_id_and_payload() -> None:
+def test_tail_command_shows_the_main_fields_of_a_record() -> None:
     assert topic_reader.row(arrived()) == (
         "2026-11-29T11:59:59.999000Z",
         "outbox.event.order",
@@ -44,7 +44,7 @@ def test_row_shows_time_topic_key_type_id_and_payload() -> None:
     )
 
 
-def test_row_of_a_tombstone_and_of_a_foreign_record() -> None:
+def test_tail_shows_placeholders_for_tombstones_and_missing_fields() -> None:
     assert topic_reader.row(arrived(None))[5] == "(tombstone)"
     foreign = topic_reader.row(arrived(b"plain", key=None, headers=()))
     assert foreign == (
@@ -57,7 +57,7 @@ def test_row_of_a_tombstone_and_of_a_foreign_record() -> None:
     )
 
 
-def test_row_escapes_what_a_terminal_would_obey() -> None:
+def test_tail_escapes_terminal_control_characters() -> None:
     payload = '{"note": "\x1b]0;owned\x07 \u202e\r\n\t\x9b31m"}'.encode()
     shown = topic_reader.row(arrived(payload))[5]
     assert shown == r'{"note": "\x1b]0;owned\x07 \u202e\r\n\t\x9b31m"}'
@@ -66,15 +66,15 @@ def test_row_escapes_what_a_terminal_would_obey() -> None:
     assert topic_reader.row(arrived(headers=hostile))[3:5] == (r"\x1b[31mred", r"\xff\x00")
 
 
-def test_row_shows_bytes_that_are_no_text_as_hex() -> None:
+def test_tail_shows_a_binary_payload_as_hex() -> None:
     assert topic_reader.row(arrived(b"\x00\xff"))[5] == "0x00ff"
 
 
-def test_row_keeps_letters_of_every_script() -> None:
+def test_tail_leaves_non_ascii_text_unescaped() -> None:
     assert topic_reader.row(arrived('"Zoë 東京 🎉"'.encode()))[5] == '"Zoë 東京 🎉"'
 
 
-def test_document_holds_all_there_is() -> None:
+def test_tail_json_includes_all_record_fields() -> None:
     assert topic_reader.document(arrived()) == {
         "topic": "outbox.event.order",
         "partition": 3,
@@ -104,7 +104,7 @@ def test_document_holds_all_there_is() -> None:
         (b"", ""),
     ],
 )
-def test_document_of_any_payload_is_json(value: bytes | None, shown: object) -> None:
+def test_tail_json_can_represent_any_payload(value: bytes | None, shown: object) -> None:
     document = topic_reader.document(arrived(value))
     assert document["payload"] == shown
     json.dumps(document)
@@ -122,16 +122,18 @@ def test_document_of_any_payload_is_json(value: bytes | None, shown: object) -> 
         ("{aggregate_type}-v1", "order-v2", False),
     ],
 )
-def test_topic_pattern_matches_what_the_template_makes(template: str, topic: str, matches: bool) -> None:
+def test_topic_pattern_matches_only_topics_that_fit_the_template(
+    template: str, topic: str, matches: bool
+) -> None:
     assert bool(topic_reader.topic_pattern(template).fullmatch(topic)) is matches
 
 
 @pytest.mark.parametrize("milliseconds", [2**62, -(2**62)])
-def test_a_time_that_no_calendar_has_is_no_time(milliseconds: int) -> None:
+def test_an_out_of_range_record_timestamp_is_read_as_none(milliseconds: int) -> None:
     assert topic_reader._moment(milliseconds) is None
 
 
-def test_unreadable_headers_have_a_note() -> None:
+def test_tail_adds_a_note_for_unreadable_headers() -> None:
     strange = replace(arrived(headers=()), unreadable_headers=True)
     assert topic_reader.document(strange)["note"] == "headers unreadable: a name is not UTF-8"
     assert "(headers unreadable: a name is not UTF-8)" in topic_reader.row(strange)
@@ -139,7 +141,7 @@ def test_unreadable_headers_have_a_note() -> None:
 
 
 @pytest.mark.parametrize("value", [b'"\\ud800"', b'{"\\udfff": 1}', b"NaN", '"é"'.encode()])
-def test_a_line_can_always_be_written(value: bytes) -> None:
+def test_tail_json_stays_valid_for_lone_surrogates_and_nan(value: bytes) -> None:
     line = json_text(topic_reader.document(arrived(value)))
     assert line.encode()
     json.loads(line, parse_constant=pytest.fail)

@@ -59,32 +59,32 @@ def trace_of(name: str) -> tuple[str, ...]:
     return exceptions((TRACES / f"{name}.txt").read_text())
 
 
-def test_every_trace_is_judged() -> None:
+def test_every_saved_stack_trace_has_an_expected_diagnosis() -> None:
     assert {path.stem for path in TRACES.glob("*.txt")} == set(SEEN)
 
 
 @pytest.mark.parametrize("name", SEEN)
-def test_the_cause_of_a_real_trace(name: str) -> None:
+def test_real_task_stack_traces_get_the_right_cause_and_fix(name: str) -> None:
     cause, step = SEEN[name]
     found = explain(trace_of(name), CONTEXT)
     assert (found.cause, str(found.next_step).startswith(step)) == (cause, True), found
 
 
-def test_the_step_for_a_wrong_password_says_which_password_counts() -> None:
+def test_advice_for_a_wrong_connector_password_explains_which_one_to_change() -> None:
     assert "changed on purpose" in explain(trace_of("password"), CONTEXT).next_step.advice
 
     of_tables = FailureContext(replace(NAMES, target=replace(NAMES.target, capture=Capture.TABLES)))
     assert "database.password match" in explain(trace_of("password"), of_tables).next_step.advice
 
 
-def test_a_password_prompt_is_explained_without_a_definition_too() -> None:
+def test_password_prompt_is_explained_when_there_is_no_definition_file() -> None:
     step = explain(trace_of("password"), FailureContext(replace(NAMES, sets_password=False))).next_step
     addressed = replace(NAMES.target, options=("--connector", "shop-outbox")).address(step)
     assert addressed.advice.startswith("at the prompt, enter the password")
     assert "adopt" in addressed.commands[-1]
 
 
-def test_the_publication_is_named() -> None:
+def test_a_task_failure_over_a_missing_column_is_traced_to_the_publication() -> None:
     found = explain(trace_of("columns"), FailureContext(NAMES, column_list=True))
     assert found.meaning.startswith("publication shop_outbox has a column list that omits columns")
     repair, then = found.next_step.commands
@@ -92,7 +92,7 @@ def test_the_publication_is_named() -> None:
     assert then == RECOVER
 
 
-def test_what_postgresql_says_in_another_language() -> None:
+def test_a_localized_postgres_login_error_is_recognized() -> None:
     said = [*trace_of("password")[:-1], "org.postgresql.util.PSQLException: FATAL: Passwort für »cdc« falsch"]
     assert cause_of(said) is FailureCause.LOGIN
 
@@ -125,7 +125,9 @@ def test_what_postgresql_says_in_another_language() -> None:
         ),
     ],
 )
-def test_the_cause_of_other_traces(trace: list[str], cause: FailureCause) -> None:
+def test_connector_task_failures_are_classified_from_their_java_exceptions(
+    trace: list[str], cause: FailureCause
+) -> None:
     assert cause_of(trace) is cause
 
 
@@ -155,7 +157,9 @@ def test_the_cause_of_other_traces(trace: list[str], cause: FailureCause) -> Non
         ("FATAL: could not write init file: No space left on device", FailureCause.UNKNOWN),
     ],
 )
-def test_the_error_of_postgresql_decides_and_not_its_severity(error: str, cause: FailureCause) -> None:
+def test_task_failures_are_classified_by_postgres_message_instead_of_severity(
+    error: str, cause: FailureCause
+) -> None:
     wrapper = "io.debezium.DebeziumException: Couldn't obtain encoding for database shop"
     assert cause_of([wrapper, f"org.postgresql.util.PSQLException: {error}"]) is cause
 
@@ -177,7 +181,7 @@ def test_the_error_of_postgresql_decides_and_not_its_severity(error: str, cause:
         ),
     ],
 )
-def test_the_advice_covers_the_causes_that_fit_a_trace(
+def test_task_failure_advice_mentions_the_relevant_setting(
     capture: Capture, trace: list[str], advice: str
 ) -> None:
     names = replace(NAMES, target=replace(NAMES.target, capture=capture))
@@ -185,14 +189,14 @@ def test_the_advice_covers_the_causes_that_fit_a_trace(
 
 
 @pytest.mark.parametrize("capture", Capture)
-def test_a_restart_is_not_the_step_for_an_unknown_failure(capture: Capture) -> None:
+def test_no_command_is_suggested_for_an_unknown_task_failure(capture: Capture) -> None:
     names = replace(NAMES, target=replace(NAMES.target, capture=capture))
     step = explain(["java.lang.IllegalStateException: something new"], FailureContext(names)).next_step
     assert "does not recognize" in step.advice
     assert not step.commands
 
 
-def test_a_record_above_the_usual_limit_is_a_message_that_recover_passes() -> None:
+def test_recover_is_suggested_for_a_record_above_the_default_size_limit() -> None:
     said = (
         "org.apache.kafka.common.errors.RecordTooLargeException: The message is 2000264 bytes when "
         "serialized which is larger than 1048576, which is the value of the max.request.size configuration."
@@ -200,7 +204,7 @@ def test_a_record_above_the_usual_limit_is_a_message_that_recover_passes() -> No
     assert explain([said], CONTEXT).next_step.command_line == RECOVER
 
 
-def test_the_right_on_a_topic_is_a_command_that_asks_for_the_user() -> None:
+def test_topic_authorization_failure_suggests_a_kafka_acls_command() -> None:
     said = (
         "org.apache.kafka.common.errors.TopicAuthorizationException: Not authorized to access topics: [a b]"
     )
@@ -210,24 +214,24 @@ def test_the_right_on_a_topic_is_a_command_that_asks_for_the_user() -> None:
     assert "${CONNECT_USER:?" in step
 
 
-def test_a_connector_that_apply_did_not_create_is_only_compared() -> None:
+def test_plan_is_suggested_instead_of_apply_for_an_unmanaged_connector() -> None:
     context = FailureContext(NAMES, foreign=True)
     assert str(explain(trace_of("converter"), context).next_step).startswith("outboxctl plan")
     assert explain(trace_of("slot"), context).next_step.command_line == RECOVER
 
 
-def test_a_login_that_the_connector_overrides_is_corrected_by_apply() -> None:
+def test_apply_is_suggested_when_overridden_kafka_credentials_fail() -> None:
     context = FailureContext(NAMES, config={"producer.override.sasl.mechanism": "PLAIN"})
     assert str(explain(trace_of("kafka_login"), context).next_step).startswith(APPLY)
 
 
-def test_a_password_that_the_definition_does_not_hold_is_asked_for() -> None:
+def test_suggested_fix_prompts_for_a_password_missing_from_the_definition() -> None:
     context = FailureContext(replace(NAMES, sets_password=False))
     step = explain(trace_of("password"), context).next_step.command_line
     assert "-c '\\password shop_cdc' && outboxctl apply" in step
 
 
-def test_a_producer_that_does_not_name_the_topic_gets_a_right_on_those_of_the_pipeline_only() -> None:
+def test_suggested_acl_covers_the_pipeline_topics_when_the_error_lists_none() -> None:
     said = "org.apache.kafka.common.errors.TopicAuthorizationException: Topic authorization failed."
     names = replace(NAMES, topics=("shop.event.order", "shop.event.invoice"))
     found = explain([said], FailureContext(names))
@@ -235,7 +239,7 @@ def test_a_producer_that_does_not_name_the_topic_gets_a_right_on_those_of_the_pi
     assert "--topic shop.event.order --topic shop.event.invoice && " in str(found.next_step)
 
 
-def test_without_the_configuration_a_trace_keeps_only_its_classes() -> None:
+def test_stack_trace_messages_are_masked_when_the_connector_config_is_unknown() -> None:
     trace = "a.ConnectException: tiger\ntiger\n\tat a.B.c\nCaused by: java.lang.OutOfMemoryError: tiger"
     failed = ConnectorStatus("shop", "FAILED", "", (TaskStatus(0, "FAILED", "", trace),), trace="tiger")
     masked = with_masked_traces(failed, None)
@@ -244,7 +248,7 @@ def test_without_the_configuration_a_trace_keeps_only_its_classes() -> None:
 
 
 @pytest.mark.parametrize("password", ["replication", "postgres", "debezium", "publication", "connection"])
-def test_a_common_word_as_password_hides_no_cause(password: str) -> None:
+def test_masking_a_common_word_password_does_not_break_failure_diagnosis(password: str) -> None:
     config = {"database.password": password}
     traces = [path.read_text("utf-8") for path in Path(__file__).with_name("task_traces").iterdir()]
     traces.append('a.PSQLException: ERROR: cannot use replication slot "shop" for logical decoding')

@@ -26,7 +26,9 @@ def test_three_replicas_of_which_two_are_required_are_fine() -> None:
         (ClusterTopics(3, of_connect=(topic(2, 2),)), "min_insync_all_replicas", "add replicas"),
     ],
 )
-def test_one_finding_for_each_mistake(cluster: ClusterTopics, code: str, words: str) -> None:
+def test_each_replication_factor_mistake_gives_one_finding(
+    cluster: ClusterTopics, code: str, words: str
+) -> None:
     [found] = replica_findings(cluster)
     assert found.code == code
     assert words in f"{found.cause} {found.next_step}"

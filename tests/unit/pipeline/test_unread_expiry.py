@@ -19,7 +19,7 @@ def sample(starts: tuple[int, int], committed: tuple[int, int]) -> Sample:
     return replace(HEALTHY, kafka=KafkaSample(ends, dict(zip(PARTITIONS, starts, strict=True)), (group,)))
 
 
-def test_a_group_that_skips_one_partition_after_the_other_has_one_loss() -> None:
+def test_records_that_expired_unread_in_several_partitions_are_reported_as_one_loss() -> None:
     expiry = UnreadExpiry(definition())
     (loss,) = expiry.new_gaps(sample((20, 30), committed=(10, 10)), (), ())
     assert "up to 30 records" in loss.cause
@@ -29,7 +29,7 @@ def test_a_group_that_skips_one_partition_after_the_other_has_one_loss() -> None
     assert len(expiry.new_gaps(sample((20, 31), committed=(25, 10)), (), closed=[loss])) == 1
 
 
-def test_one_expired_offset_of_a_relay_is_a_loss_if_it_was_seen_to_be_a_record() -> None:
+def test_an_expired_unread_offset_is_reported_as_lost_unless_it_was_a_transaction_marker() -> None:
     def count_losses(unread: Unread) -> int:
         expiry, before = UnreadExpiry(definition()), sample((0, 0), committed=(10, 10))
         assert isinstance(before.kafka, KafkaSample)

@@ -34,7 +34,7 @@ def validated(folder: Path, monkeypatch: pytest.MonkeyPatch, *options: str) -> i
     return cli.run(command, Interruption())
 
 
-def test_only_differences_are_left_out(
+def test_validate_hides_harmless_differences_without_the_all_option(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert validated(tmp_path, monkeypatch) == ExitCode.CRITICAL
@@ -46,7 +46,7 @@ def test_only_differences_are_left_out(
     assert "note, differs: route.by.field is topic" in capsys.readouterr().err
 
 
-def test_the_document_has_every_finding_with_its_kind(
+def test_validate_json_lists_every_finding_with_its_kind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     validated(tmp_path, monkeypatch, "--json")
@@ -54,7 +54,7 @@ def test_the_document_has_every_finding_with_its_kind(
     assert {one["kind"] for one in findings} >= {"loses_events", "stops", "differs"}
 
 
-def test_the_reference_that_was_not_resolved_is_the_one_that_is_named() -> None:
+def test_login_error_identifies_the_unresolved_provider_reference() -> None:
     user = "${secretsmanager:prod/outbox:user}"
     config = {"database.user": user, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}
     told = explained(f'password authentication failed for user "{user}"', config)

@@ -11,12 +11,12 @@ from support.watch_samples import verdict
 
 
 @pytest.mark.parametrize("pair", PAIRS, ids=lambda pair: pair.name)
-def test_both_situations_get_their_verdict(pair: Pair) -> None:
+def test_watch_distinguishes_harmful_situations_from_similar_harmless_ones(pair: Pair) -> None:
     answers = [verdict(*samples, thresholds=pair.thresholds) for samples in (pair.harmful, pair.harmless)]
     found = [f"{answer.severity.value} {answer.key}" for answer in answers]
     assert found == [pair.harmful_verdict, pair.harmless_verdict], [answer.cause for answer in answers]
 
 
-def test_every_verdict_that_is_declared_critical_has_a_pair() -> None:
+def test_every_critical_verdict_has_a_harmful_and_harmless_test_pair() -> None:
     critical = {key for key, kind in declared().items() if kind.severity is Severity.CRITICAL}
     assert critical <= {pair.harmful_verdict.removeprefix("critical ") for pair in PAIRS}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from outbox_pipeline.servers import time_limits
 
 
-def test_a_long_wait_ends_and_is_never_silent_for_long() -> None:
+def test_polling_stops_at_its_time_limit_and_prints_progress() -> None:
     slept: list[float] = []
     lines: list[str] = []
     attempts = time_limits.poll(70, 1, "the slot", lines.append, clock=lambda: sum(slept), sleep=slept.append)

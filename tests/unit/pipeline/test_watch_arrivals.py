@@ -84,7 +84,7 @@ def loss(tables: CapturedTables | None = None) -> list[Sample]:
     return [look(0, 5, 5), look(2, 5, 5), look(300, 15, 5, tables), look(302, 15, 5, tables)]
 
 
-def test_one_table_is_named_while_another_flows_and_until_its_next_record() -> None:
+def test_a_table_with_changes_but_no_records_is_reported_until_a_record_arrives() -> None:
     answer = verdict(*loss())
     assert (answer.key, answer.severity) == ("events_unknown", Severity.WARNING)
     assert (answer.evidence["tables"], answer.evidence["rows"]) == (["s.orders"], 10)
@@ -93,7 +93,7 @@ def test_one_table_is_named_while_another_flows_and_until_its_next_record() -> N
 
 
 @pytest.mark.parametrize("afterwards", [look(600, 16, 6), look(90_000, 15, 5)], ids=["a record", "a day"])
-def test_skipped_rows_stay_a_warning_until_they_are_written_off(
+def test_skipped_rows_are_reported_until_an_operator_writes_them_off(
     afterwards: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -108,7 +108,7 @@ def test_skipped_rows_stay_a_warning_until_they_are_written_off(
     assert assessor.step(later(afterwards, 2)).verdict.severity is Severity.OK
 
 
-def test_a_write_off_accepts_only_the_rows_that_were_shown() -> None:
+def test_writing_off_a_data_loss_covers_only_the_rows_that_were_shown() -> None:
     arrivals = history_of(loss()).arrivals
     orders, items = (scope_of(entry, ceil(loss()[-1].at * 1000)) for entry in arrivals.tables)
     assert written_off(arrivals, [items]) == arrivals
@@ -119,7 +119,7 @@ def test_a_write_off_accepts_only_the_rows_that_were_shown() -> None:
         assert [entry.rows for entry in lost_again.tables] == [rows, 0]
 
 
-def test_the_first_run_says_how_little_it_has_seen() -> None:
+def test_first_status_run_explains_that_it_observed_tables_only_briefly() -> None:
     answer = verdict(look(0, 5, 0), look(2, 5, 0))
     assert answer.severity is Severity.OK
     assert "in the last 2 s, changes arrived from 1 of 2 tables, 1 was quiet" in answer.cause
@@ -136,7 +136,9 @@ def test_the_first_run_says_how_little_it_has_seen() -> None:
         (0, 0, "unverified"),
     ],
 )
-def test_the_rows_of_a_table_that_replaces_another_need_records(rows: int, records: int, key: str) -> None:
+def test_a_recreated_table_is_reported_if_its_rows_produce_no_records(
+    rows: int, records: int, key: str
+) -> None:
     def replaced(seconds: int) -> Sample:
         sample = look(seconds, 0, 5 + records, live(table(3, "s.orders"), ITEMS))
         counts = {oid: TableStatistics(n, 0, 0, n, n) for oid, n in ((3, rows), (2, seconds))}
@@ -145,7 +147,7 @@ def test_the_rows_of_a_table_that_replaces_another_need_records(rows: int, recor
     assert verdict(look(0, 5, 5), look(2, 5, 5), replaced(300), replaced(302)).key == key
 
 
-def test_a_renamed_table_is_expected_until_the_lists_change_or_its_name_is_taken() -> None:
+def test_a_renamed_table_is_still_checked_until_it_is_excluded_or_replaced() -> None:
     renamed = table(1, "s.purchases")
     assert "s.purchases (renamed from s.orders)" in verdict(*loss(live(renamed, ITEMS))).cause
     without_it = live(renamed, ITEMS, config={**CONFIG, "table.include.list": "s.items"})
@@ -153,7 +155,7 @@ def test_a_renamed_table_is_expected_until_the_lists_change_or_its_name_is_taken
         assert verdict(*loss(tables)).severity is Severity.OK
 
 
-def test_rows_that_are_counted_long_after_their_records() -> None:
+def test_delayed_table_statistics_do_not_cause_a_false_loss_warning() -> None:
     late = [look(0, 5, 5), look(2, 6, 15), look(900, 6, 15), look(3000, 15, 15), look(3002, 15, 15)]
     assert verdict(*late).severity is Severity.OK
     assert verdict(*late, look(3300, 16, 15), look(3302, 16, 15)).key == "events_unknown"
@@ -162,7 +164,7 @@ def test_rows_that_are_counted_long_after_their_records() -> None:
     assert verdict(replace(first, kafka=just_delivered), *others).severity is Severity.OK
 
 
-def test_a_backlog_is_no_loss_but_a_connector_that_was_sent_the_rows_need_not_confirm_them() -> None:
+def test_unconfirmed_rows_are_reported_missing_only_once_sent_to_the_connector() -> None:
     standing = [with_slot(sample, confirmed_lsn=WAL) for sample in (*loss(), look(400, 15, 5))]
     assert "events_unknown" in {finding.code for finding in verdict(*standing).all_findings}
     behind = [with_sender(sample, sent_lsn=WAL) for sample in standing]
@@ -178,13 +180,15 @@ def test_a_backlog_is_no_loss_but_a_connector_that_was_sent_the_rows_need_not_co
         (live(config={**CONFIG, "skipped.operations": "c"}), "1 was quiet"),
     ],
 )
-def test_what_may_rightly_have_no_record(tables: CapturedTables, words: str) -> None:
+def test_rows_that_may_be_filtered_or_rerouted_are_not_reported_as_lost(
+    tables: CapturedTables, words: str
+) -> None:
     answer = verdict(*loss(tables))
     assert answer.severity is Severity.OK
     assert words in answer.cause
 
 
-def test_without_kafka_connect_tells_which_topics_were_never_used() -> None:
+def test_without_kafka_access_unused_topics_are_detected_through_connect() -> None:
     blind = [replace(sample, kafka=None) for sample in loss()]
     assert "Connect has never used topic p.s.orders" in verdict(*blind).cause
     for used in (("p.s.orders", "p.s.items"), None):
@@ -192,20 +196,20 @@ def test_without_kafka_connect_tells_which_topics_were_never_used() -> None:
         assert "2 could not be checked" in answer.cause
 
 
-def test_a_topic_that_was_never_created_is_named() -> None:
+def test_loss_warning_mentions_a_topic_that_was_never_created() -> None:
     without_it = KafkaSample({("p.s.items", 0): 300}, {}, ())
     samples = (replace(sample, kafka=without_it) for sample in loss())
     assert "topic p.s.orders does not exist" in verdict(*samples).cause
 
 
-def test_a_deleted_topic_is_named_as_the_cause() -> None:
+def test_loss_warning_gives_a_deleted_topic_as_the_cause() -> None:
     first, *others = loss()
     without_it = KafkaSample({("p.s.items", 0): 300}, {}, ())
     answer = verdict(first, *(replace(sample, kafka=without_it) for sample in others[1:]))
     assert "topic p.s.orders has been deleted" in answer.cause
 
 
-def test_a_topic_that_kafka_hides_and_a_standby() -> None:
+def test_status_explains_that_hidden_topics_and_standby_tables_cannot_be_checked() -> None:
     used = ("p.s.orders", "p.s.items")
     hidden = [replace(with_connect(one, used_topics=used), kafka=KafkaSample({}, {}, ())) for one in loss()]
     assert "not visible" in verdict(*hidden).cause
@@ -228,11 +232,13 @@ def test_a_topic_that_kafka_hides_and_a_standby() -> None:
         (TableStatistics(3, 0, 0, 3, 3), "cdu", None),  # reset
     ],
 )
-def test_committed_rows(after: TableStatistics, operations: str, rows: int | None) -> None:
+def test_committed_row_count_from_table_statistics_excludes_rollbacks(
+    after: TableStatistics, operations: str, rows: int | None
+) -> None:
     assert committed_rows(TableStatistics(100, 0, 0, 100, 50), after, operations) == rows
 
 
-def test_rows_are_counted_where_they_are_kept() -> None:
+def test_rows_of_partitions_and_child_tables_are_mapped_to_the_right_topic() -> None:
     root = table(1, "s.orders", holds_rows=False)
     leaves = [table(oid, f"s.orders_{oid}", root="s.orders", parent=1) for oid in (3, 4)]
     (asked,) = listing_of(live(root, *leaves, via_root=True)).asked
@@ -242,7 +248,7 @@ def test_rows_are_counted_where_they_are_kept() -> None:
     assert inherited.name.startswith("s.orders")
 
 
-def test_topics_are_named_and_routed_as_debezium_does() -> None:
+def test_table_topic_names_follow_debezium_naming_and_regex_routing() -> None:
     assert table_topics({"topic.prefix": "p", "topic.delimiter": "-"}).topic_of("s.ä b") == "p-s-__b"
     route = {
         "transforms": "r",
@@ -271,7 +277,7 @@ def test_topics_are_named_and_routed_as_debezium_does() -> None:
         ("io.debezium.transforms.ExtractNewRecordState", {"route.by.field": "destination"}, False),
     ],
 )
-def test_the_heartbeat_topic_behind_a_transformation(
+def test_heartbeat_topic_is_unknown_if_a_transformation_may_reroute_or_drop_it(
     kind: str, options: dict[str, str], is_known: bool
 ) -> None:
     config = {**CONFIG, "heartbeat.interval.ms": "1000", "transforms": "t", "transforms.t.type": kind}
@@ -281,11 +287,11 @@ def test_the_heartbeat_topic_behind_a_transformation(
 
 @pytest.mark.parametrize("entry", ["s.orders", r"S\.Orders", "s.ord.rs", "s.order.", "orders", r"s\.o\.ders"])
 @pytest.mark.parametrize("name", ["s.orders", "S.ORDERS", "s_orders", "s.orders2", "as.orders", "s.o.ders"])
-def test_a_plain_name_in_a_list_is_still_a_pattern(entry: str, name: str) -> None:
+def test_plain_names_in_the_table_include_list_are_matched_as_regexes(entry: str, name: str) -> None:
     assert passes_filters({"table.include.list": entry}, name) == matches(f"(?i){entry}", name)
 
 
-def test_the_evidence_is_kept_between_runs(tmp_path: Path) -> None:
+def test_per_table_delivery_history_is_saved_between_runs(tmp_path: Path) -> None:
     past = history_of(loss(live(table(1, "s.purchases"), ITEMS)))
     history.save(tmp_path / "history.json", past)
     assert history.load(tmp_path / "history.json").arrivals == past.arrivals
@@ -297,7 +303,7 @@ def partial_loss(rows: int, records: int, tables: CapturedTables | None = None) 
     return [look(0, 5, 5, tables), look(2, 5, 5, tables), *later_runs]
 
 
-def test_a_loss_is_named_although_the_topic_grows() -> None:
+def test_a_partial_loss_is_reported_even_though_the_topic_grows() -> None:
     samples = partial_loss(5270, 255)
     answer = verdict(*samples)
     assert (answer.key, answer.evidence["rows"]) == ("events_unknown", 5015)
@@ -306,7 +312,7 @@ def test_a_loss_is_named_although_the_topic_grows() -> None:
 
 
 @pytest.mark.parametrize("looks", [3, 4], ids=["before the slot has passed it", "afterwards"])
-def test_a_partial_loss_does_not_come_back_after_its_write_off(looks: int) -> None:
+def test_a_partial_loss_is_not_reported_again_after_its_write_off(looks: int) -> None:
     samples = partial_loss(5270, 255)[:looks]
     arrivals = history_of(samples).arrivals
     arrivals = written_off(arrivals, [scope_of(arrivals.tables[0], ceil(samples[-1].at * 1000))])
@@ -315,7 +321,7 @@ def test_a_partial_loss_does_not_come_back_after_its_write_off(looks: int) -> No
         assert not arrivals.tables[0].passed
 
 
-def test_a_backlog_of_a_growing_topic_is_no_loss() -> None:
+def test_a_backlog_on_a_growing_topic_is_not_reported_as_a_loss() -> None:
     first, second, *behind = partial_loss(5270, 255)
     samples = [first, second, *(with_slot(one, confirmed_lsn=WAL + 2) for one in behind)]
     assert "events_unknown" not in {finding.code for finding in verdict(*samples).all_findings}
@@ -324,7 +330,7 @@ def test_a_backlog_of_a_growing_topic_is_no_loss() -> None:
     )
 
 
-def test_a_shortfall_that_has_an_explanation_is_neither_a_loss_nor_an_arrival() -> None:
+def test_a_table_with_fewer_records_than_rows_is_unchecked_if_the_gap_may_be_harmless() -> None:
     first, *others = partial_loss(5270, 255)
     assert isinstance(first.kafka, KafkaSample)
     counted_late = [replace(first, kafka=replace(first.kafka, recent={"p.s.orders": 5015})), *others]
@@ -335,21 +341,21 @@ def test_a_shortfall_that_has_an_explanation_is_neither_a_loss_nor_an_arrival() 
         assert "arrived from 1 of 2 tables, 1 could not be checked (s.orders" in answer.cause
 
 
-def test_no_table_counts_as_checked_if_a_list_cannot_be_evaluated() -> None:
+def test_no_table_is_reported_as_checked_if_the_include_list_cannot_be_evaluated() -> None:
     tables = live(config={**CONFIG, "table.include.list": r"s.items,s\.\p{Alpha}+"})
     cause = verdict(*partial_loss(9, 9, tables)).cause
     assert r"only the connector can evaluate s\.\p{Alpha}+ in table.include.list" in cause
     assert "changes arrived from" not in cause
 
 
-def test_the_topic_of_a_name_that_is_not_ascii_is_not_certain() -> None:
+def test_a_table_with_a_non_ascii_name_and_missing_records_is_reported_as_unchecked() -> None:
     tables = live(table(1, "s.zé"), ITEMS, config={"topic.prefix": "p"})
     answer = verdict(*partial_loss(15, 5, tables))
     assert answer.severity is Severity.OK
     assert "1 could not be checked (s.zé" in answer.cause
 
 
-def test_heartbeats_are_kept_from_transformations_that_may_fail_on_them() -> None:
+def test_heartbeat_advice_bypasses_transformations_that_may_fail_on_heartbeats() -> None:
     def step(config: dict[str, str]) -> NextStep:
         finding = missing_heartbeat.check(live(config=config))
         assert finding is not None
@@ -377,7 +383,7 @@ def test_heartbeats_are_kept_from_transformations_that_may_fail_on_them() -> Non
     assert not with_its_own.command_line
 
 
-def test_the_heartbeat_inserts_each_time_if_updates_are_not_published() -> None:
+def test_suggested_heartbeat_query_uses_insert_if_updates_are_not_published() -> None:
     finding = missing_heartbeat.check(live(operations=("insert",)))
     assert finding is not None
     assert "; INSERT INTO" in finding.next_step.advice
@@ -396,7 +402,9 @@ def test_the_heartbeat_inserts_each_time_if_updates_are_not_published() -> None:
         (5, {"config": {**PGOUTPUT, "snapshot.include.collection.list": "s.items"}}, False),
     ],
 )
-def test_a_snapshot_without_any_record(rows: int, connect: dict[str, Any], is_reported: bool) -> None:
+def test_a_snapshot_that_produces_no_records_is_reported(
+    rows: int, connect: dict[str, Any], is_reported: bool
+) -> None:
     silent = with_connect(look(0, rows, 0), config=PGOUTPUT, offset_lsn=None, used_topics=())
     sample = replace(with_connect(silent, **connect), kafka=None)
     assert (verdict(sample, later(sample, 2)).key == "kafka_not_acking") is is_reported
@@ -412,7 +420,7 @@ def test_a_snapshot_without_any_record(rows: int, connect: dict[str, Any], is_re
     ],
     ids=["unfiltered", "empty", "row filter", "unknown transformation"],
 )
-def test_an_outbox_without_any_record(
+def test_an_unfiltered_outbox_with_rows_but_no_records_is_reported(
     rows: int, has_row_filter: bool, config: dict[str, str], is_reported: bool
 ) -> None:
     sample = with_outbox(HEALTHY, inserted=rows, live=rows)

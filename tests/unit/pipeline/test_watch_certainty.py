@@ -48,7 +48,9 @@ from support.watch_samples import (
         ({"connect": CONNECT_GONE}, "connect_unreachable"),
     ],
 )
-def test_one_failed_look_is_no_outage_and_two_are(gone: dict[str, Any], key: str) -> None:
+def test_a_server_is_reported_unreachable_only_after_two_consecutive_failures(
+    gone: dict[str, Any], key: str
+) -> None:
     first, second = (replace(later(HEALTHY, seconds), **gone) for seconds in (2, 4))
     once = verdict(HEALTHY, first)
     assert once.key == "healthy"
@@ -57,7 +59,7 @@ def test_one_failed_look_is_no_outage_and_two_are(gone: dict[str, Any], key: str
     assert verdict(HEALTHY, first, later(HEALTHY, 4), replace(later(HEALTHY, 6), **gone)).key == "healthy"
 
 
-def test_one_failed_look_clears_no_fault() -> None:
+def test_a_failed_sample_does_not_clear_an_existing_warning() -> None:
     paused = with_connect(HEALTHY, state="PAUSED")
     unseen = replace(later(HEALTHY, 2), connect=CONNECT_GONE)
     assessor = Assessor(Thresholds())
@@ -66,20 +68,20 @@ def test_one_failed_look_clears_no_fault() -> None:
     assert [server.source for server in during.unreachable] == ["connect"]
 
 
-def test_rows_that_wait_while_kafka_failed_to_answer_once_are_no_dead_sink() -> None:
+def test_one_failed_kafka_request_is_not_reported_as_stalled_delivery() -> None:
     *steps, last = growing(20)
     assert verdict(*steps, replace(last, kafka=KAFKA_GONE)).key != "kafka_not_acking"
 
 
-def test_what_was_never_seen_is_believed_to_be_away_at_once() -> None:
+def test_a_server_that_was_never_reached_is_reported_unreachable_immediately() -> None:
     assert verdict(replace(HEALTHY, kafka=KAFKA_GONE)).key == "kafka_unreachable"
 
 
-def test_a_watch_that_looks_once_an_hour_says_at_once_what_it_does_not_find() -> None:
+def test_an_hourly_watch_reports_an_unreachable_server_after_one_failure() -> None:
     assert verdict(HEALTHY, replace(later(HEALTHY, 3600), kafka=KAFKA_GONE)).key == "kafka_unreachable"
 
 
-def test_a_refusal_is_an_answer_and_needs_no_second_look() -> None:
+def test_a_server_that_rejects_the_watch_is_reported_after_one_failure() -> None:
     refused = replace(later(HEALTHY, 2), kafka=replace(KAFKA_GONE, refused=True))
     assert verdict(HEALTHY, refused).key == "kafka_unreachable"
 
@@ -93,7 +95,9 @@ def test_a_refusal_is_an_answer_and_needs_no_second_look() -> None:
         (Unreachable("the password file's disk has no permission to answer"), False),  # words decide nothing
     ],
 )
-def test_the_class_of_an_error_says_whether_the_server_answered(error: Unreachable, refused: bool) -> None:
+def test_exception_class_distinguishes_a_rejection_from_an_unresponsive_server(
+    error: Unreachable, refused: bool
+) -> None:
     with Sampler(NAMES, None, None, _Failing(error)) as sampler:
         (unreachable,) = sampler.take().unreachable
     assert unreachable.refused is refused
@@ -126,7 +130,7 @@ class _Samples(Sampler):
 @pytest.mark.parametrize(
     ("left", "slept"), [((HEALTHY,), [2.0]), ((replace(HEALTHY, kafka=KAFKA_GONE),), [])]
 )
-def test_status_looks_again_at_what_has_just_failed(
+def test_status_takes_a_second_sample_when_a_server_has_just_failed(
     left: tuple[Sample, ...], slept: list[float], tmp_path: Path
 ) -> None:
     """A young point in the file spares the second look only if it saw no more than the first."""
@@ -150,7 +154,7 @@ class _Settling(ReconciliationSource):
         self.waits.append(send_heartbeats)
 
 
-def test_status_sends_heartbeats_also_when_their_absence_is_critical(tmp_path: Path) -> None:
+def test_status_sends_heartbeats_even_when_missing_heartbeats_are_critical(tmp_path: Path) -> None:
     def idle(seconds: int) -> Sample:
         sample = with_slot(later(HEALTHY, seconds, wal=seconds * MIB), safe_wal_bytes=(600 - seconds) * MIB)
         return replace(with_reconciliation(sample, in_flight=3), heartbeat_allowed=True)
@@ -177,23 +181,23 @@ def _filling(seconds: int) -> list[Sample]:
     return [with_slot(s, safe_wal_bytes=(1800 - 10 * n) * MIB) for n, s in enumerate(steps)]
 
 
-def test_a_burst_of_seconds_does_not_foresee_the_next_half_hour() -> None:
+def test_slot_invalidation_predicted_from_a_short_wal_burst_is_only_a_warning() -> None:
     answer = verdict(*_filling(20))
     assert answer.seconds_left is not None
     assert answer.seconds_left.expected == pytest.approx(1780, rel=0.2)  # said, and that it is from 20 s
     assert answer.severity is Severity.WARNING
 
 
-def test_a_rate_that_lasts_does() -> None:
+def test_slot_invalidation_predicted_from_sustained_wal_growth_is_critical() -> None:
     assert verdict(*_filling(120)).severity is Severity.CRITICAL
 
 
-def test_an_end_within_seconds_is_critical_from_seconds_of_history() -> None:
+def test_imminent_slot_invalidation_is_critical_even_with_short_history() -> None:
     steps = [with_slot(s, safe_wal_bytes=(60 - 10 * n) * MIB) for n, s in enumerate(_filling(20))]
     assert verdict(*steps).severity is Severity.CRITICAL
 
 
-def test_an_end_in_a_year_is_not_spoken_of() -> None:
+def test_a_slot_invalidation_far_in_the_future_is_not_mentioned() -> None:
     steps = [down(later(HEALTHY, s, wal=s * 500)) for s in range(0, 61, 10)]
     answer = verdict(*steps)
     assert answer.seconds_left is not None
@@ -210,7 +214,7 @@ def test_an_end_in_a_year_is_not_spoken_of() -> None:
         ({"offset_lsn": None}, 5, Severity.CRITICAL),
     ],
 )
-def test_a_recovery_that_only_resumes_the_connector_is_no_worse_than_its_stop(
+def test_status_during_recovery_is_critical_only_after_a_long_stop_or_a_bad_offset(
     offset: dict[str, Any], stopped_seconds: float, severity: Severity
 ) -> None:
     stopped = with_connect(down(HEALTHY), state="STOPPED", tasks=(), **offset)

@@ -48,7 +48,7 @@ def with_forecast(earliest: float, expected: float) -> Assessment:
     return replace(STOPPED, facts=replace(STOPPED.facts, left=left))
 
 
-def test_the_charts_show_wal_rates_and_lag_over_hours() -> None:
+def test_charts_show_retained_wal_event_rates_and_lag_over_hours() -> None:
     wal, rates, lag = charts_of(STOPPED)
     assert wal.now - wal.start == 9000
     assert (wal.series[0].peak // MIB, wal.peak // MIB) == (9000, 10_240)
@@ -67,21 +67,21 @@ def test_the_charts_show_wal_rates_and_lag_over_hours() -> None:
             assert words in text
 
 
-def test_the_forecast_leads_from_the_present_value_to_a_range_on_the_limit() -> None:
+def test_wal_chart_draws_the_forecast_from_the_current_value_to_the_limit() -> None:
     svg = chart_svg.drawn(charts_of(with_forecast(3000, 6000))[0])
     [limit] = re.findall(r'class="limit"><line x2="100%" y1="([\d.]+)%', svg)
     [present] = re.findall(r'L60.0 ([\d.]+)h0"', svg)
     assert f'class="forecast critical" d="M80.0 {limit}L60 {present}L100 {limit}"' in svg
 
 
-def test_a_range_with_equal_ends_is_one_time() -> None:
+def test_a_forecast_range_that_rounds_to_one_value_is_shown_as_one_value() -> None:
     answer = with_forecast(7.1 * 86_400, 7.4 * 86_400)
     for text in (page.fragment(answer, ()), on_terminal(answer)):
         assert "will be lost in about 7 days" in text
         assert "7 days to" not in text
 
 
-def test_without_a_limit_of_the_slot_the_disk_is_the_limit() -> None:
+def test_wal_chart_uses_the_disk_size_when_there_is_no_slot_limit() -> None:
     unlimited = with_settings(HEALTHY, slot_cap_bytes=None)
     assert "sets no limit" in on_terminal(answer_after(stopped_for(120, start=unlimited)))
     text = on_terminal(
@@ -91,7 +91,7 @@ def test_without_a_limit_of_the_slot_the_disk_is_the_limit() -> None:
     assert "The disk will be full in" in text
 
 
-def test_a_relay_has_no_chart_of_a_slot() -> None:
+def test_status_page_has_no_wal_chart_for_a_relay() -> None:
     assert "WAL kept" not in page.fragment(answer_after([relayed(HEALTHY)]), ())
 
 
@@ -111,26 +111,26 @@ def test_every_line_stays_inside_its_chart(sample: Sample) -> None:
     assert on_terminal(answer)
 
 
-def test_a_line_has_a_gap_where_nothing_was_seen() -> None:
+def test_chart_lines_have_gaps_where_samples_are_missing() -> None:
     samples = [later(HEALTHY, seconds) for seconds in (0, 5, 10, 15, 20, 300, 305)]
     samples[2] = replace(samples[2], postgres=POSTGRES_GONE)
     assert list(map(len, charts_of(answer_after(samples))[0].series[0].segments)) == [2, 2, 2]
 
 
-def test_a_reset_of_the_statistics_is_no_rate() -> None:
+def test_a_statistics_reset_does_not_distort_the_rate_chart() -> None:
     samples = [with_outbox(later(HEALTHY, 5 * n), inserted=rows) for n, rows in enumerate((900, 950, 0, 50))]
     [rates] = charts_of(answer_after(samples))[1].series[0].segments
     assert [rate for _, rate in rates] == [10, 10]
 
 
-def test_blocks_follow_time_and_leave_gaps() -> None:
+def test_sparkline_is_scaled_by_time_and_leaves_gaps() -> None:
     series = ChartSeries("kept", "", [[(0, 0), (1, 1), (3, 2)], [(6, 4)]])
     assert view.sparkline(Chart("", 0, 6, [series]), series, 7) == "▁▃▅▅  █"
     flat = ChartSeries("kept", "", [[(0, 0), (6, 0)]])
     assert view.sparkline(Chart("", 0, 6, [flat]), flat, 2) == "▁▁"
 
 
-def test_the_trend_is_bounded_and_keeps_peaks() -> None:
+def test_chart_history_is_bounded_and_keeps_peaks() -> None:
     day = [TrendPoint(at, retained=99 if at == 80_002 else 1) for at in range(60_000, 86_400, 2)]
     kept = trend.extended(day, TrendPoint(86_400, lags={str(lag): lag for lag in range(100)}))
     assert len(kept) <= 360
@@ -140,7 +140,7 @@ def test_the_trend_is_bounded_and_keeps_peaks() -> None:
     assert trend.extended(kept, TrendPoint(100)) == (TrendPoint(100),)  # the clock was set back
 
 
-def test_the_trend_survives_a_restart(tmp_path: Path) -> None:
+def test_chart_history_survives_a_watch_restart(tmp_path: Path) -> None:
     assessor = Assessor(Thresholds(), extends_trend=True)
     for sample in stopped_for(120):
         assessor.step(sample)
@@ -149,7 +149,7 @@ def test_the_trend_survives_a_restart(tmp_path: Path) -> None:
     assert history.load(file).trend == past.trend != ()
 
 
-def test_a_stage_is_rated_by_its_own_state() -> None:
+def test_each_pipeline_stage_gets_a_severity_from_its_own_state() -> None:
     assert [(stage.kind, stage.severity) for stage in stages.judged(STOPPED)] == [
         ("table", Severity.OK),
         ("slot", Severity.CRITICAL),
@@ -162,7 +162,7 @@ def test_a_stage_is_rated_by_its_own_state() -> None:
     assert stages.judged(unreachable)[2].severity is None
 
 
-def test_only_the_group_with_the_problem_is_marked_and_each_is_below_its_topic() -> None:
+def test_status_page_lists_groups_under_their_topics_and_marks_only_the_failing_one() -> None:
     answer = answer_after([crowded()])
     assert [stage.name[:2] for stage in stages.judged(answer) if stage.severity is not Severity.OK] == [
         "請求"
@@ -173,7 +173,7 @@ def test_only_the_group_with_the_problem_is_marked_and_each_is_below_its_topic()
     assert pairs == [("00", "請求"), *((f"0{number}",) * 2 for number in range(1, 6))]
 
 
-def test_topics_that_are_left_out_are_no_stage() -> None:
+def test_omitted_topics_are_summarized_instead_of_listed_as_a_stage() -> None:
     answer = answer_after([crowded()])
     assert not any("more" in stage.name for stage in stages.judged(answer))
     for text in (page.fragment(answer, ()), on_terminal(answer), stages.lines(answer.facts)[-1]):
@@ -187,7 +187,7 @@ def test_text_is_measured_in_columns() -> None:
     assert cell_len(table.partition("rate unknown")[0]) == cell_len(slot.partition("active")[0])
 
 
-def test_a_change_of_severity_is_listed() -> None:
+def test_status_page_lists_severity_changes_of_the_same_verdict() -> None:
     state = watched(stopped_for(600))
     assert [change.verdict.severity for change in state.changes] == [Severity.WARNING, Severity.CRITICAL]
     assert page.fragment(state.answer, state.changes).count("<p>The connector is paused or stopped</p>") == 2

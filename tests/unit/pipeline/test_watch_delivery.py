@@ -49,7 +49,7 @@ INCLUDE_LIST = Drift("table.include.list", r"public\.other", r"public\.outbox", 
 SNAPSHOT = Drift("snapshot.mode", "initial", "no_data", False, "the whole table once more")
 
 
-def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
+def test_a_changed_table_include_list_is_critical_and_comes_with_a_fix() -> None:
     answer = verdict(replace(HEALTHY, drift=(INCLUDE_LIST, SNAPSHOT), drift_guarded=True))
     assert answer.key == "configuration_drift"
     assert answer.severity is Severity.CRITICAL
@@ -59,25 +59,25 @@ def test_a_changed_include_list_is_critical_and_the_way_back_is_named() -> None:
     assert recover == "outboxctl recover"
 
 
-def test_a_protection_that_is_gone_is_a_warning() -> None:
+def test_a_changed_snapshot_mode_is_a_drift_warning() -> None:
     answer = verdict(replace(HEALTHY, drift=(SNAPSHOT,)))
     assert (answer.key, answer.severity) == ("configuration_drift", Severity.WARNING)
     assert answer.next_step.command_line == "outboxctl apply"
 
 
 @pytest.mark.parametrize("sample", [MISSING, relayed(MISSING), replace(MISSING, kafka=KAFKA_GONE)])
-def test_missing_events_are_critical_with_number_topic_and_ids(sample: Sample) -> None:
+def test_missing_events_are_reported_as_critical_with_count_topic_and_ids(sample: Sample) -> None:
     answer = verdict(sample)
     assert (answer.key, answer.severity) == ("events_missing", Severity.CRITICAL)
     assert answer.cause == f"300 events are missing from {TOPIC} (detected 30 s ago); event ids: a, b, c, ..."
     assert answer.next_step.command_line == "outboxctl recover"
 
 
-def test_missing_events_stay_critical_when_rows_can_no_longer_be_compared() -> None:
+def test_missing_events_stay_critical_when_reconciliation_becomes_unavailable() -> None:
     assert verdict(with_reconciliation(MISSING, unavailable="switched off")).key == "events_missing"
 
 
-def test_what_still_loses_events_is_repaired_first() -> None:
+def test_suggested_fix_stops_an_ongoing_loss_before_running_recover() -> None:
     changed = verdict(replace(MISSING, drift=(INCLUDE_LIST,)))
     assert (changed.key, outranked(changed)) == ("configuration_drift", {"events_missing"})
     no_topic = verdict(replace(MISSING, kafka=replace(KAFKA, missing_topics=(TOPIC,))))
@@ -95,13 +95,15 @@ def test_what_still_loses_events_is_repaired_first() -> None:
         ({"by_batch_numbers": True}, "the broker has confirmed every event up to 4 s ago;"),
     ],
 )
-def test_healthy_says_what_is_known(sample: Sample, changes: dict[str, Any], words: str) -> None:
+def test_healthy_status_states_how_far_delivery_has_been_verified(
+    sample: Sample, changes: dict[str, Any], words: str
+) -> None:
     answer = verdict(with_reconciliation(sample, compared_until=NOW - 4, **changes))
     assert answer.key == "healthy"
     assert answer.finding.one_line.startswith(words)
 
 
-def test_the_time_of_a_heartbeat_is_called_so() -> None:
+def test_status_shows_the_heartbeat_latency() -> None:
     answer = verdict(replace(HEALTHY, canary_seconds=0.032))
     assert dict(answer.details)["traffic"].endswith("heartbeat arrives in 32 ms")
 
@@ -119,7 +121,7 @@ def test_the_time_of_a_heartbeat_is_called_so() -> None:
         ),
     ],
 )
-def test_without_a_proof_neither_healthy_nor_idle(
+def test_a_pipeline_with_unverified_delivery_is_not_reported_healthy_or_idle(
     sample: Sample, changes: dict[str, Any], words: str
 ) -> None:
     doubted = with_reconciliation(sample, **changes)
@@ -144,7 +146,9 @@ def test_without_a_proof_neither_healthy_nor_idle(
         (ReasonCode.OTHER, "recover --include-unknown"),
     ],
 )
-def test_unknown_events_are_a_warning(sample: Sample, reason: ReasonCode, step: str) -> None:
+def test_events_that_cannot_be_verified_in_kafka_cause_a_warning(
+    sample: Sample, reason: ReasonCode, step: str
+) -> None:
     groups = (OutcomeCount(Outcome.UNKNOWN, TOPIC, reason, NOW, 7),)
     answer = verdict(
         with_reconciliation(sample, unknown=7, groups=groups, unknown_scope="unknown-7-0123abcd")
@@ -154,7 +158,7 @@ def test_unknown_events_are_a_warning(sample: Sample, reason: ReasonCode, step: 
     assert step in answer.next_step.command_line
 
 
-def test_without_the_trigger_no_verdict_claims_every_event() -> None:
+def test_delivery_is_unverified_without_the_trigger_that_keeps_outbox_rows() -> None:
     unkept = with_reconciliation(HEALTHY, rows_kept=False, kept_since=None, delivered=3)
     assert verdict(unkept).key == "unverified"
     assert verdict(unkept).cause.startswith("every remaining row up to")
@@ -162,7 +166,7 @@ def test_without_the_trigger_no_verdict_claims_every_event() -> None:
 
 
 @pytest.mark.parametrize(("kept_since", "key"), [(0.0, "healthy"), (None, "events_missing")])
-def test_a_fault_from_before_the_trigger_counted_is_remembered(
+def test_a_broken_publication_is_recorded_as_data_loss_if_rows_could_be_deleted(
     kept_since: float | None, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -174,7 +178,7 @@ def test_a_fault_from_before_the_trigger_counted_is_remembered(
     assert watch.step(repaired).verdict.key == key
 
 
-def test_the_sequence_is_repaired_before_a_recovery() -> None:
+def test_suggested_fix_repairs_the_position_sequence_before_running_recover() -> None:
     groups = (OutcomeCount(Outcome.MISSING, TOPIC, ReasonCode.NONE, NOW, 3),)
     stopped = with_reconciliation(
         HEALTHY, missing=3, groups=groups, unavailable="set back", repair=("psql -c x",)
@@ -183,14 +187,14 @@ def test_the_sequence_is_repaired_before_a_recovery() -> None:
 
 
 @pytest.mark.parametrize(("without_row", "step"), [(2, "outboxctl recover"), (3, "outboxctl write-off")])
-def test_missing_events_without_rows_can_only_be_written_off(without_row: int, step: str) -> None:
+def test_write_off_is_suggested_when_no_missing_event_still_has_its_row(without_row: int, step: str) -> None:
     groups = (OutcomeCount(Outcome.MISSING, TOPIC, ReasonCode.NONE, NOW, 3),)
     answer = verdict(with_reconciliation(HEALTHY, missing=3, missing_without_row=without_row, groups=groups))
     assert (answer.key, answer.next_step.command_line.startswith(step)) == ("events_missing", True)
 
 
 @EITHER_PUBLISHER
-def test_a_stale_proof_is_a_warning(sample: Sample) -> None:
+def test_stale_reconciliation_is_a_warning(sample: Sample) -> None:
     first_pass = with_reconciliation(sample, compared_until=None)
     for answer in (
         verdict(with_reconciliation(sample, compared_until=NOW - 301)),
@@ -221,7 +225,9 @@ def uncompared(seconds: int, *, passed: bool = True, **counts: int) -> Sample:
         ({"live": 9}, "unverified"),  # analyzed
     ],
 )
-def test_rows_that_cannot_be_compared_and_leave_no_record(counts: dict[str, int], key: str) -> None:
+def test_rows_without_records_cause_a_warning_when_reconciliation_is_unavailable(
+    counts: dict[str, int], key: str
+) -> None:
     def look(seconds: int, times: int) -> Sample:
         return uncompared(seconds, passed=True, **{name: more * times for name, more in counts.items()})
 
@@ -233,7 +239,7 @@ def test_rows_that_cannot_be_compared_and_leave_no_record(counts: dict[str, int]
     }
 
 
-def test_rows_that_are_counted_late_or_still_on_their_way_are_no_suspicion() -> None:
+def test_late_statistics_or_in_flight_rows_do_not_trigger_a_stale_reconciliation_warning() -> None:
     late = [uncompared(at, inserted=min(at, 11), live=min(at, 11)) for at in (3, 6, 11, 20, 30)]
     assert verdict(uncompared(0), *late).key == "unverified"
     burst = [uncompared(seconds, inserted=900, live=900) for seconds in (60, 70, 80, 90)]
@@ -242,7 +248,7 @@ def test_rows_that_are_counted_late_or_still_on_their_way_are_no_suspicion() -> 
     assert verdict(uncompared(0), uncompared(15), *waiting).key == "unverified"
 
 
-def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:
+def test_stale_reconciliation_is_not_reported_when_the_connector_is_down() -> None:
     answer = verdict(down(with_reconciliation(HEALTHY, compared_until=NOW - 301)))
     assert (answer.key, answer.findings) == ("connector_down", ())
 
@@ -257,11 +263,13 @@ def test_a_fault_that_stops_delivery_explains_a_stale_proof() -> None:
         (MISSING, 0, "300 missing"),
     ],
 )
-def test_the_oldest_event_in_flight(sample: Sample, seconds: float | None, words: str) -> None:
+def test_status_shows_the_age_of_the_oldest_undelivered_event(
+    sample: Sample, seconds: float | None, words: str
+) -> None:
     answer = answer_after([sample])
     assert document.status(answer.facts, answer.verdict)["outbox"]["oldest_event_seconds"] == seconds
     assert stages.tree(answer.facts)[0].numbers.endswith(words)
 
 
-def test_one_look_without_kafka_keeps_the_proof() -> None:
+def test_pipeline_stays_healthy_after_one_failed_kafka_sample() -> None:
     assert verdict(HEALTHY, replace(later(HEALTHY, 5), kafka=KAFKA_GONE)).key == "healthy"

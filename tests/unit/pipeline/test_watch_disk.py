@@ -47,7 +47,7 @@ def after(
 
 @pytest.mark.parametrize("monitor", [True, False])
 @pytest.mark.parametrize("data_rate", [0, MIB, 4 * MIB])
-def test_the_time_counts_down_while_wal_and_tables_grow(data_rate: int, monitor: bool) -> None:
+def test_disk_full_forecast_accounts_for_wal_and_table_growth(data_rate: int, monitor: bool) -> None:
     full_after = 100 * GIB // (WAL_RATE + data_rate)
     verdict = after(full_after - 1800, 120 * GIB, data_rate=data_rate, monitor=monitor)
     assert verdict.seconds_left is not None
@@ -56,24 +56,24 @@ def test_the_time_counts_down_while_wal_and_tables_grow(data_rate: int, monitor:
     assert verdict.severity == "critical"
 
 
-def test_without_a_size_the_rate_and_the_option_are_named() -> None:
+def test_status_suggests_the_disk_size_option_when_the_disk_size_is_unknown() -> None:
     verdict = after(600, None)
     assert verdict.seconds_left is None
     assert dict(verdict.details)["growth"] == "2.0 MB/s (measured over 2 min)"
     assert "--disk-size SIZE" in dict(verdict.details)["time left"]
 
 
-def test_a_limit_for_the_slot_says_nothing_about_the_disk() -> None:
+def test_disk_size_option_is_suggested_even_when_the_slot_has_a_wal_limit() -> None:
     assert "--disk-size" in dict(after(60, None, start=STOPPED).details)["limit"]
 
 
-def test_a_size_that_cannot_be_right_counts_as_full() -> None:
+def test_a_configured_disk_size_below_current_usage_is_critical() -> None:
     verdict = after(600, 10 * GIB)
     assert verdict.severity == "critical"
     assert any("more space than the configured disk size" in note for note in verdict.notes)
 
 
-def test_a_path_that_cannot_be_measured_is_reported() -> None:
+def test_a_nonexistent_disk_path_is_reported() -> None:
     assert "No such file" in (measure_path("/no/such/disk", None).problem or "")
 
 
@@ -96,7 +96,9 @@ def on(host: str) -> Definition:
         ("abc", ["a:5432=2GB", "b:5432=3GB"], [2, 3, 1]),
     ],
 )
-def test_the_option_replaces_the_key(hosts: str, options: list[str], gigabytes: list[int]) -> None:
+def test_disk_size_option_overrides_the_definition(
+    hosts: str, options: list[str], gigabytes: list[int]
+) -> None:
     definitions = with_disk_sizes([on(host) for host in hosts], options)
     assert [definition.watch.disk.size for definition in definitions] == [size * 10**9 for size in gigabytes]
 
@@ -104,6 +106,6 @@ def test_the_option_replaces_the_key(hosts: str, options: list[str], gigabytes: 
 @pytest.mark.parametrize(
     "option", ["2GB", "c:5432=2GB", "a:5432=200", "a:5432=0GB", "a:5432=" + "9" * 400 + "GB"]
 )
-def test_a_size_that_fits_no_single_disk_is_refused(option: str) -> None:
+def test_an_invalid_or_ambiguous_disk_size_option_is_rejected(option: str) -> None:
     with pytest.raises(UsageError, match="--disk-size"):
         with_disk_sizes([on("a"), on("b")], [option])

@@ -32,17 +32,17 @@ Setup = Callable[[Sample], Sample]
 pytestmark = pytest.mark.parametrize("setup", [external, old_worker])
 
 
-def test_slot_and_topics_are_enough_for_healthy(setup: Setup) -> None:
+def test_pipeline_can_be_healthy_without_access_to_the_stored_offset(setup: Setup) -> None:
     answer = verdict(setup(HEALTHY))
     assert (answer.key, answer.unreachable) == ("healthy", ())
 
 
-def test_a_missing_slot_is_recovered_and_not_created_anew(setup: Setup) -> None:
+def test_recover_is_suggested_for_a_missing_slot_when_the_stored_offset_is_unknown(setup: Setup) -> None:
     answer = verdict(setup(with_postgres(HEALTHY, slots=())))
     assert (answer.key, answer.next_step.commands) == ("slot_missing", ("outboxctl recover",))
 
 
-def test_the_topics_tell_whether_unconfirmed_rows_are_waiting(setup: Setup) -> None:
+def test_stalled_delivery_is_detected_from_topics_when_the_stored_offset_is_unknown(setup: Setup) -> None:
     samples = [setup(sample) for sample in growing(200)]
     found = [with_reconciliation(sample, compared_until=NOW + sample.at - HEALTHY.at) for sample in samples]
     not_found = [with_reconciliation(sample, compared_until=NOW) for sample in samples]

@@ -28,7 +28,7 @@ def lacking(privileges: ConnectorPrivileges) -> tuple[Finding, ...]:
     return tuple(connector_privileges.findings(privileges, streams=True, takes_snapshot=True))
 
 
-def test_a_failed_first_start_is_not_a_lost_slot() -> None:
+def test_a_failed_first_connector_start_is_not_reported_as_a_missing_slot() -> None:
     failed = with_connect(TABLES, tasks=(TaskSample(0, "FAILED", REASON, exceptions=(REASON,)),))
     failed = with_postgres(failed, slots=(), publication=None)
     first = verdict(with_connect(failed, offset_lsn=None))
@@ -46,7 +46,7 @@ def test_a_failed_first_start_is_not_a_lost_slot() -> None:
         ("something new", "worker's log"),
     ],
 )
-def test_the_step_for_a_missing_privilege(error: str, words: str) -> None:
+def test_task_failures_from_missing_privileges_get_a_matching_fix(error: str, words: str) -> None:
     reason = f"PSQLException: ERROR: {error}"
     failed = with_connect(
         samples.down(TABLES), tasks=(TaskSample(0, "FAILED", reason, exceptions=(reason,)),)
@@ -56,7 +56,7 @@ def test_the_step_for_a_missing_privilege(error: str, words: str) -> None:
 
 
 @pytest.mark.parametrize("may_replicate", [False, True])
-def test_a_grant_needs_the_administrator_to_name_the_role(may_replicate: bool) -> None:
+def test_suggested_grant_does_not_embed_the_role_name_from_the_connector_config(may_replicate: bool) -> None:
     privileges = ConnectorPrivileges("reporting", may_replicate, ["hr.salaries"], ["hr"])
     down = with_connect(with_postgres(samples.down(TABLES), problems=lacking(privileges)), offset_type=None)
 
@@ -66,7 +66,7 @@ def test_a_grant_needs_the_administrator_to_name_the_role(may_replicate: bool) -
     assert "reporting" not in step.command_line
 
 
-def test_a_missing_privilege_explains_why_a_running_task_does_not_read_its_slot() -> None:
+def test_a_missing_privilege_is_reported_as_the_cause_of_an_unread_slot() -> None:
     problems = lacking(ConnectorPrivileges("cdc", True, ["shop.orders"], []))
     down = with_postgres(samples.down(TABLES), problems=problems)
     answer = verdict(with_connect(down, state="RUNNING", tasks=(TaskSample(0, "RUNNING"),)))
@@ -74,19 +74,19 @@ def test_a_missing_privilege_explains_why_a_running_task_does_not_read_its_slot(
     assert "database_problem" not in samples.outranked(answer)
 
 
-def test_a_slot_that_is_being_created_names_the_transaction() -> None:
+def test_status_identifies_the_transaction_that_blocks_slot_creation() -> None:
     waiting = with_postgres(with_slot(TABLES, confirmed_lsn=None), transactions=(samples.WRITER,))
     answer = verdict(with_connect(waiting, offset_lsn=None, tasks=()))
     assert answer.severity == "warning"
     assert any("backend 555" in finding.cause for finding in answer.all_findings[:1])
 
 
-def test_running_without_a_task_is_not_ok() -> None:
+def test_a_running_connector_without_a_task_is_reported_as_down() -> None:
     assert verdict(with_connect(TABLES, tasks=())).key == "connector_down"
 
 
 @pytest.mark.parametrize("pause", [130, 600, 3600])
-def test_a_burst_between_two_samples_is_not_the_rate(pause: int) -> None:
+def test_a_short_wal_burst_does_not_dominate_the_forecast(pause: int) -> None:
     stopped = samples.with_settings(samples.down(TABLES), slot_cap_bytes=None)
     stopped = replace(stopped, disk=DiskSample(free_bytes=4000 * MIB))
     before = later(stopped, pause, wal=pause * MIB // 10)
@@ -95,7 +95,7 @@ def test_a_burst_between_two_samples_is_not_the_rate(pause: int) -> None:
     assert (left.earliest or 0) > 3600
 
 
-def test_the_history_that_is_named_is_the_one_that_was_used() -> None:
+def test_forecast_states_how_much_history_it_used() -> None:
     stopped = samples.with_settings(samples.down(TABLES), slot_cap_bytes=None)
     stopped = replace(stopped, disk=DiskSample(free_bytes=4000 * MIB))
     quiet = later(stopped, 3 * 3600, wal=10 * MIB)
@@ -104,7 +104,7 @@ def test_the_history_that_is_named_is_the_one_that_was_used() -> None:
     assert "from 1 min 30 s of history" in verdict(quiet, later(quiet, 90, wal=90 * MIB)).finding.one_line
 
 
-def test_the_connector_owns_a_heartbeat_table_that_it_publishes_itself() -> None:
+def test_advice_is_to_let_the_connector_own_a_heartbeat_table_that_it_publishes() -> None:
     config = {"publication.autocreate.mode": "filtered", "database.user": "cdc", "slot.name": "shop"}
     live = CapturedTables(config, (), "dbz_publication", publication_exists=True)
     finding = missing_heartbeat.check(live)
@@ -113,7 +113,7 @@ def test_the_connector_owns_a_heartbeat_table_that_it_publishes_itself() -> None
 
 
 @pytest.mark.parametrize(("age", "key"), [(600, "heartbeat_missing"), (30, "catching_up")])
-def test_the_first_run_gives_the_heartbeat_step(age: int, key: str) -> None:
+def test_first_status_run_detects_missing_heartbeats_from_an_old_offset(age: int, key: str) -> None:
     finding = missing_heartbeat.check(CapturedTables({"slot.name": "shop"}, (), "dbz_publication"))
     quiet = with_postgres(later(TABLES, 0, wal=100 * MIB), no_heartbeat=finding, changed_rows=7)
     quiet = samples.with_sender(quiet, sent_lsn=samples.WAL + 100 * MIB)
@@ -124,7 +124,7 @@ def test_the_first_run_gives_the_heartbeat_step(age: int, key: str) -> None:
 
 
 @pytest.mark.parametrize("limit_mib", [256, 2048])
-def test_a_new_watch_does_not_blame_the_connector_of_an_idle_outbox(limit_mib: int) -> None:
+def test_watch_reports_an_idle_outbox_as_missing_heartbeats_rather_than_stalled(limit_mib: int) -> None:
     """Other tables write WAL so fast that the limit comes into sight in the watch's first minute."""
     idle = with_postgres(samples.HEALTHY, heartbeat_senders=0)
     idle = samples.with_settings(idle, slot_cap_bytes=limit_mib * MIB)
@@ -136,25 +136,25 @@ def test_a_new_watch_does_not_blame_the_connector_of_an_idle_outbox(limit_mib: i
     assert list(dict.fromkeys(keys)) == ["healthy", "heartbeat_missing"]
 
 
-def test_two_connectors_on_one_slot() -> None:
+def test_two_connectors_sharing_one_slot_are_reported() -> None:
     configs = {"shop": {}, "copy": {"slot.name": "debezium"}, "other": {"slot.name": "other"}}
     assert on_same_slot("shop", configs) == ["copy"]
     answer = verdict(with_connect(TABLES, rivals=("copy",)))
     assert (answer.key, answer.evidence) == ("slot_taken", {"connectors": ["copy"]})
 
 
-def test_a_failed_look_for_a_second_connector_is_mentioned() -> None:
+def test_status_notes_when_it_could_not_check_for_a_second_connector_on_the_slot() -> None:
     assert any("not check whether another" in one for one in verdict(with_connect(TABLES, rivals=None)).notes)
     assert not any("not checked" in one for one in verdict(TABLES).notes)
 
 
-def test_no_free_wal_sender_is_named() -> None:
+def test_exhausted_wal_senders_are_reported_as_the_cause_of_a_down_connector() -> None:
     answer = verdict(samples.with_server(samples.down(TABLES), free_wal_senders=0))
     assert "max_wal_senders" in answer.cause
     assert answer.next_step.commands[-1].endswith("restart --failed"), "the task may fail a moment later"
 
 
-def test_tolerated_errors_are_mentioned() -> None:
+def test_status_notes_that_tolerating_all_errors_drops_records_silently() -> None:
     tolerant = with_connect(TABLES, config={**(samples.CONNECT.config or {}), "errors.tolerance": "all"})
     assert any("dropped silently" in note for note in verdict(tolerant).notes)
 
@@ -164,7 +164,7 @@ def test_the_proposed_limit_fits_the_disk() -> None:
     assert "4000MB" in verdict(replace(unlimited, disk=DiskSample(8000 * MIB))).next_step.command_line
 
 
-def test_an_unpublished_signal_table_is_named() -> None:
+def test_an_unpublished_signal_table_is_reported() -> None:
     name = "public.signal"
     signal = SourceTable(0, name, name, name, True, False, True, False, False, published=False)
     live = CapturedTables({"signal.data.collection": name}, (signal,), "p", publication_exists=True)
@@ -174,7 +174,7 @@ def test_an_unpublished_signal_table_is_named() -> None:
 @pytest.mark.parametrize(
     ("heartbeat", "topic"), [("0", "shop.public.orders"), ("1000", "__debezium-heartbeat.shop")]
 )
-def test_a_topic_that_nobody_creates_is_named(heartbeat: str, topic: str) -> None:
+def test_a_missing_topic_that_is_not_auto_created_is_reported(heartbeat: str, topic: str) -> None:
     config = {**(samples.CONNECT.config or {}), "topic.prefix": "shop", "heartbeat.interval.ms": heartbeat}
     blocked = with_connect(TABLES, config=config, offset_lsn=None)
     tables = (("public.orders", True), ("public.empty", False), ("public.größen", True))
@@ -188,7 +188,9 @@ def test_a_topic_that_nobody_creates_is_named(heartbeat: str, topic: str) -> Non
 
 @pytest.mark.parametrize("names", [samples.NAMES, NAMES], ids=["outbox", "tables"])
 @pytest.mark.parametrize("kafka_seen", [True, False])
-def test_a_standstill_may_need_a_restart_of_the_worker(names: WatchedNames, kafka_seen: bool) -> None:
+def test_advice_for_stalled_delivery_includes_restarting_the_connect_worker(
+    names: WatchedNames, kafka_seen: bool
+) -> None:
     history = [replace(sample, names=names) for sample in samples.growing(200)]
     answer = verdict(*(sample if kafka_seen else replace(sample, kafka=None) for sample in history))
     assert answer.key == "kafka_not_acking"

@@ -116,7 +116,7 @@ def replay(shape: Shape, days: float, runs: int = 40) -> list[tuple[float, float
 
 
 @pytest.mark.parametrize("name", SHAPES)
-def test_earliest_is_never_much_too_optimistic(name: str) -> None:
+def test_earliest_wal_limit_forecast_is_at_most_10_percent_late(name: str) -> None:
     """With a day of history: 0 % of the forecasts promise more than 1.1 times the time there was."""
     ratios = replay(SHAPES[name], 1.0)
     optimistic = [earliest for earliest, _ in ratios if earliest > 1.1]
@@ -132,7 +132,7 @@ def test_earliest_is_never_much_too_optimistic(name: str) -> None:
     assert 0.8 <= expected[middle] <= 1.2
 
 
-def test_a_load_never_seen_before_is_believed() -> None:
+def test_wal_forecast_reacts_to_a_sudden_surge() -> None:
     start = 20_000.0 * DAY_SECONDS
     rates = past_of([MIB * STEP] * 1440, start)
     surge = replace(rates, recent=50.0 * MIB)
@@ -141,7 +141,7 @@ def test_a_load_never_seen_before_is_believed() -> None:
     assert earliest_seconds(surge, now, 5000.0 * MIB) == pytest.approx(100)
 
 
-def test_a_short_past_says_so_and_speaks_of_the_rate_of_now() -> None:
+def test_forecast_uses_the_current_wal_rate_when_history_is_short() -> None:
     rates = past_of([MIB * STEP] * 10, 0.0)
     assert not rates.whole_day
     assert rates.seconds == 600
@@ -154,7 +154,7 @@ def bursts(period: float) -> Callable[[float], float]:
 
 
 @pytest.mark.parametrize("period", [30.0, 60.0, 300.0])
-def test_bursts_are_foreseen_by_a_short_past(period: float) -> None:
+def test_forecast_handles_periodic_wal_bursts_with_short_history(period: float) -> None:
     """Full pages after each checkpoint, a vacuum each minute: watched for a few minutes, every 5 seconds."""
     noise = random.Random(period)
     position, misses = bursts(period), []
@@ -176,20 +176,20 @@ def test_bursts_are_foreseen_by_a_short_past(period: float) -> None:
     assert all(abs(miss) <= 1.2 * period + 15 for _, miss in misses)
 
 
-def test_a_clock_that_was_set_back_breaks_nothing() -> None:
+def test_wal_forecast_tolerates_the_clock_going_backwards() -> None:
     looks = [0.0, 50.0, 100.0, 200.0, 150.0, 150.0]
     rates = rates_of((), [Point(at, wal=n * 100 * MIB) for n, at in enumerate(looks)])
     assert earliest_seconds(rates, 150.0, 50.0 * MIB) is not None
 
 
 @pytest.mark.parametrize("headroom", [0.0, -5.0])
-def test_nothing_left_is_zero(headroom: float) -> None:
+def test_forecast_is_zero_when_no_wal_headroom_is_left(headroom: float) -> None:
     rates = past_of([MIB * STEP] * 10, 0.0)
     assert expected_seconds(rates, 600, headroom) == 0
     assert earliest_seconds(rates, 600, headroom) == 0
 
 
-def test_no_wal_means_no_end_in_sight() -> None:
+def test_there_is_no_forecast_when_no_wal_is_written() -> None:
     assert expected_seconds(Rates((), None, 0.0), 0.0, 1.0) is None
     assert earliest_seconds(Rates((), 0.0, 0.0), 0.0, 1.0) is None
     assert expected_seconds(past_of([0.0] * 1440, 0.0), float(DAY_SECONDS), 1.0) is None
@@ -198,7 +198,7 @@ def test_no_wal_means_no_end_in_sight() -> None:
 # --- checkpoints -------------------------------------------------------------------------------
 
 
-def test_checkpoints_come_by_time_or_by_distance() -> None:
+def test_next_postgres_checkpoint_is_predicted_from_timeout_or_wal_volume() -> None:
     # 1024 MiB / 1.9 = 539 MiB between checkpoints; 10 MiB are written since the last one.
     assert checkpoints.next_start(SERVER, 0.1 * MIB) == pytest.approx(240)  # 300 s, of which 60 have passed
     first = checkpoints.next_start(SERVER, 10.0 * MIB)
@@ -208,7 +208,9 @@ def test_checkpoints_come_by_time_or_by_distance() -> None:
 
 
 @pytest.mark.parametrize(("passed", "end"), [(0, 260), (260, 260), (261, 560)])
-def test_the_end_after_the_cap_is_passed_is_the_one_that_counts(passed: float, end: float) -> None:
+def test_forecast_uses_the_first_checkpoint_that_ends_after_the_wal_limit_is_exceeded(
+    passed: float, end: float
+) -> None:
     assert checkpoints.end_after(passed, SERVER, WalPattern.of([0.0], 1.0), 20.0) == pytest.approx(end)
 
 
@@ -226,7 +228,7 @@ def still(seconds: int, rate: int, **changes: object) -> SecondsLeft:
     return facts.left
 
 
-def test_invalidation_waits_for_a_checkpoint() -> None:
+def test_expected_slot_invalidation_includes_the_wait_for_a_checkpoint() -> None:
     left = still(60, 10 * MIB)
     assert left.end is End.INVALIDATION
     passed = (2000 - 600) / 10
@@ -236,17 +238,17 @@ def test_invalidation_waits_for_a_checkpoint() -> None:
     assert left.history_seconds == pytest.approx(60)
 
 
-def test_a_cap_that_is_passed_long_before_the_checkpoint_leaves_until_then() -> None:
+def test_earliest_slot_invalidation_is_not_before_the_next_checkpoint() -> None:
     left = still(60, 30 * MIB, redo_position=WAL + 1800 * MIB, checkpoint_at=NOW + 55)
     assert left.earliest == pytest.approx((1024 / 1.9) / 30, rel=0.1)
 
 
-def test_without_wal_nothing_is_lost() -> None:
+def test_an_inactive_slot_has_no_invalidation_time_if_no_wal_is_written() -> None:
     left = still(60, 0)
     assert (left.earliest, left.expected) == (None, None)
 
 
-def test_the_nearer_end_is_shown() -> None:
+def test_forecast_shows_the_sooner_of_disk_full_and_slot_invalidation() -> None:
     samples = [with_slot(later(HEALTHY, s, wal=10 * MIB * s), sender=None) for s in range(0, 60, 5)]
     *past, present = samples
     history = history_of(past)
@@ -260,7 +262,7 @@ def test_the_nearer_end_is_shown() -> None:
     assert left.end is End.INVALIDATION
 
 
-def test_without_cap_only_the_disk_ends_it() -> None:
+def test_only_a_full_disk_is_forecast_when_there_is_no_wal_limit() -> None:
     sample = with_settings(with_slot(HEALTHY, safe_wal_bytes=None), slot_cap_bytes=None)
     assert forecasts((), (), sample, postgres_of(sample).slots[0]) == ()
     known = replace(sample, disk=DiskSample(1))
@@ -275,17 +277,17 @@ def test_without_cap_only_the_disk_ends_it() -> None:
         replace(SLOT, wal_status="reserved", invalidation_reason="idle_timeout"),
     ],
 )
-def test_slots_that_keep_nothing_have_no_end(slot: Slot) -> None:
+def test_a_slot_that_retains_no_wal_has_no_forecast(slot: Slot) -> None:
     assert forecasts((), (), HEALTHY, slot) == ()
 
 
-def test_on_a_standby_only_a_slot_of_its_own_has_an_end() -> None:
+def test_on_a_standby_only_non_synced_slots_get_a_forecast() -> None:
     standby = with_server(HEALTHY, in_recovery=True)
     assert forecasts((), (), standby, replace(SLOT, synced=True)) == ()
     assert [end.end for end in forecasts((), (), standby, SLOT)] == [End.INVALIDATION]
 
 
-def test_an_idle_timeout_is_an_end_of_its_own() -> None:
+def test_forecast_includes_the_idle_timeout_of_an_inactive_slot() -> None:
     sample = with_settings(with_slot(HEALTHY, sender=None, inactive_seconds=100.0), idle_slot_timeout=600.0)
     ends = forecasts((), (), sample, postgres_of(sample).slots[0])
     assert any(end.earliest == pytest.approx(500) and end.end is End.INVALIDATION for end in ends)

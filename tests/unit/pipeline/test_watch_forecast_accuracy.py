@@ -99,7 +99,9 @@ def _server(load: str, timeout: int) -> SimulatedServer:
 @pytest.mark.parametrize("timeout", [30, 300, 1800])
 @pytest.mark.parametrize("load", LOADS)
 @pytest.mark.slow
-def test_the_forecast_is_never_late_and_close(load: str, timeout: int) -> None:
+def test_invalidation_forecast_is_accurate_and_its_earliest_time_is_never_late(
+    load: str, timeout: int
+) -> None:
     server, chance, watched = _server(load, timeout), random.Random(SEED), LOADS[load][1]
     earliest, at_middle, expected = [], [], []
     # The hardest case: during the batch, checkpoints are triggered by WAL instead of by time.

@@ -76,18 +76,20 @@ def facts(*samples: Sample) -> Facts:
         (with_postgres(HEALTHY, outbox=None), "table_missing"),
     ],
 )
-def test_a_fault_is_a_gap_only_where_rows_are_not_compared(sample: Sample, code: str) -> None:
+def test_slot_and_publication_failures_are_recorded_as_losses_if_rows_cannot_be_verified(
+    sample: Sample, code: str
+) -> None:
     assert [gap.code for gap in present_gaps(facts(sample), compared=False)] == [code]
     assert present_gaps(facts(sample), compared=True) == []
 
 
-def test_no_gap_before_the_first_apply_or_under_the_relay() -> None:
+def test_no_data_loss_is_recorded_before_the_first_apply_or_with_the_relay() -> None:
     new = with_connect(with_postgres(HEALTHY, slots=(), publication=None), state=None, offset_lsn=None)
     assert present_gaps(facts(new), compared=False) == []
     assert present_gaps(facts(HEALTHY, later(relayed(HEALTHY), 5)), compared=False) == []
 
 
-def test_an_offset_beyond_the_wal_is_a_gap_although_rows_are_compared() -> None:
+def test_a_stored_offset_beyond_the_wal_end_is_always_recorded_as_data_loss() -> None:
     (gap,) = present_gaps(facts(with_connect(HEALTHY, offset_lsn=WAL + 64 * MIB)), compared=True)
     assert (gap.code, gap.position) == ("history_diverged", WAL + 64 * MIB)
 
@@ -98,7 +100,7 @@ def remembering(*samples: Sample, definition: Definition = DEFINITION) -> Verdic
     return [assessor.step(sample) for sample in samples][-1].verdict
 
 
-def test_an_observer_remembers_a_gap_until_rows_have_been_compared() -> None:
+def test_a_read_only_watch_remembers_a_loss_until_reconciliation_clears_it() -> None:
     remembering(with_postgres(NOT_COMPARED, publication=None))
     for sample in (
         NOT_COMPARED,
@@ -125,7 +127,7 @@ def test_an_observer_remembers_a_gap_until_rows_have_been_compared() -> None:
         with_server(with_postgres(TABLES, slots=()), in_recovery=True),
     ],
 )
-def test_a_loss_without_an_outbox_stays_until_it_is_written_off(fault: Sample) -> None:
+def test_a_loss_on_a_connector_without_an_outbox_is_reported_until_written_off(fault: Sample) -> None:
     assert remembering(fault, definition=OF_TABLES).severity == "critical"
     repaired = remembering(later(TABLES, 60), definition=OF_TABLES)
     assert (repaired.key, repaired.severity) == ("events_missing", "critical")
@@ -147,7 +149,7 @@ def write_off(*options: str) -> int:
         ).code
 
 
-def test_a_late_write_off_leaves_the_losses_that_were_not_shown() -> None:
+def test_an_outdated_write_off_command_does_not_clear_newer_losses() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     no_slot = with_postgres(TABLES, slots=())
     first = remembering(no_slot, later(TABLES, 10), definition=OF_TABLES)
@@ -169,7 +171,7 @@ def test_a_loss_that_is_recorded_during_a_write_off_stays_open() -> None:
     assert remembering(later(TABLES, 40), definition=OF_TABLES).key == "events_missing"
 
 
-def test_removing_a_gap_leaves_a_newer_one_with_its_code() -> None:
+def test_removing_a_recorded_loss_keeps_a_newer_one_of_the_same_kind() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     no_slot = with_postgres(TABLES, slots=())
     remembering(no_slot, definition=OF_TABLES)
@@ -181,7 +183,7 @@ def test_removing_a_gap_leaves_a_newer_one_with_its_code() -> None:
     assert files.read() == (newer,)
 
 
-def test_an_observer_reports_a_later_loss_beside_the_gap_in_the_table() -> None:
+def test_a_locally_recorded_loss_is_shown_only_if_newer_than_the_one_in_the_database() -> None:
     def with_stored(seen_at: float) -> Sample:
         stored = Gap("publication_missing", "it was missing", seen_at, id=7)
         return later(with_postgres(NOT_COMPARED, gap_table=GapTable(open=(stored,))), 20)
@@ -195,14 +197,14 @@ def test_an_observer_reports_a_later_loss_beside_the_gap_in_the_table() -> None:
     assert files.read() == ()
 
 
-def test_an_unread_physical_slot_gets_the_advice_for_a_standby() -> None:
+def test_advice_for_an_unused_physical_slot_warns_about_the_standby() -> None:
     names = replace(TABLES.names, target=CommandTarget(("--slot", "standby"), capture=Capture.UNKNOWN))
     unread = with_slot(down(TABLES), kind="physical", plugin=None, database=None)
     step = remembering(replace(unread, names=names, connect=None), definition=OF_TABLES).next_step
     assert "a standby may then have to be rebuilt" in step.advice
 
 
-def test_a_write_off_without_a_scope_needs_consent() -> None:
+def test_write_off_without_a_scope_requires_confirmation() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     remembering(with_postgres(TABLES, slots=()), definition=OF_TABLES)
     for options in ((), ("--scope", ""), ("--scope", "all", "--yes")):
@@ -210,7 +212,7 @@ def test_a_write_off_without_a_scope_needs_consent() -> None:
     assert (write_off("--reason", "rebuilt", "--yes"), files.read()) == (ExitCode.OK, ())
 
 
-def test_what_skips_no_row_leaves_no_gap() -> None:
+def test_harmless_connector_states_are_not_recorded_as_data_loss() -> None:
     registered = with_connect(with_postgres(TABLES, slots=(), publication=None), offset_lsn=None)
     empty_table = with_postgres(TABLES, skipped=(SkippedTables(NOT_PUBLISHED, ()),))
     assert remembering(empty_table, definition=OF_TABLES).severity == "warning"
@@ -219,7 +221,7 @@ def test_what_skips_no_row_leaves_no_gap() -> None:
     assert remembering(*history, later(TABLES, 8), definition=OF_TABLES).severity == "ok"
 
 
-def test_a_slot_that_was_made_anew_between_two_looks() -> None:
+def test_a_slot_recreated_between_two_samples_is_recorded_as_a_loss() -> None:
     used, anew = with_slot(TABLES, total_txns=900), later(with_slot(TABLES, total_txns=3), 3600)
     for reset in (with_server(anew, stats_reset_at=NOW + 5), with_slot(anew, stats_reset_at=NOW + 5)):
         assert remembering(used, reset, definition=OF_TABLES).severity == "ok"
@@ -231,7 +233,7 @@ def test_a_slot_that_was_made_anew_between_two_looks() -> None:
     assert "created again" in remembering(used_again, later(anew, 200), definition=OF_TABLES).cause
 
 
-def test_a_gap_of_another_format_stays_open_and_is_not_overwritten(tmp_path: Path) -> None:
+def test_a_data_loss_file_in_an_unknown_format_is_reported_and_not_overwritten(tmp_path: Path) -> None:
     without_slot = with_postgres(TABLES, slots=())
     remembering(without_slot, definition=OF_TABLES)
     (file,) = tmp_path.glob("outboxctl/*/*.json")
@@ -247,7 +249,7 @@ def test_a_gap_of_another_format_stays_open_and_is_not_overwritten(tmp_path: Pat
     assert file.read_text() == '{"format": 99}'
 
 
-def test_a_damaged_or_unwritable_folder_hides_no_loss(
+def test_a_corrupt_or_unwritable_state_directory_does_not_hide_a_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remembering(with_postgres(TABLES, slots=()), definition=OF_TABLES)
@@ -269,13 +271,13 @@ def test_a_damaged_or_unwritable_folder_hides_no_loss(
         (100.0, 90.0, 1, False),  # before it was reached
     ],
 )
-def test_a_position_that_the_log_had_not_reached_is_of_another_history(
+def test_a_stored_offset_that_the_wal_has_not_reached_indicates_a_restore(
     reached_at: float, at: float, position: int, expected: bool
 ) -> None:
     assert contradicts(1000, reached_at, [LogMark(at, position)], 2.0) is expected
 
 
-def test_a_restored_log_that_has_passed_the_offset() -> None:
+def test_a_database_restore_is_detected_even_after_the_wal_passes_the_stored_offset() -> None:
     """Seen once before it had passed, or only to have gone backwards: 13 kB of WAL wait then."""
     offset = WAL - 1000
     seen = with_slot(HEALTHY, sender=None, confirmed_lsn=WAL - 9000)

@@ -43,7 +43,7 @@ def notes(before: Sample, after: Sample) -> str:
 
 
 @pytest.mark.slow
-def test_ten_thousand_samples_stay_small_and_cover_a_day() -> None:
+def test_watch_history_stays_bounded_and_covers_a_day() -> None:
     history = History()
     for number in range(10_000):
         history = remember(history, later(HEALTHY, number * 15, wal=number * MIB))
@@ -55,18 +55,18 @@ def test_ten_thousand_samples_stay_small_and_cover_a_day() -> None:
     assert sum(bucket.seconds for bucket in history.buckets) == pytest.approx(86_400, rel=0.01)
 
 
-def test_wal_is_poured_into_the_five_minutes_it_was_written_in() -> None:
+def test_wal_growth_is_distributed_over_five_minute_buckets() -> None:
     history = history_of([HEALTHY, later(HEALTHY, 600, wal=600)])
     assert sum(bucket.bytes for bucket in history.buckets) == pytest.approx(600)
     assert all(bucket.bytes == pytest.approx(bucket.seconds) for bucket in history.buckets)
 
 
-def test_a_watch_that_looks_once_an_hour_has_something_to_compare_with() -> None:
+def test_an_hourly_watch_keeps_the_previous_sample_for_comparison() -> None:
     history = history_of([HEALTHY, later(HEALTHY, 3600), later(HEALTHY, 7200)])
     assert len(history.points) == 2
 
 
-def test_the_file_brings_everything_back(tmp_path: Path) -> None:
+def test_watch_history_round_trips_through_its_file(tmp_path: Path) -> None:
     file = tmp_path / "deep" / "shop.json"
     history = history_of(later(HEALTHY, n * 30, wal=n * MIB) for n in range(200))
     save(file, history)
@@ -80,14 +80,14 @@ def test_the_file_brings_everything_back(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", ["", "{", "[]", '{"format": "x"}', '{"format": 1, "points": [{"x": 1}]}', "null"]
 )
-def test_a_file_of_another_kind_is_no_history(tmp_path: Path, content: str) -> None:
+def test_a_corrupt_or_missing_history_file_loads_as_empty(tmp_path: Path, content: str) -> None:
     file = tmp_path / "shop.json"
     file.write_text(content)
     assert load(file) == History()
     assert load(tmp_path / "absent.json") == History()
 
 
-def test_a_history_of_another_format_is_refused_and_kept(tmp_path: Path) -> None:
+def test_a_history_file_with_an_unknown_format_is_rejected_and_not_overwritten(tmp_path: Path) -> None:
     file = tmp_path / "shop.json"
     file.write_text('{"format": 99}')
     with pytest.raises(UnknownFormat, match=r"shop\.json: it has format 99, .*; use the release"):
@@ -97,7 +97,7 @@ def test_a_history_of_another_format_is_refused_and_kept(tmp_path: Path) -> None
     assert file.read_text() == '{"format": 99}'
 
 
-def test_the_file_differs_by_pipeline_and_definition() -> None:
+def test_history_file_path_is_in_the_state_directory_and_differs_per_definition() -> None:
     environ = {"XDG_STATE_HOME": "/state"}
     one = file_of(environ, "shop", "a/outbox.yaml")
     assert one.parent == Path("/state/outboxctl")
@@ -105,39 +105,39 @@ def test_the_file_differs_by_pipeline_and_definition() -> None:
     assert file_of({"HOME": "/home/me"}, "shop", "x").is_relative_to("/home/me/.local/state")
 
 
-def test_a_failover_is_named_and_never_a_negative_rate() -> None:
+def test_a_failover_is_noted_and_does_not_produce_a_negative_wal_rate() -> None:
     after = with_server(later(HEALTHY, 5), timeline=2, wal_position=WAL - MIB)
     assert "timeline" in notes(HEALTHY, after)
     facts = facts_of(history_of([HEALTHY, after]), after, Thresholds())
     assert (facts.wal_rate, len(facts.points)) == (None, 1)
 
 
-def test_another_server_is_named() -> None:
+def test_a_changed_system_identifier_is_noted_as_another_server() -> None:
     assert "another server" in notes(HEALTHY, with_server(later(HEALTHY, 5), system_identifier="1"))
 
 
-def test_a_restored_server_is_named() -> None:
+def test_a_wal_position_that_goes_backwards_is_noted() -> None:
     assert "backwards" in notes(HEALTHY, with_server(later(HEALTHY, 5), wal_position=WAL - MIB))
 
 
-def test_a_slot_made_anew_is_named() -> None:
+def test_a_slot_that_moves_backwards_is_noted_as_recreated() -> None:
     assert "recreated" in notes(HEALTHY, with_slot(later(HEALTHY, 5), confirmed_lsn=WAL - 9 * MIB))
 
 
-def test_reset_statistics_are_named_and_never_a_negative_rate() -> None:
+def test_a_statistics_reset_is_noted_and_does_not_produce_a_negative_rate() -> None:
     after = with_outbox(later(HEALTHY, 5), inserted=3)
     assert "statistics were reset" in notes(HEALTHY, after)
     assert facts_of(history_of([HEALTHY, after]), after, Thresholds()).insert_rate is None
 
 
-def test_a_restart_is_named_and_keeps_the_past() -> None:
+def test_a_postgres_restart_is_noted_and_keeps_the_watch_history() -> None:
     after = with_server(later(HEALTHY, 60), started_at=HEALTHY.at + 30)
     points, found = comparable([point_of(HEALTHY)], point_of(after))
     assert "restarted" in found[0]
     assert len(points) == 2
 
 
-def test_a_gap_in_which_postgres_was_not_seen_does_not_cut() -> None:
+def test_watch_history_is_kept_across_a_postgres_outage() -> None:
     gone = replace(later(HEALTHY, 5), postgres=UnreachableSource("postgres", "refused"))
     back = later(HEALTHY, 10, wal=10)
     facts = facts_of(history_of([HEALTHY, gone, back]), back, Thresholds())
@@ -145,12 +145,12 @@ def test_a_gap_in_which_postgres_was_not_seen_does_not_cut() -> None:
     assert facts.wal_rate == pytest.approx(1)
 
 
-def test_a_clock_set_back_is_survived() -> None:
+def test_watch_tolerates_the_clock_going_backwards() -> None:
     answer = verdict(later(HEALTHY, 100), HEALTHY)
     assert answer.key == "healthy"
 
 
-def test_rates_need_two_points_and_use_the_last_half_minute() -> None:
+def test_rates_need_two_samples_and_use_the_last_30_seconds() -> None:
     points = [point_of(later(HEALTHY, s, wal=w)) for s, w in ((0, 0), (60, 600), (80, 620), (90, 630))]
     assert rate(points[:1], lambda p: p.wal) is None
     assert rate(points, lambda p: p.wal) == pytest.approx(1)

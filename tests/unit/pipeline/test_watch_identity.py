@@ -16,7 +16,7 @@ from support.watch_samples import HEALTHY, postgres_of, verdict, with_postgres
 DEFINITION = loading.load(Path(__file__).parents[3] / "connectors" / "outbox.yaml", {})
 
 
-def test_a_check_without_a_session_is_shown_beside_the_step() -> None:
+def test_status_adds_a_caveat_when_the_database_identity_check_cannot_connect() -> None:
     without_slot = with_postgres(HEALTHY, slots=())
     with socket.socket() as closed_port:
         closed_port.bind(("127.0.0.1", 0))

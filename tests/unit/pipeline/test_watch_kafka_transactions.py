@@ -8,13 +8,13 @@ from support.verdict_samples import lasting
 from support.watch_samples import HEALTHY, OVERDUE, verdict, with_overdue_transactions
 
 
-def test_the_broker_gets_time_to_abort_it() -> None:
+def test_an_overdue_kafka_transaction_is_reported_only_after_a_grace_period() -> None:
     overdue = with_overdue_transactions(HEALTHY, OVERDUE)
     assert verdict(*lasting(overdue, seconds=10)).key == "healthy"
     assert verdict(*lasting(overdue, seconds=20)).key == "transaction_hanging"
 
 
-def test_a_last_stable_offset_that_moves_is_no_fault() -> None:
+def test_an_advancing_last_stable_offset_is_not_reported_as_a_hanging_transaction() -> None:
     samples = [
         with_overdue_transactions(sample, replace(OVERDUE, offset=offset))
         for offset, sample in enumerate(lasting(HEALTHY))
@@ -22,7 +22,7 @@ def test_a_last_stable_offset_that_moves_is_no_fault() -> None:
     assert verdict(*samples).key == "healthy"
 
 
-def test_records_without_rows_are_saved_before_the_abort() -> None:
+def test_fix_for_a_hanging_transaction_saves_irreplaceable_records_before_aborting() -> None:
     def programs(*, is_only_copy: bool) -> list[str]:
         sample = with_overdue_transactions(HEALTHY, replace(OVERDUE, is_only_copy=is_only_copy))
         return [command.split()[0] for command in verdict(*lasting(sample)).next_step.commands]

@@ -14,7 +14,7 @@ from support.watch_samples import CONNECT, MIB, NAMES, POSTGRES, WAL, verdict
 
 
 @pytest.mark.parametrize("stays", [False, True])
-def test_an_offset_behind_the_slot_is_read_again(stays: bool) -> None:
+def test_a_stored_offset_behind_the_slot_is_reread_before_it_is_reported(stays: bool) -> None:
     behind = replace(CONNECT, offset_lsn=WAL - MIB)
     connect = Mock(look=iter([behind, behind if stays else CONNECT]).__next__)
     sample = Sampler(NAMES, Mock(look=lambda: POSTGRES), connect, None).take()
@@ -26,7 +26,7 @@ def with_wal_at(position: int) -> PostgresSample:
 
 
 @pytest.mark.parametrize("stays", [False, True])
-def test_the_wal_is_read_again_if_the_offset_is_beyond_its_end(stays: bool) -> None:
+def test_wal_position_is_reread_if_the_stored_offset_is_ahead_of_it(stays: bool) -> None:
     """A busy server goes on writing while Kafka Connect takes its time to answer."""
     offset = WAL + 100 * MIB
     postgres = Mock(look=iter([POSTGRES, POSTGRES if stays else with_wal_at(offset)]).__next__)
@@ -35,7 +35,7 @@ def test_the_wal_is_read_again_if_the_offset_is_beyond_its_end(stays: bool) -> N
     assert (verdict(sample).key == "history_diverged") is stays
 
 
-def test_a_reading_of_postgresql_that_missed_its_sample_is_not_used_for_the_next() -> None:
+def test_a_late_postgres_response_is_not_reused_for_the_next_sample() -> None:
     """Beside the newer offset of the first sample, it would show a WAL that has gone backwards."""
     positions, may_answer = iter([WAL, WAL + MIB]), threading.Event()
 

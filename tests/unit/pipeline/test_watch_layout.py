@@ -41,7 +41,7 @@ from support.watched_states import answer_after
 
 
 @pytest.mark.parametrize("key", declared())
-def test_status_prints_the_cause_then_the_figures_then_the_step(
+def test_status_prints_the_cause_then_the_details_then_the_fix(
     key: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     answer = answer_after(SAMPLES[key])
@@ -67,7 +67,7 @@ def test_status_prints_the_cause_then_the_figures_then_the_step(
 
 
 @pytest.mark.parametrize("key", declared())
-def test_the_log_the_page_and_json_leave_nothing_out(key: str) -> None:
+def test_all_watch_output_formats_include_every_detail_of_a_problem(key: str) -> None:
     answer = answer_after(SAMPLES[key])
     finding = answer.verdict.finding
     log = "\n".join(view.log_lines(VerdictChange(NOW, answer.verdict)))
@@ -86,12 +86,12 @@ def test_the_log_the_page_and_json_leave_nothing_out(key: str) -> None:
         (f"shard 1 of 2: {'x' * 150}", f"shard 1 of 2: {'x' * 150}"),
     ],
 )
-def test_the_summary_is_the_first_sentence(cause: str, summary: str) -> None:
+def test_finding_summary_is_the_first_sentence_of_its_cause(cause: str, summary: str) -> None:
     assert Finding("code", Severity.WARNING, cause).summary == summary
 
 
 @pytest.mark.parametrize("key", declared())
-def test_the_periodic_log_line_repeats_the_cause_of_a_fault(key: str) -> None:
+def test_periodic_log_line_includes_the_cause_of_a_problem(key: str) -> None:
     answer = answer_after(SAMPLES[key])
     if answer.verdict.severity is not Severity.OK:
         assert f"{key}: {answer.verdict.finding.summary}" in view.status_line(answer)
@@ -104,11 +104,11 @@ def test_pipelines_with_the_same_step_share_it() -> None:
     assert str(lines).count("ALTER SYSTEM") == 1
 
 
-def test_a_group_without_members_is_not_called_stuck() -> None:
+def test_advice_for_a_group_without_members_does_not_call_it_stuck() -> None:
     assert "stuck" not in verdict(*SAMPLES["group_stopped"]).next_step.advice
 
 
-def test_a_long_error_is_whole_and_does_not_bury_the_step() -> None:
+def test_a_long_error_is_printed_in_full_after_the_suggested_fix() -> None:
     error = Detail("error", "word " * 200 + "\x1b[2J")
     failed = Finding("task_failed", Severity.CRITICAL, "it has failed", NextStep("look"), details=(error,))
     lines = layout.finding_lines(failed, COLUMNS)
@@ -117,7 +117,7 @@ def test_a_long_error_is_whole_and_does_not_bury_the_step() -> None:
     assert "".join(lines).isprintable()
 
 
-def test_a_note_about_the_setup_is_not_shown_with_a_verdict() -> None:
+def test_setup_notes_are_hidden_while_a_problem_is_reported() -> None:
     answer = verdict(with_server(down(), monitor=False))
     assert "pg_monitor" in answer.notes[0]
     assert "pg_monitor" not in "".join(layout.remark_lines(answer, None))
@@ -138,7 +138,7 @@ def test_a_note_about_the_setup_is_not_shown_with_a_verdict() -> None:
         "group_stopped",
     ],
 )
-def test_a_present_cause_outranks_precautions(key: str) -> None:
+def test_a_current_problem_is_reported_ahead_of_precautionary_warnings(key: str) -> None:
     def careless(sample: Sample) -> Sample:
         return replace(with_settings(sample, slot_cap_bytes=None), names=replace(sample.names, failover=True))
 
@@ -147,7 +147,7 @@ def test_a_present_cause_outranks_precautions(key: str) -> None:
     assert outranked(answer) >= {"wal_unbounded", "failover_not_ready"}
 
 
-def test_a_precaution_says_what_is_happening_meanwhile() -> None:
+def test_a_precautionary_warning_also_shows_the_current_pipeline_state() -> None:
     assert verdict(UNLIMITED).details[0] == ("right now", verdict(HEALTHY).cause)
 
 
@@ -160,19 +160,21 @@ def test_a_precaution_says_what_is_happening_meanwhile() -> None:
         ({"sender": SENDER}, 300, "wal_kept_by_other_slot"),
     ],
 )
-def test_when_another_slot_is_the_cause(other: dict[str, Any], seconds: int, key: str) -> None:
+def test_another_slot_is_blamed_for_wal_growth_only_if_far_behind_and_not_advancing(
+    other: dict[str, Any], seconds: int, key: str
+) -> None:
     sample = with_postgres(UNLIMITED, slots=(SLOT, replace(DEAD_STANDBY, **other)))
     assert verdict(*lasting(sample, seconds, 100)).key == key
 
 
-def test_a_dead_standby_is_named_beside_a_relay_too() -> None:
+def test_an_abandoned_standby_slot_is_reported_for_a_relay_pipeline_too() -> None:
     answer = verdict(with_postgres(relayed(UNLIMITED), slots=(DEAD_STANDBY,)))
     assert answer.key == "wal_kept_by_other_slot"
     assert "standby" in answer.next_step.advice
     assert verdict(with_postgres(relayed(HEALTHY), slots=(DEAD_STANDBY,))).severity is Severity.OK
 
 
-def test_an_unread_slot_is_named_although_ours_has_not_released_its_wal_yet() -> None:
+def test_an_unused_slot_is_reported_even_if_the_pipeline_slot_retains_as_much_wal() -> None:
     ours = replace(SLOT, restart_lsn=DEAD_STANDBY.restart_lsn)
     assert verdict(with_postgres(UNLIMITED, slots=(ours, DEAD_STANDBY))).key == "wal_kept_by_other_slot"
 
@@ -189,11 +191,13 @@ def test_an_unread_slot_is_named_although_ours_has_not_released_its_wal_yet() ->
     ],
     ids=["fails", "hangs", "without pg_monitor", "one failure", "catching up", "idle"],
 )
-def test_an_archiver_is_named_after_minutes(server: dict[str, Any], is_named: bool) -> None:
+def test_a_wal_archiver_is_reported_only_after_stalling_for_minutes(
+    server: dict[str, Any], is_named: bool
+) -> None:
     assert ("archive_command" in verdict(with_server(UNLIMITED, **server)).cause) is is_named
 
 
-def test_the_limit_is_set_plainly_unless_a_slot_could_pass_it_within_the_hour() -> None:
+def test_suggested_wal_limit_command_has_a_safety_check_if_a_slot_is_near_the_limit() -> None:
     plain = verdict(*lasting(UNLIMITED)).next_step.command_line
     assert "ALTER SYSTEM" in plain
     assert "DO " not in plain
@@ -216,7 +220,7 @@ def test_two_seconds_are_not_extrapolated_to_a_day(start: Sample, written: int) 
     assert not re.search(r"\bdays?\b|an hour|in sight", " ".join(shown))
 
 
-def test_a_long_history_gives_the_total_that_was_observed() -> None:
+def test_status_shows_total_wal_growth_when_history_is_long() -> None:
     hours = [later(down(UNLIMITED), hour * 3600, wal=hour * 1024 * MIB) for hour in range(7)]
     assert dict(verdict(*hours).details)["growth"].endswith("6.0 GB in 6 h of history")
 

@@ -88,7 +88,7 @@ def flowing() -> Assessment:
     return answer_of(HEALTHY, with_slot(later(HEALTHY, 10, wal=MIB), confirmed_lsn=WAL + 1))
 
 
-def test_one_verdict_at_a_time() -> None:
+def test_exactly_one_verdict_metric_is_set_at_a_time() -> None:
     found = series(seen())
     verdicts = {name: value for name, value in found.items() if name.startswith("outbox_verdict{")}
     assert len(verdicts) == len(declared())
@@ -96,7 +96,7 @@ def test_one_verdict_at_a_time() -> None:
     assert found['outbox_verdict{key="catching_up",pipeline="shop"}'] == 1
 
 
-def test_every_finding_is_exported_even_when_the_slot_is_gone_or_lost() -> None:
+def test_every_finding_metric_is_exported_even_when_the_slot_is_missing_or_lost() -> None:
     lost = with_slot(HEALTHY, sender=None, wal_status="lost", invalidation_reason="wal_removed")
     gone = with_postgres(HEALTHY, slots=())
     blind = replace(
@@ -108,29 +108,29 @@ def test_every_finding_is_exported_even_when_the_slot_is_gone_or_lost() -> None:
         )
 
 
-def test_the_watch_and_the_other_processes_share_only_the_metrics_that_alerts_combine() -> None:
+def test_watch_and_workers_share_only_the_metric_names_that_alerts_combine() -> None:
     shared = names(answer_of(relayed(HEALTHY))) & names_of_processes()
     assert shared == {"outbox_finding", "outbox_relay_waiting_position"}
 
 
-def test_bytes_that_mean_nothing_are_not_exported() -> None:
+def test_retained_wal_metrics_are_omitted_for_lost_and_synced_slots() -> None:
     lost = answer_of(with_slot(HEALTHY, wal_status="lost", invalidation_reason="idle_timeout", sender=None))
     standby = answer_of(with_slot(with_server(HEALTHY, in_recovery=True), synced=True))
     for answer in (lost, standby):
         assert not names(answer) & {"outbox_slot_retained_bytes", "outbox_slot_safe_wal_bytes"}
 
 
-def test_time_left_is_infinite_while_nothing_piles_up() -> None:
+def test_time_left_metric_is_infinite_when_no_wal_accumulates() -> None:
     assert series(answer_of(HEALTHY))['outbox_time_left_seconds{bound="earliest",pipeline="shop"}'] == float(
         "inf"
     )
 
 
-def test_before_the_first_sample_there_is_something_to_scrape() -> None:
+def test_metrics_are_served_before_the_first_sample() -> None:
     assert "outbox_watch_samples_total" in names(None)
 
 
-def test_a_scrape_is_quick() -> None:
+def test_rendering_metrics_takes_under_50_ms() -> None:
     answer = seen()
     exposition(answer, WatchCounts())
     began = time.thread_time()  # another program's turn is no time of ours
@@ -150,7 +150,7 @@ def test_rules_and_dashboard_use_only_what_is_exported() -> None:
     assert len(used) > 12
 
 
-def test_the_dashboard_answers_first_and_has_no_second_panel_of_an_id() -> None:
+def test_dashboard_shows_the_verdict_first_and_has_unique_panel_ids() -> None:
     dashboard = json.loads(alerting.dashboard())
     first, *others = dashboard["panels"]
     assert "outbox_verdict" in first["targets"][0]["expr"]
@@ -161,12 +161,12 @@ def test_the_dashboard_answers_first_and_has_no_second_panel_of_an_id() -> None:
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_the_shipped_rules_are_those_of_the_shipped_definition(file: str) -> None:
+def test_bundled_alert_rules_match_those_generated_from_the_bundled_definition(file: str) -> None:
     assert (FOLDER / file).read_text() == alerting.rules(DEFINITION, file)
 
 
 @pytest.mark.parametrize("file", FILES)
-def test_every_alert_is_tested_and_names_its_runbook(file: str) -> None:
+def test_every_alert_has_tests_and_a_runbook(file: str) -> None:
     tests = (FOLDER / file.replace(".yml", "_test.yml")).read_text()
     [group] = yaml.safe_load((FOLDER / file).read_text())["groups"]
     for rule in (rule for rule in group["rules"] if "alert" in rule):
@@ -180,7 +180,7 @@ def test_every_alert_is_tested_and_names_its_runbook(file: str) -> None:
 @pytest.mark.needs("promtool")
 @pytest.mark.parametrize("file", FILES)
 @pytest.mark.slow
-def test_promtool_agrees_with_the_rules(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alert_rules_pass_promtool_checks_and_tests(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # On a busy machine the threads of Go's garbage collector wait for each other at ten times the CPU time.
     monkeypatch.setenv("GOMAXPROCS", "1")
     monkeypatch.setenv("GOGC", "1000")
@@ -192,7 +192,7 @@ def test_promtool_agrees_with_the_rules(file: str, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.needs("promtool")
-def test_promtool_agrees_with_the_metrics() -> None:
+def test_exported_metrics_pass_promtool_check() -> None:
     done = subprocess.run(
         [str(PROMTOOL), "check", "metrics"],
         input=exposition(seen(), WatchCounts()),
@@ -202,7 +202,7 @@ def test_promtool_agrees_with_the_metrics() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_nearest_of_several_forecasts_is_shown() -> None:
+def test_the_earliest_of_several_slot_invalidation_forecasts_is_shown() -> None:
     answer = seen()
     wal_limit = SecondsLeft(End.INVALIDATION, 90_000.0, 90_000.0, 60.0)
     idle_timeout = SecondsLeft(End.INVALIDATION, 600.0, 600.0, 60.0)

@@ -42,23 +42,23 @@ def every(seconds: float, end: float, now: Verdict, start: float = 0.0) -> list[
     return [(start + seconds * n, now) for n in range(steps)]
 
 
-def test_all_well_is_no_news() -> None:
+def test_no_notification_is_sent_while_the_pipeline_is_healthy() -> None:
     assert told(*every(5, 600, FINE)) == []
 
 
-def test_a_warning_is_told_once_it_has_settled() -> None:
+def test_a_warning_notification_is_sent_after_it_persists_for_ten_seconds() -> None:
     assert told((0, FINE), *every(2, 100, PAUSED, 2)) == [(12, "connector_stopped", False)]
 
 
-def test_a_critical_verdict_is_told_at_once() -> None:
+def test_a_critical_notification_is_sent_immediately() -> None:
     assert told((0, FINE), (2, LOST)) == [(2, "slot_lost", False)]
 
 
-def test_a_blink_is_not_told() -> None:
+def test_a_brief_warning_sends_no_notification() -> None:
     assert told((0, FINE), (2, PAUSED), (4, FINE), (6, PAUSED), (8, FINE)) == []
 
 
-def test_it_is_told_again_while_it_stays_wrong_and_when_it_is_over() -> None:
+def test_notifications_repeat_during_a_problem_and_announce_recovery() -> None:
     steps = [*every(10, 250, LOST), *every(10, 400, FINE, 250)]
     assert told(*steps, repeat=100) == [
         (0, "slot_lost", False),
@@ -68,16 +68,16 @@ def test_it_is_told_again_while_it_stays_wrong_and_when_it_is_over() -> None:
     ]
 
 
-def test_a_flapping_verdict_makes_no_storm() -> None:
+def test_notifications_for_a_flapping_verdict_are_rate_limited() -> None:
     flapping = [(5.0 * n, PAUSED if n // 3 % 2 else FINE) for n in range(720)]
     assert len(told((0, FINE), *flapping)) <= 61
 
 
-def test_two_critical_causes_in_turn_make_no_storm() -> None:
+def test_notifications_for_alternating_critical_verdicts_are_rate_limited() -> None:
     assert len(told(*((2.0 * n, LOST if n % 2 else MISSING) for n in range(300)))) <= 11
 
 
-def test_getting_worse_is_told_at_once() -> None:
+def test_escalation_to_critical_sends_a_notification_immediately() -> None:
     said = told((0, FINE), *every(2, 20, PAUSED, 2), (20, LOST))
     assert said[-1] == (20, "slot_lost", False)
 
@@ -86,24 +86,24 @@ def near(answer: Verdict, seconds: float) -> Verdict:
     return replace(answer, seconds_left=SecondsLeft(End.INVALIDATION, seconds, seconds, 600.0))
 
 
-def test_another_critical_verdict_does_not_wait_where_little_time_is_left() -> None:
+def test_critical_notifications_are_sent_sooner_when_little_time_is_left() -> None:
     first, second = near(LOST, 60.0), near(MISSING, 60.0)
     assert told((0, FINE), (2, first), (9, second))[-1] == (9, "slot_missing", False)
     assert len(told((0, FINE), *((2.0 * n, first if n % 2 else second) for n in range(60)))) <= 21
 
 
-def test_kinds_of_fine_do_not_alternate() -> None:
+def test_switching_between_healthy_and_idle_sends_no_notification() -> None:
     idle = replace(FINE, key="idle")
     assert told(*((20.0 * n, idle if n % 2 else FINE) for n in range(20))) == []
 
 
-def test_the_text_has_cause_and_next_step() -> None:
+def test_notification_text_includes_the_cause_and_the_fix() -> None:
     text = notify.text(Notice(STOPPED, "healthy", False), "shop")
     assert text.startswith("[warning] pipeline shop: connector_stopped: ")
     assert "outboxctl connectors resume" in text
 
 
-def test_a_command_gets_the_document(tmp_path: Path) -> None:
+def test_the_notification_command_receives_the_status_as_json_on_stdin(tmp_path: Path) -> None:
     file = tmp_path / "got.json"
     notify.run_command(
         f"cat > {file}", notify.document(Notice(LOST, "healthy", False), {"verdict": "slot_lost"})
@@ -111,7 +111,7 @@ def test_a_command_gets_the_document(tmp_path: Path) -> None:
     assert json.loads(file.read_text()) == {"event": "change", "before": "healthy", "verdict": "slot_lost"}
 
 
-def test_a_command_that_fails_is_one_line() -> None:
+def test_a_failed_notification_command_is_reported_with_its_exit_code_and_stderr() -> None:
     with pytest.raises(Failed, match="exited with 3: no"):
         notify.run_command("echo no >&2; exit 3", {})
 
@@ -129,7 +129,7 @@ def test_a_command_that_hangs_is_killed_with_its_children(
 
 
 @pytest.mark.parametrize("url", ["ftp://x", "hook", "http:///x"])
-def test_a_wrong_webhook_is_refused_without_repeating_it(url: str) -> None:
+def test_an_invalid_notify_url_is_rejected_without_being_shown(url: str) -> None:
     with pytest.raises(UsageError) as caught:
         notify.check_webhook(url)
     assert url not in str(caught.value)
@@ -162,13 +162,13 @@ def webhook() -> Iterator[tuple[str, list[bytes]]]:
     server.server_close()
 
 
-def test_a_webhook_gets_text(webhook: tuple[str, list[bytes]]) -> None:
+def test_notification_webhook_receives_the_text_as_json(webhook: tuple[str, list[bytes]]) -> None:
     url, got = webhook
     notify.post(f"{url}/services/secret", "hello")
     assert json.loads(got[0]) == {"text": "hello"}
 
 
-def test_a_webhook_that_refuses_never_shows_its_token(webhook: tuple[str, list[bytes]]) -> None:
+def test_notification_webhook_errors_do_not_show_the_url_token(webhook: tuple[str, list[bytes]]) -> None:
     url, _ = webhook
     with pytest.raises(Failed, match="404") as caught:
         notify.post(f"{url}/404", "hello")
@@ -186,7 +186,7 @@ def test_a_redirect_is_a_failure(webhook: tuple[str, list[bytes]], status: int) 
     assert len(got) == 1
 
 
-def test_foreign_text_mentions_nobody_and_disguises_no_link(webhook: tuple[str, list[bytes]]) -> None:
+def test_chat_mentions_and_links_in_notifications_are_escaped(webhook: tuple[str, list[bytes]]) -> None:
     url, got = webhook
     notify.post(url, "<!channel> <http://a|b> &lt; @everyone _@here_ [b](http://a) me@a.org a && b")
     assert json.loads(got[0])["text"] == (
@@ -195,7 +195,9 @@ def test_foreign_text_mentions_nobody_and_disguises_no_link(webhook: tuple[str, 
 
 
 @pytest.mark.parametrize("name", ["a * b", "`a`", "<!channel>", "@here"])
-def test_a_command_is_sent_unchanged_or_not_at_all(webhook: tuple[str, list[bytes]], name: str) -> None:
+def test_notification_omits_a_command_that_escaping_would_change(
+    webhook: tuple[str, list[bytes]], name: str
+) -> None:
     url, got = webhook
     step = NextStep("", (f"outboxctl connectors stop '{name}'", "outboxctl status"))
     notify.post(url, notify.text(Notice(replace(STOPPED, next_step=step), None, False), "shop"))

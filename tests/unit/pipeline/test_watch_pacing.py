@@ -25,13 +25,13 @@ def reserve(*earliest: float | None) -> list[SecondsLeft]:
         (0.1, [0.0], 0.1),
     ],
 )
-def test_the_pause_is_a_small_part_of_the_time_left(
+def test_sampling_interval_shrinks_as_slot_invalidation_approaches(
     interval: float, left: list[float | None], pause: float
 ) -> None:
     assert next_pause(interval, reserve(*left)) == pytest.approx(pause)
 
 
-def test_whoever_looks_hourly_still_sees_the_end_coming() -> None:
+def test_watch_with_a_long_interval_samples_early_when_the_wal_limit_is_near() -> None:
     """Pinned right after a sample, at any time left: half of it remains at the second sample after it."""
     for left in (10.0, 60.0, 600.0, 36_000.0):
         spent = 0.0

@@ -78,7 +78,7 @@ def alarm(samples: Iterator[Sample], keys: set[str]) -> tuple[float, Verdict, fl
 @pytest.mark.parametrize(
     ("rate", "cap"), [(2.0, 300 * MIB), (2.0, 1024 * MIB), (2.0, 64 * MIB), (20.0, 900 * MIB)]
 )
-def test_a_young_pin_is_named_with_half_of_the_time_left(
+def test_a_transaction_pinning_the_slot_is_reported_long_before_slot_invalidation(
     rate: float, cap: int, holder: OpenTransaction
 ) -> None:
     second, answer, safe = alarm(looks(rate, cap, holder), {"pinned_by_transaction"})
@@ -97,7 +97,9 @@ def test_a_young_pin_is_named_with_half_of_the_time_left(
         (False, "has not confirmed", "outboxctl connectors status"),
     ],
 )
-def test_time_that_runs_out_is_critical_whatever_is_seen(confirms: bool, words: str, step: str) -> None:
+def test_approaching_slot_invalidation_is_critical_even_without_a_known_cause(
+    confirms: bool, words: str, step: str
+) -> None:
     samples = looks(2.0, 300 * MIB, None, confirms=confirms)
     second, answer, safe = alarm(samples, {"time_running_out"})
     assert second <= safe / 2 / MIB / 2
@@ -105,7 +107,7 @@ def test_time_that_runs_out_is_critical_whatever_is_seen(confirms: bool, words: 
     assert str(answer.next_step).startswith(step)
 
 
-def test_a_pin_that_is_far_from_the_end_may_be_as_old_as_before() -> None:
+def test_an_open_transaction_is_not_reported_while_the_wal_limit_is_far_away() -> None:
     samples = list(zip(range(300), looks(0.01, 10_240 * MIB, WRITER), strict=False))
     history = History()
     for _, sample in samples:
@@ -114,7 +116,7 @@ def test_a_pin_that_is_far_from_the_end_may_be_as_old_as_before() -> None:
         assert answer.severity is Severity.OK
 
 
-def test_short_transactions_pin_nothing() -> None:
+def test_short_transactions_are_not_reported_as_pinning_the_slot() -> None:
     """There is always an open writer on a busy server; each of them is young."""
     history = History()
     for sample in (s for _, s in zip(range(118), looks(2.0, 300 * MIB, None), strict=False)):
@@ -128,7 +130,7 @@ def left(earliest: float) -> SecondsLeft:
     return SecondsLeft(End.INVALIDATION, earliest, earliest, 600.0)
 
 
-def test_steps_of_a_minute_are_waited_for_but_never_beyond_half_of_the_time() -> None:
+def test_the_time_before_a_slot_counts_as_stalled_depends_on_how_often_it_advances() -> None:
     history = History()
     for second in range(0, 300, 10):
         moved = later(HEALTHY, second, wal=second * MIB)
@@ -168,7 +170,7 @@ def filling(slot: Slot = OTHER, free: int = 2000 * MIB) -> Verdict:
     return answer
 
 
-def test_a_foreign_slot_that_fills_the_disk_is_ours_to_report() -> None:
+def test_another_slot_that_fills_the_disk_is_reported_as_critical() -> None:
     answer = filling()
     assert (answer.key, answer.severity) == ("wal_kept_by_other_slot", Severity.CRITICAL)
     assert "slot reports" in answer.cause
@@ -176,9 +178,9 @@ def test_a_foreign_slot_that_fills_the_disk_is_ours_to_report() -> None:
     assert "drop_replication_slot" not in str(answer.next_step)
 
 
-def test_a_foreign_slot_beside_a_disk_that_lasts_is_none_of_our_business() -> None:
+def test_another_slot_is_not_reported_while_there_is_enough_disk_space() -> None:
     assert filling(free=10**14).severity is Severity.OK
 
 
-def test_a_foreign_slot_that_is_behind_as_much_as_ours_is_not_the_cause() -> None:
+def test_another_slot_is_not_blamed_if_it_lags_no_more_than_the_pipeline_slot() -> None:
     assert filling(replace(OTHER, restart_lsn=WAL + 119 * MIB)).severity is Severity.OK

@@ -78,7 +78,9 @@ def codes(answers: Iterable[Verdict]) -> set[str]:
         pytest.param(4 * MIB, MIB, 0, "unverified", id="other WAL since the last status update"),
     ],
 )
-def test_a_backlog_at_the_first_look(wal: int, received: int | None, records: int, key: str) -> None:
+def test_first_status_run_distinguishes_a_backlog_from_unrelated_wal(
+    wal: int, received: int | None, records: int, key: str
+) -> None:
     samples = (look(0, 400_000, 0, wal=wal), look(2, 400_000, records, wal=wal))
     answer = verdict(*(with_sender(one, received_lsn=received and WAL + received) for one in samples))
     assert (answer.key, answer.severity, answer.catch_up_seconds) == (key, Severity.OK, None)
@@ -95,14 +97,16 @@ def steady(written: int, delivered: int, backlog: int = 0) -> list[Sample]:
 
 
 @pytest.mark.parametrize(("written", "delivered"), [(40, 10), (4000, 1000), (3000, 2000)])
-def test_a_connector_that_stays_too_slow_is_promised_no_end(written: int, delivered: int) -> None:
+def test_a_connector_that_keeps_falling_behind_gets_a_warning_and_no_catch_up_estimate(
+    written: int, delivered: int
+) -> None:
     answers = verdicts(steady(written, delivered))
     assert not any("should finish" in finding.cause for one in answers for finding in one.all_findings)
     assert "unverified" not in {answer.key for answer in answers[10:]}
     assert (answers[-1].key, answers[-1].severity) == ("catching_up", Severity.WARNING)
 
 
-def test_a_backlog_that_shrinks_is_no_alarm_and_gets_a_true_end() -> None:
+def test_a_shrinking_backlog_is_ok_and_gets_an_accurate_catch_up_estimate() -> None:
     answers = verdicts(steady(1000, 2000, backlog=1_000_000))
     assert {answer.severity for answer in answers} == {Severity.OK}
     for second in range(120, 600, 10):
@@ -122,7 +126,7 @@ def test_rare_changes_on_a_busy_server_are_not_a_growing_backlog(monitor: bool) 
     assert {answer.key for answer in verdicts(samples)} == {"unverified"}
 
 
-def test_an_outage_is_not_called_a_normal_delay() -> None:
+def test_status_does_not_call_an_outage_a_normal_delay_while_catching_up() -> None:
     away = [down(look(second, 0, 0, wal=60 * MIB)) for second in range(0, 600, 20)]
     answer = verdict(*away, look(600, 0, 0, wal=60 * MIB))
     assert answer.key == "catching_up"
@@ -132,7 +136,7 @@ def test_an_outage_is_not_called_a_normal_delay() -> None:
 # --- a snapshot --------------------------------------------------------------------------------
 
 
-def test_a_snapshot_that_a_time_out_has_ended_is_not_ok_again() -> None:
+def test_a_snapshot_repeatedly_killed_by_the_idle_transaction_timeout_stays_a_warning() -> None:
     samples = timing_out(snapshots(40, 40, 40), "2s")
     seen_rarely = [
         one if n % 4 == 0 and n else with_postgres(one, transactions=()) for n, one in enumerate(samples)
@@ -144,7 +148,7 @@ def test_a_snapshot_that_a_time_out_has_ended_is_not_ok_again() -> None:
 
 
 @pytest.mark.parametrize(("offset", "is_named"), [(None, True), (WAL, False)])
-def test_a_time_out_may_stop_a_connector_only_before_it_has_streamed(
+def test_idle_transaction_timeout_is_blamed_only_before_the_connector_has_streamed(
     offset: int | None, is_named: bool
 ) -> None:
     samples = [with_connect(down(look(second, 0, 0)), offset_lsn=offset) for second in range(0, 60, 10)]
@@ -172,7 +176,9 @@ def blocked(*, items: int = 1, rows_per_second: int = 1) -> list[Sample]:
 
 @pytest.mark.parametrize("rows_per_second", [0, 1])
 @pytest.mark.parametrize("is_setting_known", [True, False])
-def test_a_missing_topic_is_named_while_it_blocks(rows_per_second: int, is_setting_known: bool) -> None:
+def test_a_missing_topic_that_blocks_delivery_is_reported_as_the_cause(
+    rows_per_second: int, is_setting_known: bool
+) -> None:
     samples = blocked(rows_per_second=rows_per_second)
     answers = verdicts(map(without_auto_creation, samples) if is_setting_known else samples)
     assert all("has no topic p.s.items" in one.cause for one in answers[7 if is_setting_known else 12 :])
@@ -180,7 +186,7 @@ def test_a_missing_topic_is_named_while_it_blocks(rows_per_second: int, is_setti
     assert "events_unknown" not in codes(answers)
 
 
-def test_a_missing_topic_is_named_at_the_first_look_unless_records_arrive() -> None:
+def test_first_status_run_reports_a_missing_topic_unless_records_are_arriving() -> None:
     def first_look(items: int, records: int) -> Verdict:
         return verdict(
             *(without_auto_creation(look(at, 9, n, items=items)) for at, n in ((0, 5), (2, records)))
@@ -191,7 +197,7 @@ def test_a_missing_topic_is_named_at_the_first_look_unless_records_arrive() -> N
     assert first_look(items=0, records=5).severity is Severity.OK
 
 
-def test_a_topic_that_is_not_needed_or_will_be_created_is_not_blamed() -> None:
+def test_a_missing_topic_is_not_blamed_if_it_is_unneeded_or_auto_created() -> None:
     empty = map(without_auto_creation, blocked(items=0))
     by_connect = (configured(sample, CONFIG | CREATES) for sample in blocked())
     for samples in (empty, by_connect):
@@ -199,7 +205,7 @@ def test_a_topic_that_is_not_needed_or_will_be_created_is_not_blamed() -> None:
     assert verdict(look(0, 5, 5, items=9), look(300, 5, 5, items=9)).severity is Severity.OK
 
 
-def test_a_deleted_topic_is_named_although_connect_creates_topics() -> None:
+def test_a_deleted_topic_is_reported_even_if_connect_can_create_topics() -> None:
     samples = [configured(sample, CONFIG | CREATES) for sample in blocked()]
     with_topic = KafkaSample({("p.s.orders", 0): 0, ("p.s.items", 0): 0}, {}, (), recent={})
     answer = verdict(replace(samples[0], kafka=with_topic), *samples[1:])
@@ -221,7 +227,7 @@ INTERRUPTIONS: dict[str, Callable[[Sample], Sample]] = {
 
 @pytest.mark.parametrize("interrupt", INTERRUPTIONS.values(), ids=INTERRUPTIONS)
 @pytest.mark.parametrize("records", [15, 5], ids=["delivered", "skipped"])
-def test_waiting_changes_are_missing_only_once_the_slot_has_passed_them(
+def test_pending_changes_are_reported_missing_only_after_the_slot_passes_them(
     interrupt: Callable[[Sample], Sample], records: int
 ) -> None:
     before = [look(0, 5, 5), look(5, 15, 5, wal=900)]
@@ -234,13 +240,13 @@ def test_waiting_changes_are_missing_only_once_the_slot_has_passed_them(
     assert last.key == ("events_unknown" if records == 5 else "unverified")
 
 
-def test_changes_that_were_skipped_before_a_pause_are_reported_during_it() -> None:
+def test_changes_skipped_before_a_pause_are_still_reported_during_the_pause() -> None:
     skipped = [look(0, 5, 5), *(look(at, 15, 5, wal=900, confirmed=900) for at in (20, 30))]
     paused = INTERRUPTIONS["paused"](look(200, 15, 5, wal=900, confirmed=900))
     assert "events_unknown" in codes([verdict(*skipped, paused)])
 
 
-def test_changes_behind_a_backlog_or_a_stalled_producer_are_not_missing() -> None:
+def test_changes_delayed_by_a_backlog_or_stalled_producer_are_not_reported_missing() -> None:
     backlog = [look(at, 9000, at, items=int(at > 0), wal=900 * (at > 0)) for at in range(0, 400, 20)]
     stalled = [look(at, at, 0, wal=at) for at in range(0, 400, 20)]
     for samples in (backlog, stalled):
@@ -248,7 +254,7 @@ def test_changes_behind_a_backlog_or_a_stalled_producer_are_not_missing() -> Non
     assert verdict(*stalled).key == "kafka_not_acking"
 
 
-def test_a_running_connector_that_confirms_nothing_may_be_discarding_a_change() -> None:
+def test_a_change_that_a_running_connector_never_confirms_is_reported_as_possibly_lost() -> None:
     answer = verdict(look(0, 5, 5), *(look(at, 6, 5, wal=900) for at in range(5, 120, 10)))
     assert answer.key == "events_unknown"
     assert "snapshot" not in answer.next_step.advice

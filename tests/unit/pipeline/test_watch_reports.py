@@ -118,17 +118,19 @@ def orphan_on_the_demoted_node() -> list[Sample]:
     ],
     ids=lambda value: value.__name__ if callable(value) else str(value),
 )
-def test_a_report_gets_its_cause(report: Callable[[], list[Sample]], key: str, severity: Severity) -> None:
+def test_publicly_reported_slot_incidents_get_the_correct_diagnosis(
+    report: Callable[[], list[Sample]], key: str, severity: Severity
+) -> None:
     answer = verdict(*report())
     assert (answer.key, answer.severity) == (key, severity), answer.cause
 
 
-def test_an_idle_slot_without_cap_shows_both() -> None:
+def test_missing_wal_limit_is_also_reported_for_an_idle_slot() -> None:
     answer = verdict(*idle_tables_and_no_cap())
     assert "wal_unbounded" in {finding.code for finding in answer.findings}
 
 
-def test_no_cap_still_has_an_end() -> None:
+def test_an_inactive_slot_without_a_wal_limit_gets_a_disk_full_forecast() -> None:
     answer = verdict(*replicas_that_cannot_connect())
     assert answer.seconds_left is not None
     assert answer.seconds_left.end.value == "disk"

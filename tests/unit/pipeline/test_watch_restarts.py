@@ -39,14 +39,14 @@ def test_nothing_that_runs_is_restarted() -> None:
     assert attempts(range(2000), range(0))[0] == []
 
 
-def test_pauses_double_and_there_is_a_limit() -> None:
+def test_automatic_restarts_back_off_exponentially_up_to_a_maximum_count() -> None:
     moments, state = attempts(range(5000), range(5000))
     assert moments == [10, 30, 70, 150, 310, 610]
     assert len(moments) == ATTEMPTS
     assert state.suspended
 
 
-def test_a_task_that_runs_for_a_moment_after_a_restart_does_not_begin_anew() -> None:
+def test_a_task_that_runs_only_briefly_does_not_reset_the_restart_count() -> None:
     state, due = RestartState(), False
     for second in range(11):
         state, due = decide(state, float(second), failed=True)
@@ -56,7 +56,7 @@ def test_a_task_that_runs_for_a_moment_after_a_restart_does_not_begin_anew() -> 
     assert (state.attempts, state.due_at) == (1, 34.0)
 
 
-def test_a_task_that_has_run_for_long_has_got_over_it() -> None:
+def test_restart_count_resets_after_the_task_runs_steadily() -> None:
     state = RestartState(attempts=ATTEMPTS, suspended=True)
     state, _ = decide(state, 0.0, failed=False)
     state, _ = decide(state, STEADY_SECONDS - 1, failed=False)
@@ -65,7 +65,7 @@ def test_a_task_that_has_run_for_long_has_got_over_it() -> None:
     assert (state.attempts, state.suspended) == (0, False)
 
 
-def test_which_failures_a_restart_may_help() -> None:
+def test_a_failed_task_is_restarted_only_when_a_restart_can_help() -> None:
     assert failed_task(facts(HEALTHY)) is None
     assert failed_task(facts(FAILED)) == "password authentication failed"
     assert failed_task(facts(replace(FAILED, why_foreign="made by another tool"))) is None
@@ -90,7 +90,7 @@ class Guard:
         return True
 
 
-def test_a_refusal_is_said_once_and_asked_again_and_counts_as_no_attempt() -> None:
+def test_a_blocked_restart_is_logged_once_and_retried_without_using_an_attempt() -> None:
     said: list[str] = []
     now = [0.0]
     guard = Guard(refusals=20)

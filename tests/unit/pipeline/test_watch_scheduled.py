@@ -38,18 +38,18 @@ def _break() -> object:
     raise ZeroDivisionError("a bug\nof ours")
 
 
-def test_it_is_done_soon_and_then_on_schedule() -> None:
+def test_maintenance_runs_soon_after_startup_and_then_on_schedule() -> None:
     runs, said, waits = done(lambda: "3 rows", lambda: "")
     assert (runs.done, runs.failed, runs.last_done_at) == (2, 0, 1000.0)
     assert said == ["maintenance: 3 rows"]
     assert waits == [FIRST_SECONDS, 3600.0, 3600.0]
 
 
-def test_a_short_interval_is_not_waited_for_longer_at_first() -> None:
+def test_initial_maintenance_delay_does_not_exceed_the_interval() -> None:
     assert done(lambda: "", every_seconds=2.0)[2] == [2.0, 2.0]
 
 
-def test_a_failure_of_any_kind_is_a_line_and_a_number_and_the_next_time_comes() -> None:
+def test_a_maintenance_failure_is_logged_and_does_not_stop_the_schedule() -> None:
     runs, said, _ = done(_refuse, _break, lambda: "")
     assert (runs.done, runs.failed) == (1, 2)
     assert said == [
@@ -58,11 +58,11 @@ def test_a_failure_of_any_kind_is_a_line_and_a_number_and_the_next_time_comes() 
     ]
 
 
-def test_nothing_is_done_after_the_end() -> None:
+def test_maintenance_does_not_run_after_the_watch_is_stopped() -> None:
     assert done()[0] == ScheduledRuns()
 
 
-def test_a_stop_during_the_wait_for_a_turn_is_no_run() -> None:
+def test_queued_maintenance_is_skipped_if_the_watch_stops_meanwhile() -> None:
     stop, runs = threading.Event(), ScheduledRuns()
 
     @contextmanager

@@ -76,7 +76,7 @@ ANSWERS = [SEEN, BLIND, WRONG]
         (10**6, "11 days"),
     ],
 )
-def test_durations(seconds: float, said: str) -> None:
+def test_durations_are_formatted_in_readable_units(seconds: float, said: str) -> None:
     assert formatting.duration(seconds) == said
 
 
@@ -84,12 +84,12 @@ def test_durations(seconds: float, said: str) -> None:
     ("count", "said"),
     [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 kB"), (-2 * MIB, "-2.0 MB"), (5 * 2**40, "5.0 TB")],
 )
-def test_sizes(count: float, said: str) -> None:
+def test_byte_sizes_are_formatted_in_readable_units(count: float, said: str) -> None:
     assert formatting.size(count) == said
 
 
 @pytest.mark.parametrize("answer", ANSWERS)
-def test_the_road_is_a_tree_in_the_order_of_an_event(answer: Assessment) -> None:
+def test_pipeline_stages_are_listed_in_the_order_that_events_flow(answer: Assessment) -> None:
     kinds = [line.lstrip("│├└ ").split()[0] for line in stages.lines(answer.facts)]
     assert kinds == sorted(kinds, key=["table", "slot", "connector", "topic", "group"].index)
 
@@ -106,7 +106,7 @@ def _groups_and_topics() -> Assessment:
     return answer_of(replace(HEALTHY, kafka=kafka))
 
 
-def test_a_group_stands_below_each_topic_it_reads_with_its_lag_there() -> None:
+def test_a_consumer_group_is_listed_under_each_of_its_topics_with_its_lag() -> None:
     drawn = [" ".join(line.split()) for line in stages.lines(_groups_and_topics().facts)][3:]
     assert [line.split(" ", 4)[:4] if line[0] == "│" else line.split(" ", 3)[:3] for line in drawn] == [
         ["├", "topic", "a.order"],
@@ -122,7 +122,9 @@ def test_a_group_stands_below_each_topic_it_reads_with_its_lag_there() -> None:
 
 @pytest.mark.parametrize("answer", [*ANSWERS, _groups_and_topics()])
 @pytest.mark.parametrize("width", [40, 80])
-def test_the_road_fits_the_terminal_and_says_everything(answer: Assessment, width: int) -> None:
+def test_pipeline_tree_wraps_to_the_terminal_width_without_losing_text(
+    answer: Assessment, width: int
+) -> None:
     wide, narrow = stages.lines(answer.facts), stages.lines(answer.facts, width)
     assert all(len(line) <= width for line in narrow)
     said = " ".join(line.strip("│├└ ") for line in narrow)
@@ -132,14 +134,14 @@ def test_the_road_fits_the_terminal_and_says_everything(answer: Assessment, widt
     assert stages.lines(answer.facts, 400) == wide
 
 
-def test_a_name_wider_than_the_terminal_keeps_its_ends() -> None:
+def test_a_name_wider_than_the_terminal_is_shortened_in_the_middle() -> None:
     named = replace(HEALTHY, names=replace(NAMES, connector="orders_of_the_western_region_outbox_2"))
     drawn = stages.lines(answer_of(named).facts, 40)
     assert any("connector orders…" in line and line.endswith("_outbox_2") for line in drawn)
     assert all(len(line) <= 40 for line in drawn)
 
 
-def test_the_document_has_the_promised_fields() -> None:
+def test_status_json_has_the_expected_fields() -> None:
     found = document.status(WRONG.facts, WRONG.verdict)
     promised = ["verdict", "severity", "cause", "next_step", "unreachable", "findings", "slot", "outbox"]
     assert {*promised, "connector", "topics", "groups"} <= set(found)
@@ -158,7 +160,7 @@ def test_the_document_has_the_promised_fields() -> None:
 
 @pytest.mark.parametrize("answer", ANSWERS)
 @pytest.mark.parametrize("width", [40, 80, 160])
-def test_the_terminal_view_fits(answer: Assessment, width: int) -> None:
+def test_watch_screen_fits_the_terminal_width(answer: Assessment, width: int) -> None:
     console = Console(file=io.StringIO(), width=width, force_terminal=False)
     console.print(view.screen(answer, (), width))
     assert isinstance(console.file, io.StringIO)
@@ -167,7 +169,7 @@ def test_the_terminal_view_fits(answer: Assessment, width: int) -> None:
     assert all(len(line) <= width for line in lines)
 
 
-def test_bars() -> None:
+def test_progress_bar_fills_proportionally_and_is_capped_at_full() -> None:
     assert view.bar(0.5, 4) == "██░░"
     assert view.bar(7, 4) == "████"
 
@@ -195,7 +197,7 @@ def test_the_page_fetches_nothing_from_elsewhere(answer: Assessment) -> None:
     assert text.index(answer.verdict.key) < text.index("<svg")
 
 
-def test_names_cannot_break_the_page() -> None:
+def test_status_page_escapes_html_in_names() -> None:
     evil = "<script>alert(1)</script>\" ' &"
     names = replace(NAMES, pipeline=evil, table=f"public.{evil}", connector=evil)
     text = page.page(answer_of(replace(HEALTHY, names=names)), ())
@@ -203,7 +205,7 @@ def test_names_cannot_break_the_page() -> None:
     assert text.count("<script>") == 1
 
 
-def test_every_verdict_has_its_sentence_and_its_place_in_the_picture() -> None:
+def test_every_verdict_has_a_headline_and_every_problem_has_a_pipeline_stage() -> None:
     assert all(kind.headline for kind in declared().values())
     assert {key for key, kind in declared().items() if not kind.stage} == {
         "healthy",
@@ -224,7 +226,7 @@ def fetch(url: str) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-def test_the_site_answers_every_path() -> None:
+def test_watch_http_endpoints_respond_before_and_after_the_first_sample() -> None:
     samples = iter(STEPS)
     state = watching(lambda: next(samples))
     with StatusServer(StatusPages(state, lambda: state.counts, 10.0).reply, "127.0.0.1", 0) as server:
@@ -240,7 +242,7 @@ def test_the_site_answers_every_path() -> None:
         assert fetch(f"{server.url}nothing")[0] == 404
 
 
-def test_a_stuck_watch_is_not_healthy() -> None:
+def test_healthz_returns_503_when_the_watch_is_stuck() -> None:
     now = [0.0]
     state = watching(lambda: HEALTHY, clock=lambda: now[0])
     state.step()
@@ -250,7 +252,7 @@ def test_a_stuck_watch_is_not_healthy() -> None:
     assert site.reply("/healthz").status == 503
 
 
-def test_a_port_that_is_taken_is_one_line() -> None:
+def test_a_port_already_in_use_gives_a_cannot_listen_error() -> None:
     state = watching(lambda: HEALTHY)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -262,12 +264,12 @@ def test_a_port_that_is_taken_is_one_line() -> None:
 
 
 @pytest.mark.parametrize("text", ["9187", "host:", "host:x", "host:70000"])
-def test_a_wrong_address_is_refused(text: str) -> None:
+def test_an_invalid_listen_address_is_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="HOST:PORT"):
         listen_address(text)
 
 
-def test_addresses() -> None:
+def test_listen_addresses_are_parsed_and_verdict_change_history_is_capped() -> None:
     assert listen_address("127.0.0.1:9187") == ("127.0.0.1", 9187)
     assert listen_address("[::1]:80") == ("::1", 80)
     assert listen_address(":80") == ("127.0.0.1", 80)
@@ -280,7 +282,7 @@ def test_addresses() -> None:
     assert len(state.changes) == 50
 
 
-def test_each_sample_is_reduced_to_a_point_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_sample_is_summarized_for_the_history_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     reduced: list[float] = []
 
     def counted(sample: Sample) -> Point:
@@ -294,7 +296,7 @@ def test_each_sample_is_reduced_to_a_point_once(monkeypatch: pytest.MonkeyPatch)
     assert reduced == [point.at for point in assessor.history.points]
 
 
-def test_a_heartbeat_that_arrives_is_timed() -> None:
+def test_heartbeat_latency_is_measured_from_send_to_arrival() -> None:
     now = [100.0]
     pulse = LatencyProbe("shop.public.outbox_heartbeat", clock=lambda: now[0])
     assert pulse.seconds(30) is None
@@ -320,7 +322,7 @@ def without_kafka(kafka: UnreachableSource = KAFKA_GONE) -> list[Sample]:
     return [replace(sample, kafka=kafka, connect=CONNECT_GONE) for sample in stopped_for(600)]
 
 
-def test_the_effects_of_the_verdict_take_one_line_and_the_forecast_is_given_once() -> None:
+def test_findings_with_the_same_root_cause_are_collapsed_into_one_line() -> None:
     verdict = answer_of(*without_kafka()).verdict
     assert verdict.key == "kafka_unreachable"
     assert remarks(verdict) == Remarks("Kafka Connect cannot be reached. Nothing is reading the slot", (), ())
@@ -329,7 +331,7 @@ def test_the_effects_of_the_verdict_take_one_line_and_the_forecast_is_given_once
     assert labels == ["time left", "WAL kept", "limit", "growth"]
 
 
-def test_a_finding_with_another_cause_is_not_folded() -> None:
+def test_a_finding_with_a_different_cause_is_not_collapsed() -> None:
     unbounded = answer_of(*(with_settings(one, slot_cap_bytes=None) for one in without_kafka())).verdict
     assert [found.code for found in remarks(unbounded).findings] == ["wal_unbounded"]
     refused = answer_of(*without_kafka(replace(KAFKA_GONE, refused=True))).verdict

@@ -108,7 +108,7 @@ PATTERN = {"table.include.list": "shop.*"}
         (captured(ONE_SCHEMA, ORDERS, table("shop.spatial_ref_sys", published=False)), {}),
     ],
 )
-def test_the_tables_whose_changes_do_not_arrive(
+def test_tables_that_the_connector_would_skip_are_detected(
     live: CapturedTables, expected: dict[str, tuple[str, ...]]
 ) -> None:
     skipped = captured_table.skipped(live)
@@ -131,14 +131,14 @@ def test_the_nearest_name_is_suggested(properties: dict[str, str], meant: str | 
     assert f"did you mean {meant}?" in advice if meant else "did you mean" not in advice
 
 
-def test_publishing_inserts_again_keeps_the_other_operations() -> None:
+def test_fix_for_unpublished_inserts_keeps_the_other_publication_operations() -> None:
     shared = with_postgres(HEALTHY, publication=replace(PUBLICATION, operations=["update"]))
     repair = shlex.split(verdict(shared).next_step.commands[0])[-1]
     assert "SET (publish = 'insert, update'); " in repair
     assert "ARRAY['public.outbox']::regclass[]" in repair
 
 
-def test_partitions_of_the_outbox_that_the_connector_does_not_capture() -> None:
+def test_outbox_partitions_that_the_connector_does_not_capture_are_critical() -> None:
     config = {**(CONNECT.config or {}), "table.include.list": r"public\.outbox"}
     sample = with_connect(with_outbox(HEALTHY, partitions=["public.outbox_1"]), config=config)
     assert (verdict(sample).key, verdict(sample).severity) == ("table_not_published", Severity.CRITICAL)
@@ -149,7 +149,7 @@ def test_partitions_of_the_outbox_that_the_connector_does_not_capture() -> None:
     )
 
 
-def test_a_predicate_that_keeps_uncompared_rows_from_the_router() -> None:
+def test_a_predicate_that_makes_outbox_rows_bypass_the_router_is_critical() -> None:
     config = {
         **(CONNECT.config or {}),
         "topic.prefix": "shop",
@@ -170,13 +170,13 @@ def test_a_predicate_that_keeps_uncompared_rows_from_the_router() -> None:
     assert verdict(with_connect(sample, used_topics=(routed, bypassed))).severity is Severity.CRITICAL
 
 
-def test_a_slot_that_is_read_although_the_connector_does_not_exist() -> None:
+def test_an_active_slot_without_a_connector_is_reported_as_taken() -> None:
     assert (
         verdict(with_connect(HEALTHY, state=None, tasks=(), config=None, offset_lsn=None)).key == "slot_taken"
     )
 
 
-def test_a_connector_that_is_changed_while_it_is_watched() -> None:
+def test_table_findings_are_discarded_when_the_connector_config_changes() -> None:
     def connect() -> NoReturn:
         raise AssertionError
 

@@ -45,18 +45,20 @@ def slowly(result: Seen, seconds: float) -> Source[Seen]:
     return Source(look)
 
 
-def test_every_server_is_waited_for_while_it_answers() -> None:
+def test_a_slow_server_is_not_reported_unreachable_while_it_keeps_responding() -> None:
     postgres, connect = slowly(POSTGRES, 2 * SILENCE_SECONDS), slowly(CONNECT, 4 * SILENCE_SECONDS)
     assert not Sampler(NAMES, postgres, connect, None).take(silence_seconds=SILENCE_SECONDS).unreachable
 
 
-def test_a_second_reading_does_not_pay_for_the_time_that_another_server_took() -> None:
+def test_rereading_postgres_does_not_time_out_because_connect_was_slow() -> None:
     ahead = slowly(replace(CONNECT, offset_lsn=WAL + MIB), 2 * SILENCE_SECONDS)
     sample = Sampler(NAMES, slowly(POSTGRES, 0.05), ahead, None).take(silence_seconds=SILENCE_SECONDS)
     assert sample.postgres == POSTGRES
 
 
-def test_a_server_that_never_finishes_is_not_called_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_that_responds_but_never_finishes_is_reported_as_too_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(pending, "SLOWEST_SECONDS", SILENCE_SECONDS)
     ended = threading.Event()
 
@@ -72,7 +74,7 @@ def test_a_server_that_never_finishes_is_not_called_silent(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(("allowance", "attempts"), [(PATIENCE_SECONDS, 1), (-PATIENCE_SECONDS, 2)])
-def test_a_failure_is_tried_again_only_if_this_process_was_held_up(
+def test_a_failed_sample_is_retried_only_if_the_watch_process_was_stalled(
     monkeypatch: pytest.MonkeyPatch, allowance: float, attempts: int
 ) -> None:
     monkeypatch.setattr(sampling, "HELD_UP_SECONDS", allowance)
@@ -86,7 +88,7 @@ def test_a_failure_is_tried_again_only_if_this_process_was_held_up(
     assert len(failures) == attempts
 
 
-def test_a_slow_pipeline_keeps_its_turn_longer_than_a_silent_one_but_not_for_ever() -> None:
+def test_a_slow_pipeline_delays_sampling_of_other_pipelines_only_for_a_limited_time() -> None:
     turns, began = Turns(1, SILENCE_SECONDS), time.monotonic()
     answered_at = [began]
 

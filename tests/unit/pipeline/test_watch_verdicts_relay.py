@@ -43,14 +43,14 @@ def stored(publisher: str, why: Why) -> RelaySample:
     )
 
 
-def test_a_relay_that_keeps_up_is_healthy_and_nothing_is_said_of_slot_and_connector() -> None:
+def test_a_relay_that_keeps_up_is_healthy_without_slot_or_connector_findings() -> None:
     answer = verdict(relayed(HEALTHY, oldest_seconds=0.2, oldest_free_seconds=0.2))
     assert (answer.key, answer.severity, answer.findings) == ("healthy", Severity.OK, ())
     assert "the relay is publishing" in dict(answer.details)["traffic"]
     assert not answer.notes
 
 
-def test_without_connect_a_relay_misses_nothing() -> None:
+def test_a_kafka_connect_outage_is_ignored_for_a_relay_pipeline() -> None:
     answer = verdict(replace(relayed(HEALTHY), connect=CONNECT_GONE))
     assert (answer.key, answer.unreachable) == ("healthy", ())
 
@@ -61,7 +61,7 @@ def test_a_quiet_relay_is_idle() -> None:
     assert (answer.key, answer.severity) == ("idle", Severity.OK)
 
 
-def test_no_worker_is_named_at_the_second_look_and_critical_once_events_wait_for_long() -> None:
+def test_a_stopped_relay_is_a_warning_and_becomes_critical_when_events_wait_long() -> None:
     gone = relayed(
         later(HEALTHY, 2), workers=0, held=frozenset(), oldest_seconds=5.0, oldest_free_seconds=5.0
     )
@@ -74,7 +74,7 @@ def test_no_worker_is_named_at_the_second_look_and_critical_once_events_wait_for
     assert verdict(late).severity is Severity.CRITICAL
 
 
-def test_without_a_stored_publisher_workers_show_that_the_relay_publishes() -> None:
+def test_relay_is_detected_from_its_workers_when_the_publisher_table_is_unreadable() -> None:
     hidden = replace(
         RELAY,
         stored=None,
@@ -90,14 +90,14 @@ def test_without_a_stored_publisher_workers_show_that_the_relay_publishes() -> N
     assert verdict(with_relay(relayed(HEALTHY), nobody)).key == "slot_missing"
 
 
-def test_a_relay_that_has_never_run_is_to_be_started() -> None:
+def test_a_relay_that_has_never_run_is_critical_with_advice_to_start_it() -> None:
     answer = verdict(with_relay(relayed(HEALTHY), replace(RELAY, stored=None, workers=0, held=frozenset())))
     assert answer.severity is Severity.CRITICAL
     assert answer.next_step is not None
     assert answer.next_step.commands == ("outboxctl relay",)
 
 
-def test_a_stripe_without_worker_is_named_once_it_lasts() -> None:
+def test_a_share_of_the_outbox_left_without_a_relay_worker_is_reported() -> None:
     held = frozenset(range(6))
     assert verdict(relayed(HEALTHY, held=held)).key == "healthy"
     past = [relayed(later(HEALTHY, second), held=held) for second in range(0, 21, 5)]
@@ -112,7 +112,7 @@ def test_a_stripe_without_worker_is_named_once_it_lasts() -> None:
     )
 
 
-def test_events_that_wait_while_workers_run_are_named_with_their_cause() -> None:
+def test_a_lagging_relay_is_reported_with_the_cause() -> None:
     late = relayed(HEALTHY, oldest_seconds=70.0, oldest_free_seconds=70.0)
     answer = verdict(late)
     assert (answer.key, answer.severity) == ("relay_behind", Severity.WARNING)
@@ -123,7 +123,7 @@ def test_events_that_wait_while_workers_run_are_named_with_their_cause() -> None
     assert "topic outbox.event.order does not exist" in verdict(missing).cause
 
 
-def test_events_behind_a_dead_letter_are_not_the_relays_delay() -> None:
+def test_events_blocked_by_a_dead_letter_are_not_reported_as_relay_lag() -> None:
     blocked = relayed(HEALTHY, dead_letters=1, blocking=1, oldest_seconds=900.0, oldest_free_seconds=None)
     answer = verdict(blocked)
     assert (answer.key, answer.severity) == ("relay_dead_letters", Severity.WARNING)
@@ -131,7 +131,7 @@ def test_events_behind_a_dead_letter_are_not_the_relays_delay() -> None:
     assert outranked(answer) == set()
 
 
-def test_dead_letters_of_the_relay_are_named_when_the_connector_publishes_again() -> None:
+def test_relay_dead_letters_are_still_reported_after_switching_to_the_connector() -> None:
     left = replace(stored("cdc", Why.SWITCH_TO_CDC), dead_letters=3)
     answer = verdict(with_relay(HEALTHY, left))
     assert answer.key == "relay_dead_letters"
@@ -139,13 +139,13 @@ def test_dead_letters_of_the_relay_are_named_when_the_connector_publishes_again(
     assert verdict(with_relay(HEALTHY, stored("cdc", Why.SWITCH_TO_CDC))).key == "healthy"
 
 
-def test_kafka_out_of_reach_is_named_without_a_word_of_the_connector() -> None:
+def test_kafka_outage_message_for_a_relay_does_not_mention_the_connector() -> None:
     answer = verdict(replace(relayed(HEALTHY), kafka=KAFKA_GONE))
     assert answer.key == "kafka_unreachable"
     assert "connector" not in answer.cause + str(answer.next_step)
 
 
-def test_while_postgres_is_out_of_reach_the_publisher_is_remembered() -> None:
+def test_a_postgres_outage_causes_no_connector_findings_for_a_relay_pipeline() -> None:
     gone = replace(relayed(later(HEALTHY, 5)), postgres=POSTGRES_GONE)
     answer = verdict(relayed(HEALTHY), gone)
     assert answer.key == "postgres_unreachable"
@@ -159,7 +159,9 @@ def test_while_postgres_is_out_of_reach_the_publisher_is_remembered() -> None:
         (stored("cdc", Why.SWITCH_TO_RELAY), False, "outboxctl switch --to relay"),
     ],
 )
-def test_a_switch_that_was_broken_off_is_to_be_finished(relay: RelaySample, slot: bool, step: str) -> None:
+def test_an_interrupted_publisher_switch_is_critical_with_a_command_to_finish_it(
+    relay: RelaySample, slot: bool, step: str
+) -> None:
     sample = with_relay(HEALTHY if slot else relayed(HEALTHY), relay)
     answer = verdict(with_connect(sample, state="STOPPED", tasks=()))
     assert (answer.key, answer.severity) == ("switch_unfinished", Severity.CRITICAL)
@@ -167,7 +169,7 @@ def test_a_switch_that_was_broken_off_is_to_be_finished(relay: RelaySample, slot
     assert not outranked(answer) & {"slot_missing", "connector_stopped", "connector_down"}
 
 
-def test_a_switch_that_runs_is_no_fault() -> None:
+def test_a_publisher_switch_in_progress_is_reported_as_ok() -> None:
     running = replace(stored("relay", Why.SWITCH_TO_RELAY), switching=True, switch_begun=True)
     for sample in (relayed(HEALTHY), HEALTHY):
         answer = verdict(with_connect(with_relay(sample, running), state="STOPPED", tasks=()))
@@ -175,7 +177,7 @@ def test_a_switch_that_runs_is_no_fault() -> None:
 
 
 @pytest.mark.parametrize("why", [Why.SWITCH_TO_RELAY, Why.SLOT_SEEN])
-def test_a_slot_that_appeared_beside_the_relay_is_settled_by_a_switch(why: Why) -> None:
+def test_a_slot_that_appears_while_the_relay_publishes_is_reported_as_a_second_publisher(why: Why) -> None:
     relay = stored("relay" if why == Why.SWITCH_TO_RELAY else "cdc", why)
     answer = verdict(with_connect(with_relay(HEALTHY, relay), state="STOPPED", tasks=()))
     assert answer.key == "two_publishers"
@@ -183,13 +185,13 @@ def test_a_slot_that_appeared_beside_the_relay_is_settled_by_a_switch(why: Why) 
     assert "connector_stopped" not in outranked(answer)
 
 
-def test_a_connector_that_runs_beside_the_relay_is_to_be_stopped() -> None:
+def test_a_connector_running_alongside_the_relay_is_critical_with_advice_to_stop_it() -> None:
     answer = verdict(with_connect(relayed(HEALTHY), state="RUNNING", tasks=CONNECT.tasks))
     assert (answer.key, answer.severity) == ("two_publishers", Severity.CRITICAL)
     assert answer.next_step.command_line == "outboxctl connectors stop"
 
 
-def test_a_standby_runs_no_worker() -> None:
+def test_missing_relay_workers_are_not_reported_on_a_standby() -> None:
     standby = with_server(relayed(HEALTHY, workers=0, held=frozenset()), in_recovery=True)
     answer = verdict(standby)
     assert (answer.key, answer.findings) == ("unverified", ())
@@ -199,7 +201,7 @@ def shown(sample: Sample) -> list[stages.Stage]:
     return stages.tree(facts_of(history_of([sample]), sample, Thresholds()))
 
 
-def test_the_relay_takes_the_place_of_slot_and_connector_in_the_picture() -> None:
+def test_pipeline_tree_shows_the_relay_instead_of_slot_and_connector() -> None:
     kinds = [stage.kind for stage in shown(relayed(HEALTHY, oldest_seconds=3.0))]
     assert kinds[:2] == ["table", "relay"]
     assert not {"slot", "connector"} & set(kinds)

@@ -68,11 +68,11 @@ def test_a_prepared_transaction_pins_the_slot() -> None:
 
 
 @pytest.mark.parametrize("holder", [{"xid": None, "xmin_age": 500}, {"seconds": 20.0}])
-def test_a_reader_or_a_young_writer_does_not_pin(holder: dict[str, object]) -> None:
+def test_a_reader_or_recent_writer_is_not_reported_as_pinning_the_slot(holder: dict[str, object]) -> None:
     assert verdict(pinned(**holder)).key == "healthy"
 
 
-def test_a_consumer_that_is_behind_is_not_excused_by_a_transaction() -> None:
+def test_an_open_transaction_is_not_blamed_when_the_connector_itself_is_behind() -> None:
     behind = with_sender(with_slot(pinned(), confirmed_lsn=WAL - 190 * MIB), sent_lsn=WAL - 180 * MIB)
     assert verdict(with_connect(behind, offset_lsn=WAL - 190 * MIB)).key == "catching_up"
 
@@ -80,7 +80,7 @@ def test_a_consumer_that_is_behind_is_not_excused_by_a_transaction() -> None:
 # --- the servers -------------------------------------------------------------------------------
 
 
-def test_postgres_gone_hides_the_slot() -> None:
+def test_unreachable_postgres_is_a_warning_that_later_becomes_critical() -> None:
     answer = verdict(replace(HEALTHY, postgres=POSTGRES_GONE))
     assert (answer.key, answer.severity) == ("postgres_unreachable", Severity.WARNING)
     gone = [replace(later(HEALTHY, s), postgres=POSTGRES_GONE) for s in range(0, 120, 30)]
@@ -88,19 +88,19 @@ def test_postgres_gone_hides_the_slot() -> None:
     assert verdict(HEALTHY, *(later(s, 30) for s in gone)).severity is Severity.CRITICAL
 
 
-def test_no_cap_is_a_warning() -> None:
+def test_unlimited_slot_wal_retention_is_a_warning() -> None:
     answer = verdict(with_slot(with_settings(HEALTHY, slot_cap_bytes=None), safe_wal_bytes=None))
     assert (answer.key, answer.severity) == ("wal_unbounded", Severity.WARNING)
 
 
 @pytest.mark.parametrize("failing", [True, False])
-def test_wal_that_no_slot_explains(failing: bool) -> None:
+def test_wal_growth_not_caused_by_any_slot_is_a_warning(failing: bool) -> None:
     answer = verdict(with_server(HEALTHY, wal_dir_bytes=4096 * MIB, archive_failing=failing))
     assert (answer.key, answer.severity) == ("unexplained_wal", Severity.WARNING)
     assert ("archive_command" in answer.cause) is failing
 
 
-def test_wal_that_a_slot_explains() -> None:
+def test_wal_retained_by_a_slot_is_not_reported_as_unexplained() -> None:
     other = replace(SLOT, name="other", restart_lsn=WAL - 4000 * MIB)
     sample = with_postgres(HEALTHY, slots=(SLOT, other))
     assert verdict(with_server(sample, wal_dir_bytes=4096 * MIB)).key == "healthy"
@@ -111,14 +111,14 @@ def bloated(**holder: Any) -> Sample:
     return with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), transactions=(here,))
 
 
-def test_dead_rows_and_a_holder_in_the_same_database() -> None:
+def test_a_transaction_that_blocks_vacuum_of_the_outbox_is_reported() -> None:
     answer = verdict(bloated())
     assert answer.key == "outbox_not_vacuumable"
     assert "555" in answer.cause
     assert "terminate" not in str(answer.next_step).partition("#")[0]
 
 
-def test_a_prepared_transaction_that_keeps_dead_rows_is_not_rolled_back() -> None:
+def test_advice_for_a_prepared_transaction_blocking_vacuum_does_not_suggest_rollback() -> None:
     answer = verdict(bloated(gid="order's 17", pid=None, application=None, state=None))
     assert answer.key == "outbox_not_vacuumable"
     assert shlex.split(answer.next_step.command_line, comments=True)[-1].endswith("gid = 'order''s 17'")
@@ -130,29 +130,29 @@ def bloated_beside_a_standby(**slot: Any) -> Sample:
     return with_postgres(with_outbox(HEALTHY, dead=200_000, live=10), slots=(SLOT, standby))
 
 
-def test_a_standby_that_keeps_up_does_not_hold_the_outbox() -> None:
+def test_a_standby_that_keeps_up_is_not_reported_as_blocking_vacuum() -> None:
     before, after = bloated_beside_a_standby(xmin=700), bloated_beside_a_standby(xmin=50_000)
     assert verdict(before, later(after, 60)).severity is Severity.OK
 
 
 @pytest.mark.parametrize("first_xmin", [600, 2**32 - 100])
-def test_a_delayed_standby_holds_the_outbox_although_its_xmin_advances(first_xmin: int) -> None:
+def test_a_delayed_standby_is_reported_as_blocking_vacuum_although_its_xmin_advances(first_xmin: int) -> None:
     before, after = bloated_beside_a_standby(xmin=first_xmin), bloated_beside_a_standby(xmin=700)
     assert verdict(before, later(after, 60)).key == "outbox_not_vacuumable"
 
 
-def test_a_standby_that_is_gone_holds_the_outbox_at_first_sight() -> None:
+def test_a_disconnected_standby_is_immediately_reported_as_blocking_vacuum() -> None:
     assert verdict(bloated_beside_a_standby(xmin=700, sender=None)).key == "outbox_not_vacuumable"
 
 
-def test_a_standby_query_holds_the_outbox_too() -> None:
+def test_a_long_query_on_a_standby_is_reported_as_blocking_vacuum() -> None:
     sample = bloated_beside_a_standby(xmin=700)
     answer = verdict(sample, later(sample, 60))
     assert answer.key == "outbox_not_vacuumable"
     assert "standby" in answer.cause
 
 
-def test_a_session_of_another_database_does_not_hold_the_outbox() -> None:
+def test_a_session_in_another_database_is_not_reported_as_blocking_vacuum() -> None:
     assert verdict(bloated(database="billing")).key == "healthy"
     assert verdict(with_outbox(HEALTHY, dead=200_000, live=10)).key == "healthy"  # vacuum will come
 
@@ -160,14 +160,16 @@ def test_a_session_of_another_database_does_not_hold_the_outbox() -> None:
 @pytest.mark.parametrize(
     ("age", "severity"), [(60_000_000, Severity.WARNING), (250_000_000, Severity.CRITICAL)]
 )
-def test_an_old_catalog_xmin(age: int, severity: Severity) -> None:
+def test_an_old_catalog_xmin_is_a_warning_or_critical_depending_on_its_age(
+    age: int, severity: Severity
+) -> None:
     answer = verdict(with_slot(HEALTHY, catalog_xmin_age=age))
     assert (answer.key, answer.severity) == ("catalog_xmin_old", severity)
     lost = with_slot(down(), catalog_xmin_age=age, wal_status="lost", invalidation_reason="wal_removed")
     assert "catalog_xmin_old" not in outranked(verdict(lost))  # a lost slot holds nothing
 
 
-def test_slots_nearly_full_names_the_unused() -> None:
+def test_warning_about_nearly_exhausted_slots_lists_the_unused_ones() -> None:
     others = tuple(replace(SLOT, name=f"old_{n}", sender=None) for n in range(8))
     answer = verdict(with_postgres(HEALTHY, slots=(SLOT, *others)))
     assert answer.key == "slots_nearly_full"
@@ -182,7 +184,7 @@ def standby(**slot: object) -> Sample:
     return with_slot(down(with_server(HEALTHY, in_recovery=True)), **slot)
 
 
-def test_a_standby_with_a_synced_copy_has_no_fault_and_proves_nothing() -> None:
+def test_status_on_a_standby_with_a_synced_slot_reports_delivery_as_unverified() -> None:
     assert verdict(standby(failover=True, synced=True, sender=None)).key == "unverified"
     # While it is copied, a worker of the server's own holds it.
     worker = replace(SENDER, pid=77, backend_type="slotsync worker", application="", reply_at=None)
@@ -197,24 +199,24 @@ def test_a_standby_with_a_synced_copy_has_no_fault_and_proves_nothing() -> None:
         {"failover": True, "synced": True, "wal_status": "lost", "invalidation_reason": "wal_removed"},
     ],
 )
-def test_a_standby_whose_copy_is_of_no_use(slot: dict[str, object]) -> None:
+def test_a_standby_with_an_unsynced_or_lost_slot_is_not_failover_ready(slot: dict[str, object]) -> None:
     answer = verdict(replace(standby(**slot), connect=None))
     assert (answer.key, answer.severity) == ("failover_not_ready", Severity.WARNING)
 
 
-def test_a_standby_without_a_copy() -> None:
+def test_a_standby_without_the_slot_is_not_failover_ready() -> None:
     sample = with_postgres(with_server(HEALTHY, in_recovery=True), slots=())
     assert verdict(sample).key == "failover_not_ready"
 
 
-def test_a_slot_without_failover_although_asked_for() -> None:
+def test_a_slot_lacking_the_requested_failover_flag_is_reported() -> None:
     asked = replace(HEALTHY, names=replace(HEALTHY.names, failover=True))
     assert verdict(asked).key == "failover_not_ready"
     assert verdict(with_slot(asked, failover=True)).key == "healthy"
     assert verdict(with_server(asked, version=160015)).key == "healthy"
 
 
-def test_a_slot_that_waits_for_a_standby_that_is_gone() -> None:
+def test_a_slot_waiting_for_a_missing_standby_is_reported_as_not_failover_ready() -> None:
     sample = with_settings(with_slot(HEALTHY, failover=True), synchronized_standby_slots=("standby_1",))
     answer = verdict(sample)
     assert answer.key == "failover_not_ready"
@@ -224,26 +226,26 @@ def test_a_slot_that_waits_for_a_standby_that_is_gone() -> None:
 # --- the far side ------------------------------------------------------------------------------
 
 
-def test_a_slot_that_cannot_be_seen_is_no_sign_of_delivery() -> None:
+def test_status_does_not_claim_delivery_continues_while_postgres_is_unreachable() -> None:
     cut_off = [replace(later(HEALTHY, s), postgres=POSTGRES_GONE, kafka=KAFKA_GONE) for s in range(5, 60, 5)]
     causes = {finding.code: finding.cause for finding in verdict(HEALTHY, *cut_off).findings}
     assert "is still delivering" not in causes["kafka_unreachable"]
 
 
-def test_a_group_without_members_and_with_lag_has_stopped() -> None:
+def test_a_consumer_group_with_lag_and_no_members_is_reported_as_stopped() -> None:
     answer = verdict(with_group(HEALTHY, end=5100, state="EMPTY", members=0))
     assert (answer.key, answer.severity) == ("group_stopped", Severity.WARNING)
     assert "100 unread records" in answer.cause
 
 
-def test_a_group_that_commits_nothing_has_stopped() -> None:
+def test_a_consumer_group_that_stops_committing_is_reported_as_lagging_then_stopped() -> None:
     steps = [with_group(later(HEALTHY, s), end=5000 + s) for s in range(0, 140, 10)]
     assert verdict(*steps).key == "group_stopped"
     assert verdict(*steps[:4]).key == "healthy"
     assert verdict(*steps[:6]).key == "group_lagging"
 
 
-def test_a_group_that_never_ran_is_judged_by_the_age_of_what_waits() -> None:
+def test_severity_for_a_nonexistent_consumer_group_depends_on_how_long_records_wait() -> None:
     quiet = [with_group(later(HEALTHY, s), state="DEAD", members=0) for s in range(0, 600, 30)]
     first = with_group(later(HEALTHY, 600), end=5001, state="DEAD", members=0)
     answer = verdict(*quiet, first)
@@ -256,7 +258,7 @@ def test_a_group_that_never_ran_is_judged_by_the_age_of_what_waits() -> None:
     assert "never" in answer.cause
 
 
-def test_a_group_that_is_not_deployed_yet_does_not_hide_one_that_has_died() -> None:
+def test_an_undeployed_consumer_group_does_not_hide_a_crashed_one() -> None:
     died = replace(GROUP, state="EMPTY", members=0)
     not_deployed = replace(GROUP, name="shipping", state="DEAD", members=0, committed={})
     kafka = replace(KAFKA, ends={PARTITION: 5100}, groups=(not_deployed, died))
@@ -266,14 +268,14 @@ def test_a_group_that_is_not_deployed_yet_does_not_hide_one_that_has_died() -> N
     assert f"group {died.name} has no running consumer" in answer.cause
 
 
-def test_a_group_is_not_behind_on_topics_it_does_not_read() -> None:
+def test_consumer_lag_ignores_topics_that_the_group_does_not_read() -> None:
     other = replace(
         with_group(HEALTHY), kafka=replace(KAFKA, ends={**KAFKA.ends, ("outbox.event.x", 0): 900})
     )
     assert verdict(other).key == "healthy"
 
 
-def test_a_group_without_members_and_without_lag_is_no_news() -> None:
+def test_a_consumer_group_without_members_or_lag_is_not_reported() -> None:
     assert verdict(with_group(HEALTHY, state="EMPTY", members=0)).key == "healthy"
 
 
@@ -286,7 +288,7 @@ def test_a_group_that_falls_behind_is_lagging() -> None:
 
 
 @pytest.mark.parametrize("state", ["PREPARING_REBALANCING", "COMPLETING_REBALANCING", "ASSIGNING", "EMPTY"])
-def test_a_rebalance_or_a_restart_of_a_consumer_is_no_critical_verdict(state: str) -> None:
+def test_a_consumer_rebalance_or_restart_is_not_critical(state: str) -> None:
     members = 0 if state == "EMPTY" else 2
     steps = [
         with_group(later(HEALTHY, s), end=5000 + s, state=state, members=members) for s in range(0, 60, 5)
@@ -305,7 +307,7 @@ def test_a_group_that_catches_up_is_healthy() -> None:
 # --- catching up -------------------------------------------------------------------------------
 
 
-def test_a_backlog_that_shrinks_is_catching_up_with_a_time() -> None:
+def test_a_shrinking_backlog_is_reported_as_catching_up_with_an_estimate() -> None:
     steps = []
     for second in range(0, 30, 5):
         position = WAL - 500 * MIB + second * 10 * MIB
@@ -319,7 +321,7 @@ def test_a_backlog_that_shrinks_is_catching_up_with_a_time() -> None:
     assert answer.seconds_left is None
 
 
-def test_a_backlog_with_little_time_left_has_a_next_step() -> None:
+def test_a_backlog_close_to_the_wal_limit_is_critical_with_a_suggested_fix() -> None:
     steps = []
     for second in range(0, 300, 10):
         step = later(HEALTHY, second, wal=second * 10 * MIB)
@@ -335,45 +337,45 @@ def test_a_backlog_with_little_time_left_has_a_next_step() -> None:
 # --- the table ---------------------------------------------------------------------------------
 
 
-def test_the_more_urgent_speaks_first_and_then_the_more_exact() -> None:
+def test_status_reports_the_most_severe_finding_first() -> None:
     tired = with_slot(with_connect(down(), state="STOPPED", tasks=()), catalog_xmin_age=250_000_000)
     answer = verdict(tired)
     assert answer.key == "catalog_xmin_old"  # critical
     assert [finding.code for finding in answer.findings] == ["connector_stopped"]
 
 
-def test_every_key_has_a_rule_or_is_the_absence_of_one() -> None:
+def test_every_problem_verdict_has_a_detection_rule() -> None:
     by_rule = {key for setup in Setup for key, _ in rules_in(setup)}
     assert set(declared()) - by_rule == {"healthy", "idle", "unverified", "verifying"}
 
 
 @pytest.mark.parametrize("setup", Setup)
-def test_no_two_verdicts_have_one_precedence(setup: Setup) -> None:
+def test_no_two_status_verdicts_have_the_same_priority(setup: Setup) -> None:
     places = [kind.precedence_in.get(setup, kind.precedence) for kind in declared().values()]
     assert len(set(places)) == len(places)
 
 
-def test_a_declaration_names_only_verdicts_that_exist() -> None:
+def test_verdict_declarations_refer_only_to_existing_verdicts() -> None:
     assert {key for kind in declared().values() for key in kind.explains | kind.hides} <= set(declared())
 
 
-def test_a_key_cannot_be_declared_twice() -> None:
+def test_a_verdict_cannot_be_declared_twice() -> None:
     with pytest.raises(ValueError, match="declared twice"):
         replace(declared()["slot_lost"], headline="Another")
 
 
-def test_what_was_not_asked_is_not_missed() -> None:
+def test_servers_that_were_not_queried_are_not_reported_unreachable() -> None:
     answer = verdict(replace(HEALTHY, connect=None, kafka=None))
     assert (answer.key, answer.unreachable) == ("healthy", ())
 
 
-def test_missing_rights_are_named_and_do_not_spoil_the_answer() -> None:
+def test_missing_pg_monitor_role_adds_a_note_but_keeps_the_pipeline_healthy() -> None:
     answer = verdict(with_server(HEALTHY, monitor=False, wal_dir_bytes=None))
     assert answer.key == "healthy"
     assert "GRANT pg_monitor" in answer.notes[0]
 
 
-def test_everything_missing_still_gives_an_answer() -> None:
+def test_postgres_is_reported_first_when_all_servers_are_unreachable() -> None:
     answer = verdict(replace(HEALTHY, postgres=POSTGRES_GONE, connect=CONNECT_GONE, kafka=KAFKA_GONE))
     assert answer.key == "postgres_unreachable"
     assert len(answer.unreachable) == 3

@@ -32,7 +32,7 @@ PGOUTPUT = {"plugin.name": "pgoutput"}
 # --- nothing wrong -----------------------------------------------------------------------------
 
 
-def test_a_healthy_pipeline_is_healthy() -> None:
+def test_a_working_pipeline_is_reported_healthy_without_findings() -> None:
     answer = verdict(with_outbox(HEALTHY, inserted=4900), later(HEALTHY, 10))
     assert (answer.key, answer.severity, answer.findings, answer.unreachable) == (
         "healthy",
@@ -46,12 +46,12 @@ def test_one_sample_is_enough_for_healthy() -> None:
     assert verdict(HEALTHY).key == "healthy"
 
 
-def test_nothing_written_for_long_is_idle() -> None:
+def test_a_pipeline_without_writes_for_five_minutes_is_reported_as_idle() -> None:
     answer = verdict(HEALTHY, later(HEALTHY, 301))
     assert (answer.key, answer.severity) == ("idle", Severity.OK)
 
 
-def test_the_sawtooth_of_a_slow_offset_flush_stays_healthy() -> None:
+def test_offsets_flushed_only_once_a_minute_do_not_cause_a_warning() -> None:
     # Connect flushes offsets every 60 s by default, so the position moves in steps of a minute.
     steps = [with_outbox(later(HEALTHY, s, wal=s * 10_000), inserted=5000 + s) for s in range(0, 60, 5)]
     assert verdict(*steps).key == "healthy"
@@ -61,21 +61,21 @@ def test_the_sawtooth_of_a_slow_offset_flush_stays_healthy() -> None:
 
 
 @pytest.mark.parametrize("reason", ["wal_removed", "rows_removed", "wal_level_insufficient", "idle_timeout"])
-def test_a_slot_with_a_reason_is_lost(reason: str) -> None:
+def test_an_invalidated_slot_is_reported_as_lost_with_its_reason(reason: str) -> None:
     answer = verdict(with_slot(down(), wal_status="lost", invalidation_reason=reason))
     assert (answer.key, answer.severity) == ("slot_lost", Severity.CRITICAL)
     assert reason in answer.cause
     assert "connector_down" not in outranked(answer)  # that a lost slot has no consumer is no news
 
 
-def test_a_slot_lost_before_17_has_its_reason_from_its_position() -> None:
+def test_slot_invalidation_reason_is_inferred_before_postgres_17() -> None:
     gone = with_slot(down(), wal_status="lost", restart_lsn=None, safe_wal_bytes=None, conflicting=True)
     assert "wal_removed" in verdict(gone).cause
     conflicting = with_slot(down(), wal_status="lost", conflicting=True)
     assert "rows_removed" in verdict(conflicting).cause
 
 
-def test_an_idle_timeout_keeps_restart_lsn_and_retains_nothing() -> None:
+def test_a_slot_invalidated_by_idle_timeout_is_lost_and_has_no_forecast() -> None:
     answer = verdict(with_slot(down(), wal_status="lost", invalidation_reason="idle_timeout", restart_lsn=5))
     assert answer.key == "slot_lost"
     assert answer.seconds_left is None
@@ -98,7 +98,7 @@ def test_an_unreserved_slot_is_critical() -> None:
     assert "connector_down" in outranked(answer)
 
 
-def test_an_extended_slot_is_not_unreserved() -> None:
+def test_a_slot_with_wal_status_extended_is_healthy() -> None:
     assert verdict(with_slot(HEALTHY, wal_status="extended")).key == "healthy"
 
 
@@ -124,7 +124,7 @@ def test_a_table_that_is_not_published_is_critical_at_once(publication: Publicat
     assert "ALTER PUBLICATION" in str(answer.next_step)
 
 
-def test_a_missing_table_is_named() -> None:
+def test_a_missing_outbox_table_is_reported() -> None:
     answer = verdict(
         with_postgres(HEALTHY, outbox=None, publication=replace(PUBLICATION, covers_table=False))
     )
@@ -134,23 +134,23 @@ def test_a_missing_table_is_named() -> None:
 # --- slot and offset ---------------------------------------------------------------------------
 
 
-def test_an_offset_beyond_the_log_means_an_older_server() -> None:
+def test_a_stored_offset_beyond_the_wal_end_is_reported_as_a_database_restore() -> None:
     restored = with_connect(HEALTHY, offset_lsn=WAL + 100 * MIB)
     answer = verdict(restored)
     assert (answer.key, answer.severity) == ("history_diverged", Severity.CRITICAL)
 
 
-def test_an_offset_of_the_sample_before_beyond_the_log_is_enough() -> None:
+def test_a_database_restore_is_detected_from_the_offset_in_the_previous_sample() -> None:
     before = with_connect(HEALTHY, offset_lsn=WAL - 10)
     after = with_server(later(before, 5), wal_position=WAL - 20, timeline=2)
     assert verdict(before, with_slot(after, confirmed_lsn=WAL - 2000)).key == "history_diverged"
 
 
-def test_an_offset_stored_after_postgres_answered_is_no_alarm() -> None:
+def test_an_offset_stored_just_after_postgres_was_sampled_causes_no_false_alarm() -> None:
     assert verdict(HEALTHY, with_connect(later(HEALTHY, 3), offset_lsn=WAL + 5000)).key == "healthy"
 
 
-def test_a_slot_made_anew_is_beyond_the_stored_offset() -> None:
+def test_a_slot_recreated_past_the_stored_offset_is_critical() -> None:
     sample = with_slot(with_connect(HEALTHY, offset_lsn=WAL - 50_000), restart_lsn=WAL - 2000)
     answer = verdict(sample)
     assert (answer.key, answer.severity) == ("offset_behind_slot", Severity.CRITICAL)
@@ -162,7 +162,7 @@ def test_an_offset_older_than_the_confirmed_position_is_normal() -> None:
     assert verdict(before, later(before, 3)).key == "healthy"
 
 
-def test_a_position_confirmed_after_the_offset_was_read_is_no_alarm() -> None:
+def test_a_slot_confirmed_just_after_the_offset_was_read_causes_no_false_alarm() -> None:
     now = with_slot(with_connect(later(HEALTHY, 3), offset_lsn=WAL - 1000), confirmed_lsn=WAL - 500)
     assert verdict(HEALTHY, now).key == "healthy"
 
@@ -170,7 +170,7 @@ def test_a_position_confirmed_after_the_offset_was_read_is_no_alarm() -> None:
 # --- who consumes ------------------------------------------------------------------------------
 
 
-def test_a_foreign_process_on_the_slot_is_named() -> None:
+def test_another_process_using_the_slot_is_identified_and_critical() -> None:
     sample = with_sender(HEALTHY, application="pg_recvlogical", user="postgres")
     failed = with_connect(sample, tasks=(TaskSample(0, "FAILED", "slot is active for PID 100"),))
     answer = verdict(failed)
@@ -181,7 +181,7 @@ def test_a_foreign_process_on_the_slot_is_named() -> None:
     assert "task_failed" in outranked(answer)
 
 
-def test_a_foreign_connector_of_another_login_does_not_take_its_own_slot() -> None:
+def test_a_connector_with_its_own_database_user_is_recognized_as_the_slot_owner() -> None:
     theirs = with_connect(
         with_sender(HEALTHY, user="their_app"),
         config={**PGOUTPUT, "database.user": "their_app"},
@@ -189,7 +189,7 @@ def test_a_foreign_connector_of_another_login_does_not_take_its_own_slot() -> No
     assert verdict(theirs).key == "healthy"
 
 
-def test_where_it_cannot_be_seen_whose_process_it_is_nothing_is_ended() -> None:
+def test_terminating_the_slot_holder_is_not_suggested_if_its_identity_is_uncertain() -> None:
     hidden = with_connect(
         with_sender(HEALTHY, user="x"), config={**PGOUTPUT, "database.user": "${file:/s:user}"}
     )
@@ -202,28 +202,30 @@ def test_where_it_cannot_be_seen_whose_process_it_is_nothing_is_ended() -> None:
     assert "terminate" not in f"{taken.next_step} {failed.next_step}"
 
 
-def test_a_session_that_calls_the_sql_functions_takes_the_slot_too() -> None:
+def test_a_sql_session_reading_the_slot_is_reported_as_slot_taken() -> None:
     assert verdict(with_sender(HEALTHY, application="", backend_type="client backend")).key == "slot_taken"
 
 
 @pytest.mark.parametrize("application", ["Debezium Streaming", "Debezium General", "", None])
-def test_our_connector_or_one_we_may_not_see_does_not_take_it(application: str | None) -> None:
+def test_a_debezium_or_unnamed_session_on_the_slot_is_not_reported_as_slot_taken(
+    application: str | None,
+) -> None:
     assert verdict(with_sender(HEALTHY, application=application)).key == "healthy"
 
 
-def test_a_failed_task_hides_behind_a_running_connector() -> None:
+def test_a_failed_task_is_reported_even_if_the_connector_state_is_running() -> None:
     answer = verdict(with_connect(down(), tasks=(TaskSample(0, "FAILED", "FATAL: password authentication"),)))
     assert (answer.key, answer.severity) == ("task_failed", Severity.CRITICAL)
     assert "password authentication" in dict(answer.details)["error"]
     assert "connector_down" in outranked(answer)
 
 
-def test_a_failed_connector_without_tasks_counts_too() -> None:
+def test_a_failed_connector_is_reported_even_if_it_has_no_tasks() -> None:
     assert verdict(with_connect(down(), state="FAILED", tasks=(), trace_line="boom")).key == "task_failed"
 
 
 @pytest.mark.parametrize("state", ["STOPPED", "PAUSED"])
-def test_what_was_done_on_purpose_is_called_so(state: str) -> None:
+def test_a_paused_or_stopped_connector_is_a_warning_with_advice_to_resume(state: str) -> None:
     sample = with_connect(HEALTHY if state == "PAUSED" else down(), state=state, tasks=())
     answer = verdict(sample)
     assert f"is {state.lower()}" in answer.cause
@@ -234,19 +236,19 @@ def test_what_was_done_on_purpose_is_called_so(state: str) -> None:
     )
 
 
-def test_connect_gone_and_slot_free_is_connect_unreachable() -> None:
+def test_a_connect_outage_takes_priority_over_the_inactive_slot_it_causes() -> None:
     answer = verdict(replace(down(), connect=CONNECT_GONE))
     assert (answer.key, answer.severity) == ("connect_unreachable", Severity.WARNING)
     assert "connector_down" in outranked(answer)
     assert answer.unreachable == (CONNECT_GONE,)
 
 
-def test_connect_gone_for_long_is_critical() -> None:
+def test_a_connect_outage_becomes_critical_after_five_minutes() -> None:
     gone = replace(down(), connect=CONNECT_GONE)
     assert verdict(*(later(gone, s) for s in range(0, 330, 30))).severity is Severity.CRITICAL
 
 
-def test_connect_gone_while_the_slot_is_in_use_says_that_events_flow() -> None:
+def test_connect_outage_message_mentions_that_the_slot_is_still_in_use() -> None:
     answer = verdict(replace(HEALTHY, connect=CONNECT_GONE))
     assert answer.key == "connect_unreachable"
     assert "still in use" in answer.cause
@@ -260,7 +262,7 @@ def test_connect_gone_while_the_slot_is_in_use_says_that_events_flow() -> None:
         (None, "status could not be read"),
     ],
 )
-def test_a_free_slot_without_better_reason_is_connector_down(
+def test_the_connector_is_reported_as_down_if_nothing_else_explains_an_inactive_slot(
     connect: ConnectSample | None, words: str
 ) -> None:
     answer = verdict(replace(down(), connect=connect))
@@ -268,5 +270,5 @@ def test_a_free_slot_without_better_reason_is_connector_down(
     assert words in answer.cause
 
 
-def test_a_slot_free_for_long_is_critical() -> None:
+def test_a_slot_inactive_for_five_minutes_is_critical() -> None:
     assert verdict(with_slot(down(), inactive_seconds=301.0)).severity is Severity.CRITICAL

@@ -84,7 +84,9 @@ def verdicts_of(samples: list[Sample]) -> set[str]:
         (captured({"topic.naming.strategy": "com.example.Names"}), "deleted", "kafka_not_acking"),
     ],
 )
-def test_one_change_without_a_record(tables: CapturedTables, change: str, key: str) -> None:
+def test_a_change_missing_from_kafka_is_reported_only_if_no_filter_explains_it(
+    tables: CapturedTables, change: str, key: str
+) -> None:
     samples = [look(second, tables, **{change: int(second > 50)}) for second in range(0, 500, 20)]
     assert verdict(*samples).key == key
 
@@ -97,7 +99,7 @@ def test_kafka_is_not_blamed_for_records_that_have_arrived() -> None:
     assert (key(1), key(0.5)) == ("unverified", "kafka_not_acking")
 
 
-def test_no_record_is_expected_from_a_table_that_a_hand_made_publication_leaves_out() -> None:
+def test_no_records_are_expected_from_a_table_omitted_from_a_custom_publication() -> None:
     migrations = replace(ORDERS, oid=2, name="s.migrations", root="s.migrations", published=False)
     tables = captured({"schema.include.list": "s"}, migrations)
     assert [table.name for table in listing_of(tables).asked] == ["s.orders"]
@@ -105,7 +107,7 @@ def test_no_record_is_expected_from_a_table_that_a_hand_made_publication_leaves_
 
 
 @pytest.mark.parametrize("confirms", [True, False])
-def test_busy_and_quiet_spells_with_an_offset_flush_every_minute(confirms: bool) -> None:
+def test_bursty_load_triggers_a_slot_warning_only_if_the_connector_never_confirms(confirms: bool) -> None:
     """The slot releases WAL one flush after it has confirmed it. It would last for half an hour."""
     samples, written, confirmed, restart = [], 0, 0, 0
     for second in range(0, 720, 10):
@@ -140,7 +142,7 @@ def large_transaction(seconds: int, *, arriving: int = 300_000, wal_rate: int = 
     return samples
 
 
-def test_a_large_transaction_is_no_alarm_until_the_flush_after_its_last_record() -> None:
+def test_a_large_transaction_awaiting_its_offset_flush_causes_no_false_alarm() -> None:
     assert verdicts_of(large_transaction(390)) == {"healthy", "idle"}
 
 
@@ -164,7 +166,9 @@ def test_a_large_transaction_does_not_hide_a_slot_in_danger() -> None:
         ("{aggregate_type}", "order", True, "unverified"),
     ],
 )
-def test_only_the_outboxs_own_topics_are_evidence(template: str, topic: str, is_used: bool, key: str) -> None:
+def test_only_records_in_outbox_topics_are_evidence_of_delivery(
+    template: str, topic: str, is_used: bool, key: str
+) -> None:
     definition = replace(DEFINITION, destination=replace(DEFINITION.kafka, topic=template))
     config = {"plugin.name": "pgoutput", "database.user": "shop_cdc", "topic.prefix": "p"}
     start = with_reconciliation(replace(HEALTHY, names=OBSERVED), unavailable="no ordered column")
@@ -180,7 +184,7 @@ def test_only_the_outboxs_own_topics_are_evidence(template: str, topic: str, is_
     assert verdict(*samples).key == key
 
 
-def test_the_step_for_a_quiet_outbox_without_a_definition() -> None:
+def test_an_idle_outbox_without_a_definition_gets_advice_to_run_adopt_and_watch() -> None:
     answer = verdict(*(replace(sample, names=OBSERVED) for sample in growing(100, rows=0)))
     assert answer.next_step.commands == ("outboxctl -f shop.yaml adopt --connector shop",)
     assert "outboxctl -f shop.yaml watch" in answer.next_step.advice
@@ -190,17 +194,17 @@ OLD_LIFE = [later(with_connect(HEALTHY, offset_lsn=WAL, offset_at=NOW), at, wal=
 NEW_SERVER = with_server(later(OLD_LIFE[0], 100), system_identifier="7000000000000000002")
 
 
-def test_new_servers_repeat_the_positions_of_the_old_ones() -> None:
+def test_a_new_server_that_repeats_old_wal_positions_starts_a_fresh_history() -> None:
     assert verdict(*OLD_LIFE, with_connect(NEW_SERVER, offset_at=NOW + 99)).key == "healthy"
     assert not history_of([*OLD_LIFE, NEW_SERVER]).buckets
 
 
-def test_an_offset_that_has_outlived_its_server() -> None:
+def test_a_stored_offset_from_a_replaced_server_is_critical() -> None:
     answer = verdict(*OLD_LIFE, NEW_SERVER)
     assert (answer.key, answer.severity) == ("history_diverged", Severity.CRITICAL)
 
 
-def test_a_new_server_has_not_lost_the_slot_of_the_old_one() -> None:
+def test_advice_for_an_empty_new_server_ignores_the_history_of_the_old_one() -> None:
     empty = with_postgres(NEW_SERVER, slots=(), publication=None, outbox=None)
     empty = with_connect(empty, state=None, tasks=(), config=None, offset_lsn=None)
     assert verdict(*OLD_LIFE, empty).next_step == verdict(empty).next_step

@@ -90,7 +90,9 @@ SMALL_OUTPUTS: dict[str, Callable[[str], None]] = {
 
 @pytest.mark.parametrize("size", [1, 9000, 127_000, 132_000])
 @pytest.mark.parametrize("name", [*OUTPUTS, *SMALL_OUTPUTS])
-def test_a_command_is_whole_or_absent(name: str, size: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_suggested_command_is_shown_in_full_or_omitted_but_never_truncated(
+    name: str, size: int, capsys: pytest.CaptureFixture[str]
+) -> None:
     command = psql(f"""CREATE PUBLICATION "FIRST  {"a" * size}'; LAST\"""")
     (OUTPUTS | SMALL_OUTPUTS)[name](command)
 
@@ -103,14 +105,14 @@ def test_a_command_is_whole_or_absent(name: str, size: int, capsys: pytest.Captu
         assert any(note in " ".join(printed.split()) for note in ("omitted", "too long", "cannot be shown"))
 
 
-def test_the_json_log_of_the_watch_ends_with_the_whole_command(capsys: pytest.CaptureFixture[str]) -> None:
+def test_watch_json_log_includes_a_very_long_command_in_full(capsys: pytest.CaptureFixture[str]) -> None:
     command = psql("a" * 100_000)
     with mock.patch.object(output._stream, "json_log", True):
         in_watch_log(command, "it has failed" + "; because of this" * 10)
     assert json.loads(capsys.readouterr().err)["message"].endswith(f"run: {command}")
 
 
-def test_the_longest_command_of_a_step_can_run() -> None:
+def test_a_suggested_command_of_the_maximum_length_still_runs_in_bash() -> None:
     longest = "env true " + "a" * (shell.MAX_COMMAND_BYTES - 9)
     subprocess.run(["bash", "-c", NextStep("", (longest,)).command_line or "false"], check=True)
     assert not NextStep("", (longest + "a",)).commands
@@ -123,6 +125,6 @@ def test_a_command_in_a_sentence_is_not_wrapped() -> None:
         assert any(command in line for line in lines)
 
 
-def test_sql_on_one_line_keeps_its_names() -> None:
+def test_collapsing_sql_to_one_line_preserves_quoted_identifiers() -> None:
     statement = sql.SQL("-- it's a comment\nGRANT a\n  TO {}  -- another\n").format(sql.Identifier("b  -- c"))
     assert on_one_line([statement, statement]) == 'GRANT a TO "b  -- c"; GRANT a TO "b  -- c"'
