@@ -34,7 +34,7 @@ ifneq ($(filter postgres,$(or $(PART),postgres)),)
 endif
 	@scripts/test slow $(addprefix --part=,$(PART))
 
-test-matrix: install ## the database tests on PostgreSQL 14 to 19, tours on Debezium 1.9 to 3.8, the unit tests on Python 3.11 to 3.15, handlers on the lowest and newest libraries
+test-matrix: install ## the database tests on PostgreSQL 14 to 19, end-to-end tests on Debezium 1.9 to 3.8, the unit tests on Python 3.11 to 3.15, handlers on the lowest and newest libraries
 	@scripts/test matrix
 	@scripts/try-libraries
 	@scripts/try-pythons

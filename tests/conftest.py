@@ -27,7 +27,7 @@ time.tzset()
 
 collect_ignore = [] if LONG else ["upgrades"]  # scripts/soak runs them
 if "OUTBOX_TEST_VERSIONS" not in os.environ:
-    collect_ignore.append("scenarios/test_below_the_floor.py")  # `make test-matrix` runs it
+    collect_ignore.append("scenarios/test_watch_only_versions.py")  # `make test-matrix` runs it
 pytest_plugins = [
     "fixtures.server_markers",
     "fixtures.tiers",

@@ -28,13 +28,13 @@ jobs:
           - hundred-pipelines
           - guides
           - upgrades
-          - life
-          - arrival
+          - long-running
+          - loss-detection
           - random-faults
-          - administration
+          - connector-changes
           - worker-faults
           - alerts
-          - surroundings
+          - shared-servers
           - steps-connector
           - steps-shards
           - steps-adopted

@@ -1,4 +1,4 @@
-"""A tour on the newest PostgreSQL, Debezium and Kafka, with PostgreSQL's default wal_level.
+"""End-to-end tests on the newest PostgreSQL, Debezium and Kafka, with PostgreSQL's default wal_level.
 
 A reader of the topic is the reference: after each fault it must have every id of the table.
 """

@@ -1,4 +1,4 @@
-"""A short tour of an outbox on other versions of Debezium and Kafka, from the floor for provisioning on.
+"""End-to-end tests of an outbox on the other versions of Debezium and Kafka that support provisioning.
 
 A reader of the topic is the reference: at the end it must have every id of the table.
 """
@@ -31,21 +31,21 @@ HEALTHY_SECONDS = 60.0
 
 
 @pytest.fixture(scope="module", params=PROVISIONED, ids=str)
-def tour(
+def shared_scene(
     request: pytest.FixtureRequest, older_stack: OlderStack, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Scene]:
     """A pipeline that `apply` has made."""
     stack = older_stack(debezium=request.param.debezium, kafka=request.param.kafka)
-    with applied(stack, tmp_path_factory.mktemp("tour")) as scene:
+    with applied(stack, tmp_path_factory.mktemp("shared_scene")) as scene:
         yield scene
 
 
 @pytest.fixture
-def scene(tour: Scene) -> Iterator[Scene]:
-    tour.thresholds = QUICK
-    tour.begin_test()
-    yield tour
-    tour.forget()
+def scene(shared_scene: Scene) -> Iterator[Scene]:
+    shared_scene.thresholds = QUICK
+    shared_scene.begin_test()
+    yield shared_scene
+    shared_scene.forget()
 
 
 def is_newer_than_usual(scene: Scene) -> bool:
@@ -198,6 +198,8 @@ def test_a_deleted_connector_is_recovered(scene: Scene) -> None:
 
 
 def test_kafka_record_format_is_identical_on_other_debezium_versions(
-    tour: Scene, new_database: Callable[[Stack], Database], pipeline_name: str
+    shared_scene: Scene, new_database: Callable[[Stack], Database], pipeline_name: str
 ) -> None:
-    check_header_changes(tour.stack, new_database(tour.stack), pipeline_name, partition="none")
+    check_header_changes(
+        shared_scene.stack, new_database(shared_scene.stack), pipeline_name, partition="none"
+    )

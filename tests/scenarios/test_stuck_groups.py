@@ -13,7 +13,7 @@ from confluent_kafka import Consumer, KafkaException
 from fixtures.pipeline_under_watch import Scene
 from outbox_pipeline.watch.sources.sampling import Sampler
 from outbox_pipeline.watch.thresholds import Thresholds
-from support import aged
+from support import past_retention
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow]
 
@@ -39,7 +39,7 @@ def test_a_consumer_group_stuck_on_a_record_is_reported_with_the_offset(watched:
             "enable.auto.commit": False,
         }
     )
-    stop, stands_at = threading.Event(), aged.EXPIRED + aged.KEPT + 5
+    stop, stands_at = threading.Event(), past_retention.EXPIRED + past_retention.KEPT + 5
 
     def read() -> None:
         """Commit up to a record, and fail at it for ever, as a consumer that retries does."""

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.matrix]
 
 # Each row needs a stack of its own. In the slow tier, test_older_versions.py loses slots on an older one.
 ROWS = selected() if LONG or "OUTBOX_TEST_VERSIONS" in os.environ else []
-# For the others, see test_below_the_floor.py.
+# For the others, see test_watch_only_versions.py.
 CHANGING_OFFSETS = [*(versions for versions in ROWS if versions.provisions), "newest"]
 NO_FAULT = ("unverified", "catching_up")
 CHECKPOINT_BYTES = 34 << 20  # a slot is lost at the first checkpoint after its margin is used up

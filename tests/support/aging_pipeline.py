@@ -26,7 +26,7 @@ from outbox_pipeline import outbox
 from support.crash_pipelines import DEFINITION
 from support.erasing import on_purpose
 from support.free_port import free_port
-from support.life_ledger import HEALTHY, LifeLedger
+from support.long_running_ledger import HEALTHY, LongRunningLedger
 from support.operated_pipeline import STEADY_SECONDS, Mode, OperatedPipeline
 from support.run_length import LONG
 from support.waiting import PATIENCE_SECONDS, until
@@ -41,7 +41,7 @@ class AgingPipeline(OperatedPipeline):
     def __init__(self, stack: Stack, folder: Path, retention_seconds: int) -> None:
         super().__init__(stack, folder, Mode.CONNECTOR)
         self.retention_seconds = retention_seconds
-        self.ledger = LifeLedger(retention_seconds)
+        self.ledger = LongRunningLedger(retention_seconds)
         self.steps: Counter[str] = Counter()
         self.watch_status: dict[str, Any] | None = None
         self._lock = threading.RLock()

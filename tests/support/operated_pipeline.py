@@ -36,7 +36,7 @@ from outbox_pipeline.operations.adopt.description import server_access
 from outbox_pipeline.servers.kafka.topic_reader import Reader
 from outbox_pipeline.watch.run import one_shot
 from outbox_pipeline.watch.thresholds import MIB, Thresholds
-from support import aged
+from support import past_retention
 from support.crash_pipelines import DEFINITION
 from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
@@ -102,14 +102,14 @@ class OperatedPipeline:
         )
         if self.mode is Mode.RELAY:
             self.run("relay", "--init", "--stripes", "4")
-            aged.age(self.definition, self.database.conninfo)
+            past_retention.age(self.definition, self.database.conninfo)
             self.start("relay")
             # Until its first worker has started, the outbox has no publisher.
             until(lambda: self.status()["publisher"] == "relay", "the relay publishes", pause_seconds=0.5)
         else:
             self.run("apply")
             if self.mode is not Mode.ADOPTED:
-                aged.age(self.definition, self.database.conninfo)
+                past_retention.age(self.definition, self.database.conninfo)
             self.start("watch --heartbeat-only")
         if self.mode is Mode.ADOPTED:
             until(lambda: self.status()["reconciliation"]["kept_since"], "the new trigger counts")

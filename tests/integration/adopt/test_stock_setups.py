@@ -10,7 +10,7 @@ from outbox_connectors.errors import ExitCode
 from support.run_length import LONG
 from support.waiting import until
 
-pytestmark = [pytest.mark.aged, pytest.mark.usefixtures("quick_apply")]
+pytestmark = [pytest.mark.past_retention, pytest.mark.usefixtures("quick_apply")]
 
 MIXED_CASE_AVRO = StockSetup(
     """CREATE TABLE "OutboxMessages" ("Id" bigserial PRIMARY KEY, "Topic" text NOT NULL, "Key" text NOT NULL,

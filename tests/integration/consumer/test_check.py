@@ -15,9 +15,9 @@ from outbox_consumers import Consumer, DurableInbox, Event, Policies, Reject
 from outbox_consumers.durable import steps
 from outbox_consumers.inbox import schema
 from support import pages
-from support.aged import age_topics
 from support.kafka_admin import administrator
 from support.named_application import ApplicationCommands
+from support.past_retention import age_topics
 from support.waiting import PATIENCE_SECONDS, until
 
 PAGE = "how-to/check-a-deployment"

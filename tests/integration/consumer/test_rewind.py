@@ -15,9 +15,9 @@ from outbox_consumers.application import rewind
 from outbox_consumers.application.topics import open_topics
 from outbox_consumers.inbox import retention
 from support import pages
-from support.aged import age_topics
 from support.kafka_admin import administrator
 from support.named_application import ApplicationCommands
+from support.past_retention import age_topics
 from support.waiting import PATIENCE_SECONDS, until
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)

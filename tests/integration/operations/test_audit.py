@@ -17,12 +17,12 @@ from outbox_consumers.inbox import schema
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import audit
 from outbox_pipeline.operations.audit import AuditReport
-from support.aged import KEPT
 from support.erasing import on_purpose
+from support.past_retention import KEPT
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS
 
-pytestmark = pytest.mark.aged
+pytestmark = pytest.mark.past_retention
 
 
 def audited(relayed: Relayed, *, since: datetime | None = None) -> AuditReport:
@@ -78,7 +78,7 @@ def test_audit_counts_are_correct_when_event_timestamps_are_wrong(relayed: Relay
     assert (books.missing, books.unexpected) == (20, 20)
 
 
-@pytest.mark.young  # it makes a past of its own
+@pytest.mark.new_pipeline  # it makes a past of its own
 def test_audit_does_not_report_records_of_pruned_rows_as_unexpected(relayed: Relayed) -> None:
     relayed.write(5)
     with relayed.connect() as conn:

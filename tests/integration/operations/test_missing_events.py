@@ -21,12 +21,12 @@ from outbox_pipeline.operations import audit, missing_rows, prune
 from outbox_pipeline.reconciliation.checkpoint import OutcomeGroup
 from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
-from support import aged
+from support import past_retention
 from support.erasing import on_purpose
 from support.kafka_admin import administrator
 from support.waiting import PATIENCE_SECONDS, until
 
-pytestmark = pytest.mark.aged
+pytestmark = pytest.mark.past_retention
 
 LONG_WAIT = ("--settle", "100000")  # a command that sat this out would end the test
 
@@ -44,7 +44,7 @@ def connected(own_pipeline: Pipeline) -> Relayed:
     pipeline = own_pipeline.changed(kafka={"aggregates": compacted})
     found = Relayed(pipeline.site, pipeline.folder / "none.yaml")
     run(found, "apply", "--no-wait")
-    aged.age(found.definition, found.site.database.conninfo)
+    past_retention.age(found.definition, found.site.database.conninfo)
     return found
 
 

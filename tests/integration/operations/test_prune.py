@@ -17,9 +17,9 @@ from outbox_connectors.shared.clients import table_locks
 from outbox_pipeline.handle import Pipeline
 from outbox_pipeline.operations import prune
 from outbox_pipeline.operations.prune import PruneResult
-from support.aged import PAST_EVENTS
+from support.past_retention import PAST_EVENTS
 
-pytestmark = pytest.mark.aged
+pytestmark = pytest.mark.past_retention
 
 
 @contextlib.contextmanager

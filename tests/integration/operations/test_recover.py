@@ -21,7 +21,7 @@ from outbox_pipeline.servers.kafka import topics
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from outbox_pipeline.servers.postgres import slot_events
 from outbox_pipeline.servers.postgres.positions import UNFINISHED_OFFSET
-from support import aged
+from support import past_retention
 from support.erasing import DISABLE_TRIGGER, on_purpose
 from support.lost_slot import lose_slot
 from support.waiting import PATIENCE_SECONDS, until
@@ -31,10 +31,10 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def pipeline(own_pipeline: Pipeline) -> Pipeline:
-    """An aged pipeline that delivers."""
+    """A pipeline that delivers, and is past its retention."""
     applied = own_pipeline.run("apply", "--no-wait")
     assert applied.code == 0, applied.err
-    aged.age(own_pipeline.site.definition, own_pipeline.site.database.conninfo)
+    past_retention.age(own_pipeline.site.definition, own_pipeline.site.database.conninfo)
     return own_pipeline
 
 
@@ -241,7 +241,7 @@ def test_recover_restores_all_events_after_slot_invalidation_even_if_interrupted
     with pipeline.site.database.connect() as conn:
         conn.execute(
             "UPDATE outbox SET occurred_at = occurred_at - interval '8 days' WHERE position <= %s",
-            (aged.PAST_EVENTS + 30,),
+            (past_retention.PAST_EVENTS + 30,),
         )
     pruned = pipeline.run("--json", "prune")
     assert pruned.code == ExitCode.OK, pruned.err
@@ -295,7 +295,7 @@ def test_recover_repairs_a_connector_offset_beyond_the_end_of_the_wal(pipeline: 
     assert books(pipeline).missing == 0
     stop(pipeline)
     with pipeline.site.database.connect() as conn:
-        conn.execute(on_purpose("DELETE FROM outbox WHERE position <= %s"), (aged.PAST_EVENTS + 4,))
+        conn.execute(on_purpose("DELETE FROM outbox WHERE position <= %s"), (past_retention.PAST_EVENTS + 4,))
     written.write(10)
     with pipeline.client() as client:
         client.set_offset(pipeline.site.definition.connect.connector, 2**60)

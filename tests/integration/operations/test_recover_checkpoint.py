@@ -24,7 +24,7 @@ from outbox_pipeline.reconciliation.position_set import PositionSet
 from outbox_pipeline.servers.kafka.topic_reader import arrival
 from programs.recover_killed_at import POINTS
 from programs.switch_killed_at import after_call
-from support import aged
+from support import past_retention
 from support.erasing import on_purpose
 from support.read_counts import count_reads
 from support.waiting import PATIENCE_SECONDS, until
@@ -39,9 +39,9 @@ CORRECTED = "the audit has found further rows"
 
 @pytest.fixture
 def ledger(own_pipeline: Pipeline) -> Relayed:
-    """An aged pipeline that has delivered 20 events, all of which its checkpoint has found."""
+    """A pipeline past its retention that has delivered 20 events, all of which its checkpoint has found."""
     assert own_pipeline.run("apply", "--no-wait").code == ExitCode.OK
-    aged.age(own_pipeline.site.definition, own_pipeline.site.database.conninfo)
+    past_retention.age(own_pipeline.site.definition, own_pipeline.site.database.conninfo)
     found = Relayed(own_pipeline.site, own_pipeline.folder / "none.yaml")
     found.write(20, keys=3)
     catch_up(found)
@@ -126,7 +126,7 @@ def test_recover_finds_all_missing_events_despite_a_forged_checkpoint(
     lose_slot(own_pipeline)
     ledger.write(10, keys=3)
     forge(ledger, claim_delivery_of_next(4))
-    delivered = PositionSet.of(range(aged.PAST_EVENTS + 1, aged.PAST_EVENTS + 6))
+    delivered = PositionSet.of(range(past_retention.PAST_EVENTS + 1, past_retention.PAST_EVENTS + 6))
     topic = ledger.definition.kafka.topic_of("order")
     forge(ledger, lambda forged: forged.set_outcome(Outcome.MISSING, topic, ReasonCode.NONE, delivered, 1.0))
 
@@ -144,8 +144,8 @@ def test_recover_ignores_a_checkpoint_that_is_ahead_of_a_restored_database(
     """The last ten rows are undone, and new rows take their positions and further ones."""
     lose_slot(own_pipeline)
     with ledger.connect() as conn:
-        conn.execute(on_purpose("DELETE FROM outbox WHERE position > %s"), (aged.PAST_EVENTS + 10,))
-        conn.execute("SELECT setval('outbox_position_seq', %s)", (aged.PAST_EVENTS + 10,))
+        conn.execute(on_purpose("DELETE FROM outbox WHERE position > %s"), (past_retention.PAST_EVENTS + 10,))
+        conn.execute("SELECT setval('outbox_position_seq', %s)", (past_retention.PAST_EVENTS + 10,))
     ledger.write(15, keys=3)
 
     done = recovered(own_pipeline, 15)

@@ -14,12 +14,12 @@ from fixtures.relay import NewRelayed, Relayed
 from outbox_connectors.record import partition_of
 from outbox_consumers.sql import PARKED_SUFFIX
 from outbox_pipeline.servers.kafka.topic_reader import arrival
-from support.aged import PAST_EVENTS
 from support.group_offsets import commit
 from support.hand_published import HandPublished
+from support.past_retention import PAST_EVENTS
 from support.waiting import PATIENCE_SECONDS, until
 
-pytestmark = pytest.mark.aged
+pytestmark = pytest.mark.past_retention
 
 
 def run(relayed: Relayed, *arguments: str) -> Answer:

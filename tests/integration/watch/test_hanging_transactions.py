@@ -45,7 +45,7 @@ def open_transaction(relayed: Relayed, *, age_seconds: float, producer: Producer
     return producer
 
 
-@pytest.mark.young
+@pytest.mark.new_pipeline
 def test_a_long_or_backdated_kafka_transaction_is_not_reported_as_hanging(relayed: Relayed) -> None:
     producer = open_transaction(relayed, age_seconds=600)
     assert find_hanging(relayed.definition, print) is None
@@ -56,7 +56,7 @@ def test_a_long_or_backdated_kafka_transaction_is_not_reported_as_hanging(relaye
     producer.commit_transaction(PATIENCE_SECONDS)
 
 
-@pytest.mark.young
+@pytest.mark.new_pipeline
 def test_a_hanging_transaction_on_connect_offsets_is_reported_only_in_exactly_once_mode(
     relayed: Relayed,
 ) -> None:
@@ -77,7 +77,7 @@ def test_a_hanging_transaction_on_connect_offsets_is_reported_only_in_exactly_on
 
 
 @pytest.mark.slow
-@pytest.mark.young
+@pytest.mark.new_pipeline
 def test_printed_fix_aborts_only_the_hanging_kafka_transaction_and_saves_its_records(
     relayed: Relayed, tmp_path: Path
 ) -> None:

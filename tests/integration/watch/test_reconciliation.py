@@ -24,7 +24,7 @@ from support.hand_published import HandPublished
 from support.waiting import PATIENCE_SECONDS, until
 from support.watch_samples import history_of
 
-pytestmark = pytest.mark.aged
+pytestmark = pytest.mark.past_retention
 
 
 def test_known_missing_events_are_still_reported_while_kafka_is_unreachable(relayed: Relayed) -> None:

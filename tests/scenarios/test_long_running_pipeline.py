@@ -1,7 +1,7 @@
-"""A pipeline's life in fast motion: Kafka's own retention is a minute, and `outbox.retention` half of that.
+"""A pipeline that outlives its retention: Kafka's own retention is a minute, and `outbox.retention` half of that.
 
-The long form draws faults at random for ten retentions, or for OUTBOX_TEST_LIFE_SECONDS. The short form has a
-retention of 30 s and four faults. After each, an operator follows the printed steps. `LifeLedger` judges.
+The long form draws faults at random for ten retentions, or for OUTBOX_TEST_RUN_SECONDS. The short form has a
+retention of 30 s and four faults. After each, an operator follows the printed steps, and a ledger checks.
 
 The steps of a fault marked `:late` are pasted again after the next fault, and a write-off only then.
 """
@@ -23,15 +23,15 @@ import pytest
 from fixtures.stack import TEST_STACK, Stack, in_use, run, running_stack
 from local_stack import tuning
 from outbox_connectors.errors import ExitCode
-from support import life_faults
+from support import long_running_faults
 from support.aging_pipeline import AgingPipeline
-from support.life_faults import FAULTS
-from support.life_ledger import HEALTHY, Absence
+from support.long_running_faults import FAULTS
+from support.long_running_ledger import HEALTHY, Absence
 from support.run_length import LONG, SEED, sized
 from support.waiting import PATIENCE_SECONDS, until
 
 RETENTION_SECONDS = sized(30, 60)
-LIFE_SECONDS = float(os.environ.get("OUTBOX_TEST_LIFE_SECONDS", 10 * RETENTION_SECONDS))
+RUN_SECONDS = float(os.environ.get("OUTBOX_TEST_RUN_SECONDS", 10 * RETENTION_SECONDS))
 LATE = ":late"
 SHORT = (
     f"rows_skipped_and_deleted{LATE}",
@@ -39,7 +39,7 @@ SHORT = (
     "slot_dropped_late_while_the_watch_is_away",
     "topic_deleted",
 )
-CHOSEN = os.environ.get("OUTBOX_TEST_LIFE_FAULTS", "").split()  # to repeat a failure
+CHOSEN = os.environ.get("OUTBOX_TEST_RUN_FAULTS", "").split()  # to repeat a failure
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.kafka, pytest.mark.connect]
 
@@ -63,7 +63,7 @@ def test_recover_reports_events_as_unknown_when_kafka_has_expired_their_records(
         until(lambda: not p.missing(expired), "the delivery")
         until(lambda: p.missing(expired) == expired, "Kafka's retention")
         began = time.monotonic()
-        life_faults.slot_dropped(p)
+        long_running_faults.slot_dropped(p)
         recovered = p.run("--json", "recover", exits=ExitCode.WARNING).document()
         unknown = set(recovered["audit"]["unknown"])
         assert (recovered["published"] + len(unknown), unknown >= set(expired)) == (12, True)
@@ -81,12 +81,12 @@ def next_faults(began: float) -> Iterator[str]:
     chance = random.Random(SEED)
     deck: list[str] = []
     yield "slot_dropped_late_while_the_watch_is_away"
-    while time.time() - began < LIFE_SECONDS - 2 * RETENTION_SECONDS:  # time for the last repair
+    while time.time() - began < RUN_SECONDS - 2 * RETENTION_SECONDS:  # time for the last repair
         deck = deck or chance.sample(sorted(FAULTS), len(FAULTS))
         yield deck.pop() + chance.choice(("", LATE))
 
 
-@pytest.mark.timeout(sized(900, LIFE_SECONDS + 10 * PATIENCE_SECONDS))
+@pytest.mark.timeout(sized(900, RUN_SECONDS + 10 * PATIENCE_SECONDS))
 def test_suggested_fixes_restore_delivery_while_retention_deletes_old_data(
     expiring_stack: Stack, tmp_path: Path
 ) -> None:
@@ -103,7 +103,7 @@ def test_suggested_fixes_restore_delivery_while_retention_deletes_old_data(
                     assert not any(p.violations().values()), p.violations()
                 p.paste_late()
                 if LONG and not CHOSEN:
-                    time.sleep(max(0.0, began + LIFE_SECONDS - time.time()))
+                    time.sleep(max(0.0, began + RUN_SECONDS - time.time()))
                 p.repair()
         finally:
             print_figures(p, repairs, time.time() - began)

@@ -2,7 +2,7 @@
 
 Its oldest records have expired, the first partition of each topic has run empty, and the rows of all these
 events were pruned. Tests of the watch, audit, recover, prune, adopt and trace begin like this, unless they
-are marked `young`.
+are marked `new_pipeline`.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ KEPT: Final = 3
 _EVENT_TYPE: Final = b"OfThePast"
 
 
-def is_aged(request: pytest.FixtureRequest) -> bool:
-    """Return whether a test, or its module, is marked `aged`, and the test is not marked `young`."""
-    return bool(request.node.get_closest_marker("aged")) and not request.node.get_closest_marker("young")
+def is_marked(request: pytest.FixtureRequest) -> bool:
+    """Return whether a test or its module is marked `past_retention`, and the test is not `new_pipeline`."""
+    marker = request.node.get_closest_marker
+    return bool(marker("past_retention")) and not marker("new_pipeline")
 
 
 def is_of_the_past(message: Message) -> bool:

@@ -43,7 +43,7 @@ class Fate:
 
 
 @dataclass(slots=True)
-class LifeLedger:
+class LongRunningLedger:
     """The events, the status documents and the times of faults. The caller serializes the access."""
 
     retention_seconds: float
