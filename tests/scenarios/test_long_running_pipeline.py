@@ -1,4 +1,4 @@
-"""A pipeline that outlives its retention: Kafka's own retention is a minute, and `outbox.retention` half of that.
+"""A long-running pipeline: Kafka's own retention is a minute, and `outbox.retention` half of that.
 
 The long form draws faults at random for ten retentions, or for OUTBOX_TEST_RUN_SECONDS. The short form has a
 retention of 30 s and four faults. After each, an operator follows the printed steps, and a ledger checks.

@@ -111,7 +111,9 @@ def _plan(
         return replace(blocked(kind, name, harm, wide_publications.REMEDY), guarded=True)
 
     rights = catalog.read_rights(conn, outbox.schema)
-    changes = () if missing else tuple(change for change, _ in needed)
+    others = (auxiliary_tables.name(outbox, suffix) for suffix in missing if suffix != kind)
+    new_tables = tuple(FieldChange(f"table {other}", "missing", "created") for other in others)
+    changes = new_tables if missing else tuple(change for change, _ in needed)
     if missing and rights.schema_exists and not rights.create_in_schema:
         obstacle = f"{rights.role} may not create tables in schema {outbox.schema}"
     elif not missing and live and not live.ours:

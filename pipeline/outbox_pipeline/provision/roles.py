@@ -172,7 +172,7 @@ def replaces_password(planned: ObjectPlan) -> bool:
 def new_password(role: sql.Identifier, password: Secret) -> tuple[sql.Composed, str]:
     """Return the statement that sets a role's password, and the line that a plan shows in its place."""
     statement = statements.compose("alter_role_password", role=role, verifier=scram_verifier(password))
-    return statement, f"\n-- {role.as_string(None)} gets a new password, sent as a SCRAM-SHA-256 verifier"
+    return statement, f"\n-- apply sets the password of {role.as_string(None)}, as a SCRAM-SHA-256 verifier"
 
 
 def _plan_missing_role(definition: Definition, rights: Rights) -> ObjectPlan:

@@ -375,6 +375,7 @@ def test_the_sql_output_of_plan_contains_the_ddl_but_no_password_hashes(untouche
     assert "CREATE TABLE" in shown.out
     assert "SCRAM-SHA-256" not in shown.out
     assert "\\password" in shown.out
+    assert "table public.outbox_write_off: missing -> created" in untouched.run("plan").out
 
 
 def test_plan_json_output_contains_the_expected_fields(untouched: Pipeline) -> None:

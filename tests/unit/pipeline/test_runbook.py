@@ -60,7 +60,7 @@ def test_runbook_list_includes_every_verdict_in_text_and_json(capsys: pytest.Cap
         ("docs", "start with outboxctl runbook docs/index.md"),
         ("docs/../README.md", "there is no page"),
         ("docs/conf.py", "there is no page"),
-        (str(pages.ROOT / "README.md"), "there is no page"),
+        pytest.param(str(pages.ROOT / "README.md"), "there is no page", id="absolute path"),
     ],
 )
 def test_an_unknown_runbook_name_gives_a_one_line_hint(
