@@ -86,13 +86,14 @@ def state_table_steps(pipeline: Pipeline) -> Iterator[ProvisioningStep]:
     """Yield the steps for the gap table and an adopted connector's checkpoint. `watch.roles` must exist."""
     definition = pipeline.definition
 
-    def create(planned: ObjectPlan) -> None:
-        execute_sql(pipeline, planned)
-        # Another role may have created the table since this session began.
-        trust.refuse_untrusted(pipeline.conn, definition.outbox)
-
     def step(kind: str, planner: Callable[[Connection, Definition], ObjectPlan]) -> ProvisioningStep:
-        return replace(_sql_step(pipeline, kind, f"{definition.outbox.table}_{kind}", planner), apply=create)
+        def verify() -> ObjectPlan:
+            # Another role may have created the table since this session began.
+            trust.refuse_untrusted(pipeline.conn, definition.outbox)
+            return planner(pipeline.conn, definition)
+
+        name = f"{definition.outbox.table}_{kind}"
+        return replace(_sql_step(pipeline, kind, name, planner), plan_afterwards=verify)
 
     if not definition.ownership.our_connector:
         yield step(auxiliary.CHECKPOINT, auxiliary.plan_checkpoint)
