@@ -77,7 +77,9 @@ def matrix(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Matrix]:
 @pytest.mark.parametrize("victim", LONG_SECONDS)
 @pytest.mark.parametrize("fault", Fault)
 @pytest.mark.parametrize("length", ["short", "long"])
-def test_every_event_takes_effect_once(matrix: Matrix, victim: str, fault: Fault, length: str) -> None:
+def test_every_event_is_applied_once_after_an_outage_of_any_pipeline_component(
+    matrix: Matrix, victim: str, fault: Fault, length: str
+) -> None:
     """`publishers` are the Connect workers and the relays. No pipeline uses both."""
     seconds = SHORT_SECONDS if length == "short" else LONG_SECONDS[victim]
     service = "connect" if victim == "publishers" else victim

@@ -56,7 +56,9 @@ def test_each_benchmark_produces_valid_figures_at_a_small_scale(servers: Servers
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.connect
-def test_growth_benchmark_measures_time_memory_and_blocks_of_every_command(servers: Servers) -> None:
+def test_benchmark_measures_time_memory_and_database_reads_of_commands_as_data_grows(
+    servers: Servers,
+) -> None:
     figures = growth.measure(Bench(servers, [WORKING_TREE], print, scale=0.002, rounds=1, warm_up_seconds=0))
     check_figures(Run("", "", "", 1, 0.002, tuple(figures), growth.GOALS))
 

@@ -148,7 +148,9 @@ def project(broker: Stack, unapplied: ToRabbitMQ, database: Database, tmp_path: 
 
 
 @pytest.mark.timeout(900)
-def test_each_order_is_billed_once(project: Project, unapplied: ToRabbitMQ) -> None:
+def test_following_the_celery_guide_bills_each_order_once_despite_killed_workers(
+    project: Project, unapplied: ToRabbitMQ
+) -> None:
     service, name = project.service, project.service.database.name
     consume = project.command("consume &")
     service.run(project.command("migrate"))

@@ -38,7 +38,7 @@ def test_every_compose_port_can_be_set_by_an_environment_variable() -> None:
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_every_image_has_a_version(name: str) -> None:
+def test_every_compose_image_has_a_version_tag(name: str) -> None:
     _, _, tag = SERVICES[name]["image"].partition("@")[0].rpartition(":")
     assert re.search(r"\d", tag), f"{name} takes whatever {SERVICES[name]['image']} is today"
 
@@ -60,7 +60,7 @@ def test_compose_uses_a_kafka_version_without_the_lost_transaction_bug() -> None
     assert SERVICES["kafka"]["image"].startswith("apache/kafka:4.2.")
 
 
-def test_no_password_has_a_default() -> None:
+def test_no_password_in_the_compose_file_has_a_default_value() -> None:
     for name, service in SERVICES.items():
         for variable, value in service.get("environment", {}).items():
             if "PASSWORD" in variable and not variable.endswith("_FILE"):
@@ -72,7 +72,7 @@ def test_superuser_password_is_not_mounted_into_connect_or_application_container
     assert readers == {"passwords", "postgres", "provision"}
 
 
-def test_passwords_are_generated_once_unless_they_are_given(tmp_path: Path) -> None:
+def test_compose_setup_generates_passwords_once_unless_the_environment_provides_them(tmp_path: Path) -> None:
     def written(**given: str) -> list[str]:
         subprocess.run(
             [sys.executable, ROOT / "compose" / "write_passwords.py", tmp_path], env=given, check=True
@@ -104,7 +104,7 @@ def test_compose_servers_have_a_health_check_with_a_start_period(name: str) -> N
 
 
 @pytest.mark.parametrize("name", SERVICES)
-def test_memory_and_logs_are_bounded(name: str) -> None:
+def test_every_compose_service_has_a_memory_limit_and_a_log_size_limit(name: str) -> None:
     assert "mem_limit" in SERVICES[name]
     assert SERVICES[name]["logging"]["options"].keys() >= {"max-size", "max-file"}
 

@@ -127,7 +127,7 @@ def bill_twenty_orders(service: ExampleService, example: str, commands: str) -> 
     [("fastapi", "relay"), ("django", "relay"), *([("django", "cdc")] if LONG else [])],
 )
 @pytest.mark.timeout(900)
-def test_each_order_gets_one_invoice(
+def test_example_services_run_as_documented_and_create_one_invoice_per_order(
     stack: Stack, new_database: Callable[[Stack], Database], tmp_path: Path, example: str, publisher: str
 ) -> None:
     service = example_services.copy(example, tmp_path, new_database(stack))

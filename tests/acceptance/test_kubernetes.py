@@ -95,7 +95,7 @@ def test_commands_of_the_kubernetes_apply_and_prune_jobs_succeed(own_pipeline: P
 
 
 @pytest.mark.slow
-def test_an_outage_fails_readiness_and_not_liveness(
+def test_a_database_outage_fails_kubernetes_readiness_probes_but_not_liveness_probes(
     stack: Stack, new_database: Callable[[Stack], Database], tmp_path: Path
 ) -> None:
     database = new_database(stack)

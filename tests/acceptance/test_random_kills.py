@@ -152,7 +152,9 @@ def kill_at_random(whole_pipeline: WholePipeline, chance: random.Random, end: fl
     return victims
 
 
-def test_nothing_is_lost_or_doubled_while_everything_is_killed(whole_pipeline: WholePipeline) -> None:
+def test_killing_pipeline_processes_at_random_does_not_lose_duplicate_or_reorder_events(
+    whole_pipeline: WholePipeline,
+) -> None:
     writer = Writer(f"{whole_pipeline.admin} dbname=shop", RATE)
     thread = threading.Thread(target=writer.run)
     thread.start()

@@ -21,7 +21,7 @@ def built_site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_nothing_is_loaded_from_another_host(built_site: Path) -> None:
+def test_documentation_site_loads_no_resources_from_other_hosts(built_site: Path) -> None:
     remote = re.compile(r"""(src=|<link [^>]*href=|url\(|@import )["']?(https?:)?//""")
     files = [path for path in built_site.rglob("*") if path.suffix in (".html", ".css", ".svg")]
     assert [path.name for path in files if remote.search(path.read_text("utf-8"))] == []
@@ -52,12 +52,14 @@ def signature_of(built_site: Path, name: str) -> str:
 
 
 @pytest.mark.parametrize("name", ["add", "add_async", "event"])
-def test_the_reference_shows_the_required_fields_of_an_event(built_site: Path, name: str) -> None:
+def test_api_reference_shows_aggregate_type_and_id_as_required_parameters(
+    built_site: Path, name: str
+) -> None:
     signature = signature_of(built_site, name)
     assert re.search(r"aggregate_type: str, aggregate_id: str \| int \| UUID,", signature), signature
 
 
-def test_the_reference_shows_coroutines_as_async(built_site: Path) -> None:
+def test_api_reference_marks_coroutine_functions_as_async(built_site: Path) -> None:
     names = re.findall(r"^#+ `([\w.]+_async)`", read("reference/api"), re.M)
     assert {"claim_async", "DurableInbox.put_async"} <= set(names)
     assert [name for name in names if not re.match("async (?!async)", signature_of(built_site, name))] == []

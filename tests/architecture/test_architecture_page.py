@@ -48,7 +48,7 @@ def test_constants_mentioned_on_the_architecture_page_exist_in_the_code() -> Non
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_every_subpackage_is_described(package: str) -> None:
+def test_architecture_page_describes_every_subpackage(package: str) -> None:
     table = GUIDE.partition(f"| in `{package}` |")[2].partition("|---|---|\n")[2].partition("\n\n")[0]
     named = {name for row in table.splitlines() for name in re.findall(r"`([^`]+)`", row.split("|")[1])}
     assert [name for name in named if not (ROOT / package / name).exists()] == []

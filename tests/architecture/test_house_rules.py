@@ -55,11 +55,11 @@ def line_numbers(statement: ast.stmt) -> range:
 PYTHON = tracked("*.py")
 
 
-def test_files_are_short() -> None:
+def test_no_python_file_has_more_than_600_lines_of_code() -> None:
     assert [path for path in PYTHON if len(code_lines(path)) > 600] == []
 
 
-def test_functions_are_short() -> None:
+def test_no_function_has_more_than_60_lines_of_code() -> None:
     long = [
         f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
         for path in PYTHON

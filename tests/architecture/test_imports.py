@@ -36,7 +36,7 @@ def test_importing_the_outbox_writer_loads_no_heavy_dependency_except_psycopg() 
     assert "psycopg" in loaded
 
 
-def test_consuming_never_loads_the_pipeline() -> None:
+def test_importing_the_consumer_package_loads_no_pipeline_package_orm_or_cli_library() -> None:
     loaded = loaded_by("from outbox_consumers import *")
     assert loaded & {"django", "sqlalchemy", "outbox_pipeline", "requests", "yaml", "click", "rich"} == set()
 

@@ -67,7 +67,9 @@ def test_the_wheel_has_every_file_of_the_three_packages(wheel: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_installed_wheel_prints_every_page_that_it_refers_to(wheel: Path, tmp_path: Path) -> None:
+def test_runbook_command_of_an_installed_wheel_prints_every_page_that_the_code_cites(
+    wheel: Path, tmp_path: Path
+) -> None:
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index", "--no-compile"]
     subprocess.run([*pip, f"--target={tmp_path}", wheel], check=True, capture_output=True)
     references = references_in(

@@ -91,13 +91,13 @@ def test_test_files_cited_in_documentation_comments_exist() -> None:
     assert [name for name in named if not (ROOT / name).is_file()] == []
 
 
-def test_make_targets_exist() -> None:
+def test_make_targets_mentioned_in_the_documentation_exist() -> None:
     named = {name for text in TEXTS.values() for name in re.findall(r"`make ([a-z-]+)", text)}
     named |= {name for _, block in BLOCKS for name in re.findall(r"^make ([a-z-]+)", block.text, re.M)}
     assert named <= set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.M))
 
 
-def test_links_work_in_the_repository() -> None:
+def test_relative_links_in_the_documentation_point_to_existing_files() -> None:
     assert [
         (path, target)
         for path, text in TEXTS.items()

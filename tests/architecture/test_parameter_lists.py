@@ -64,7 +64,7 @@ def described_by(name: str, visited: tuple[str, ...] = ()) -> set[str]:
     return described
 
 
-def test_a_callable_with_three_or_more_parameters_describes_all_of_them() -> None:
+def test_docstrings_of_public_callables_with_three_or_more_parameters_describe_them_all() -> None:
     missing = [
         f"{name}: {parameter}"
         for name in PUBLIC

@@ -104,7 +104,7 @@ def test_indirectly_accessed_library_attributes_still_exist_and_are_still_used()
         assert hasattr(owner, name), name
 
 
-def test_nothing_private_is_imported(nodes: Nodes) -> None:
+def test_no_private_name_is_imported_from_another_library(nodes: Nodes) -> None:
     imported = [
         f"{node.module}.{alias.name}"
         for _, node in nodes

@@ -40,13 +40,13 @@ def collected() -> Collected:
         (("stack",), SERVERS),
     ],
 )
-def test_fixtures_decide_which_servers_a_test_needs(
+def test_servers_that_a_test_needs_are_derived_from_its_pytest_fixtures(
     fixtures: tuple[str, ...], servers: tuple[str, ...]
 ) -> None:
     assert servers_of(fixtures) == frozenset(servers)
 
 
-def test_a_test_that_starts_a_server_has_its_marker(
+def test_every_test_has_a_pytest_marker_for_each_server_that_its_fixtures_start(
     collected: Collected,
 ) -> None:
     missing = {
@@ -57,7 +57,7 @@ def test_a_test_that_starts_a_server_has_its_marker(
     assert missing == {}
 
 
-def test_modules_that_start_their_own_servers_have_tests_with_server_markers(
+def test_modules_that_start_their_own_servers_declare_them_with_pytest_markers(
     collected: Collected,
 ) -> None:
     marked = {name.split("::")[0] for name, (markers, _) in collected.items() if markers}
@@ -84,7 +84,7 @@ def test_tests_marked_for_postgres_but_not_for_a_broker_start_only_postgres(coll
     assert set().union(*map(servers_of, selected)) == {"postgres"}
 
 
-def test_a_test_that_starts_an_unmarked_server_fails(tmp_path: Path) -> None:
+def test_a_test_fails_if_it_starts_a_server_without_the_matching_pytest_marker(tmp_path: Path) -> None:
     test = tmp_path / "test_unmarked.py"
     test.write_text(
         "import pytest\n"

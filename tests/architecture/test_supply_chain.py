@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 PINS = (ROOT / "constraints.txt").read_text("utf-8").splitlines()[1:]
 
 
-def test_every_pinned_version_has_hashes() -> None:
+def test_every_pinned_python_dependency_has_a_hash_in_the_constraints_file() -> None:
     hashed = (ROOT / "constraints-hashed.txt").read_text("utf-8")
     assert re.findall(r"^(\w.*) \\\n +--hash=sha256:\w{64}", hashed, re.M) == PINS, "run make lock"
 

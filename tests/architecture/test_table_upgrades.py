@@ -57,7 +57,7 @@ def has_column(statement: str, column: str) -> bool:
 CURRENT = read_definitions(REPOSITORY / root for root in previous_release.SOURCE_ROOTS)
 
 
-def test_every_change_since_the_previous_release_has_an_upgrade(tmp_path: Path) -> None:
+def test_every_database_schema_change_since_the_previous_release_has_a_migration(tmp_path: Path) -> None:
     previous = read_definitions(previous_release.extract(tmp_path))
     assert "pipeline/gap_create" in previous
 
@@ -93,7 +93,7 @@ BEFORE = "CREATE TABLE t (\n    a int NOT NULL,\n    b text\n)"
         (["b text"], ["a int NOT NULL"]),
     ],
 )
-def test_upgrade_check_rejects_table_changes_that_cannot_be_migrated(
+def test_schema_compatibility_check_rejects_table_changes_that_cannot_be_migrated(
     columns: list[str], rejected: list[str]
 ) -> None:
     now = "CREATE TABLE t (\n    " + ",\n    ".join(columns) + "\n)"

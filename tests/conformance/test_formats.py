@@ -96,7 +96,7 @@ def _as_before_3_8(record: Arrival) -> Arrival:
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.core if name in CORE_FORMATS else ()) for name in FORMATS]
 )
-def test_relay_and_debezium_write_identical_bytes_in_every_record_format(
+def test_relay_and_debezium_write_identical_kafka_records_for_every_supported_encoding(
     own_pipeline: Pipeline, name: str
 ) -> None:
     key, payload, record = FORMATS[name]

@@ -49,7 +49,7 @@ def await_stopped(made: ConnectedPipeline) -> None:
 
 
 @pytest.mark.parametrize("partition", ["none", "daily"] if LONG else ["daily"])
-def test_apply_fixes_null_headers_and_adds_a_header_column_despite_a_backlog(
+def test_apply_command_repairs_and_adds_outbox_header_columns_despite_unpublished_events(
     stack: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, partition: str
 ) -> None:
     check_header_changes(stack, new_database(stack), pipeline_name, partition)

@@ -97,7 +97,7 @@ def insert(conn: psycopg.Connection[Any], event: OutboxEvent, schema: str = "j")
 
 
 @pytest.mark.parametrize("change", FITS, ids=lambda change: next(iter(change)))
-def test_events_within_the_limits_pass_validation_and_the_table_constraints(
+def test_events_within_the_size_limits_pass_validation_and_the_outbox_table_constraints(
     outboxes: psycopg.Connection[Any], change: dict[str, Any]
 ) -> None:
     event = replace(EVENT, **change)
@@ -106,7 +106,7 @@ def test_events_within_the_limits_pass_validation_and_the_table_constraints(
 
 
 @pytest.mark.parametrize("change", TOO_MUCH, ids=lambda change: next(iter(change)))
-def test_events_over_the_limits_fail_both_validation_and_the_table_constraints(
+def test_events_over_the_size_limits_fail_validation_and_the_outbox_table_constraints(
     outboxes: psycopg.Connection[Any], change: dict[str, Any]
 ) -> None:
     event = replace(EVENT, **change)

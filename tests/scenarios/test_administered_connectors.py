@@ -83,7 +83,7 @@ def test_status_matches_actual_delivery_after_random_changes_to_connectors(
 
 
 @soak_timeout(1200)
-def test_renamed_and_unpublished_tables_are_detected_from_missing_records_alone(
+def test_status_detects_renamed_and_unpublished_tables_from_missing_kafka_records_alone(
     server: Stack,
     new_database: Callable[[Stack], Database],
     pipeline_name: str,

@@ -87,7 +87,7 @@ def next_faults(began: float) -> Iterator[str]:
 
 
 @pytest.mark.timeout(sized(900, RUN_SECONDS + 10 * PATIENCE_SECONDS))
-def test_suggested_fixes_restore_delivery_while_retention_deletes_old_data(
+def test_fixes_suggested_by_status_restore_delivery_while_retention_deletes_old_data(
     expiring_stack: Stack, tmp_path: Path
 ) -> None:
     repairs: list[tuple[str, float]] = []

@@ -183,7 +183,7 @@ def test_an_outbox_in_the_publication_except_list_is_reported_and_repaired(scene
     scene.await_rows_on_kafka()
 
 
-def test_an_excluded_table_is_an_error_only_if_the_connector_lists_it_explicitly(
+def test_a_table_excluded_from_the_publication_is_an_error_only_if_the_connector_lists_it(
     newest: Stack, new_database: Callable[[Stack], Database], pipeline_name: str, tmp_path: Path
 ) -> None:
     with ConnectClient(

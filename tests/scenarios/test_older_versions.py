@@ -149,7 +149,7 @@ def test_an_invalidated_slot_is_recovered(scene: Scene) -> None:
     recover(scene)
 
 
-def test_a_stopped_task_waiting_for_an_invalidated_slot_does_not_recreate_it(scene: Scene) -> None:
+def test_a_stopped_debezium_task_that_awaited_an_invalidated_slot_does_not_recreate_it(scene: Scene) -> None:
     if is_newer_than_usual(scene):
         pytest.skip("from Debezium 3.8 on, a task does not wait for a lost slot")
 

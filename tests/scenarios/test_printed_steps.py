@@ -41,8 +41,8 @@ ABOUT_A_LOSS = {
 }
 # These need other servers or programs, and their steps are the same in every mode.
 FOLLOWED_ELSEWHERE = {
-    "rabbitmq_unreachable": "test_messages_without_a_confirm_are_sent_again",
-    "rabbitmq_blocked": "test_rows_wait_while_an_alarm_blocks_publishers",
+    "rabbitmq_unreachable": "test_the_relay_resends_messages_that_rabbitmq_did_not_confirm",
+    "rabbitmq_blocked": "test_the_relay_keeps_rows_in_the_outbox_until_a_rabbitmq_memory_alarm_ends",
     "exchange_unwritable": "test_the_relay_waits_while_the_rabbitmq_permission_or_exchange_is_missing",
     "events_unroutable": "test_unroutable_rabbitmq_events_are_dead_letters_until_a_queue_is_bound",
 }
@@ -60,7 +60,7 @@ def modes_of(verdict: str) -> set[Mode]:
 
 
 @pytest.mark.parametrize("verdict", sorted(set(declared()) - WITHOUT_A_STEP))
-def test_every_verdict_with_a_suggested_fix_has_a_test_case_in_every_mode(verdict: str) -> None:
+def test_every_fix_that_status_suggests_has_a_test_case_in_every_pipeline_mode(verdict: str) -> None:
     if verdict in FOLLOWED_ELSEWHERE:
         source = (TESTS / "integration/rabbitmq/test_confirms.py").read_text()
         test = FOLLOWED_ELSEWHERE[verdict]

@@ -180,7 +180,7 @@ def drive(scene: Scene, lasting: Lasting, answers: Answers, ledger: EventLedger)
 
 
 @pytest.mark.soak
-def test_the_watch_is_never_wrong_under_random_faults(scene: Scene) -> None:
+def test_watch_never_falsely_reports_healthy_or_critical_under_random_faults(scene: Scene) -> None:
     ledger, lasting = EventLedger(), Lasting()
     topic = scene.definition.kafka.topic_of("order")
     with ledger.reading(scene.definition.kafka.client, topic), watched(scene) as answers:

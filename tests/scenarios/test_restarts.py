@@ -56,7 +56,7 @@ def test_automatic_restart_in_dry_run_mode_runs_its_checks_but_restarts_nothing(
         scene.expect("healthy")
 
 
-def test_automatic_restarts_stop_when_a_task_keeps_failing(scene: Scene) -> None:
+def test_watch_gives_up_restarting_a_connector_task_that_keeps_failing(scene: Scene) -> None:
     """The product's own pauses and limit, with a clock that is forty times as fast."""
     said: list[str] = []
     name = scene.definition.connect.connector

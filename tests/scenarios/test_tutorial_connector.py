@@ -164,7 +164,9 @@ def test_status_identifies_why_a_slot_grows_and_forecasts_its_invalidation(
 
 
 @pytest.mark.parametrize("server", CHANGING_OFFSETS, indirect=True, ids=str, scope="module")
-def test_data_loss_is_reported_until_an_operator_writes_it_off(tutorial: TutorialConnector) -> None:
+def test_status_reports_data_loss_until_an_operator_accepts_it_with_write_off(
+    tutorial: TutorialConnector,
+) -> None:
     def accept(cause: str) -> None:
         status = tutorial.expect("events_missing")
         assert status["severity"] == "critical"

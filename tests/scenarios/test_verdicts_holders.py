@@ -62,7 +62,7 @@ def test_a_prepared_transaction_is_reported_as_pinning_the_slot(stage: Stage) ->
     assert "ROLLBACK PREPARED" not in str(verdict.next_step)
 
 
-def test_an_outbox_writer_keeps_its_identifier_after_prepare_transaction(stage: Stage) -> None:
+def test_a_transaction_writing_to_the_outbox_is_still_tracked_after_prepare_transaction(stage: Stage) -> None:
     """The reconciliation and the relay wait for writers by name."""
 
     def writers() -> list[tuple[str]]:
@@ -201,7 +201,7 @@ def test_another_slot_that_fills_the_disk_is_reported_as_critical(stage: Stage) 
 
 
 @on_one_major
-def test_an_unused_slot_takes_priority_over_the_missing_wal_limit_warning(stage: Stage) -> None:
+def test_status_reports_an_unused_slot_ahead_of_the_missing_wal_limit_warning(stage: Stage) -> None:
     stage.thresholds = replace(stage.thresholds, other_slot_bytes=4 * MIB)
     stage.set(max_slot_wal_keep_size="-1")
     stage.admin.execute("SELECT pg_create_physical_replication_slot('nobodys', true)")
@@ -230,7 +230,7 @@ def test_wal_growth_from_a_failing_archive_command_is_reported(stage: Stage) -> 
 
 
 @pytest.mark.parametrize("command", ["false", "no_such_program"])  # pg_stat_archiver counts only the first
-def test_a_stalled_archiver_takes_priority_over_the_missing_wal_limit_warning(
+def test_status_reports_a_stalled_wal_archiver_ahead_of_the_missing_wal_limit_warning(
     stage: Stage, command: str
 ) -> None:
     stage.thresholds = replace(stage.thresholds, archive_stalled=2.0, unexplained_bytes=1024 * MIB)

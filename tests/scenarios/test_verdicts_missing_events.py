@@ -140,7 +140,7 @@ def test_manually_advancing_the_slot_is_reported_as_missing_events(scene: Scene)
     until(lambda: nothing_missing(scene), "an audit without missing events", pause_seconds=2)
 
 
-def test_rows_that_reach_kafka_before_they_are_visible_cause_no_false_alarm(scene: Scene) -> None:
+def test_status_stays_healthy_if_rows_reach_kafka_before_they_are_visible_in_postgres(scene: Scene) -> None:
     """A commit that waits for a synchronous standby is decoded at once, but no snapshot sees its rows yet."""
 
     def records() -> int:
@@ -179,7 +179,7 @@ def quietly(scene: Scene, seconds: float, *allowed: str) -> list[str]:
     return said
 
 
-def test_frequent_rollbacks_do_not_cause_a_false_alarm(scene: Scene) -> None:
+def test_status_stays_healthy_when_outbox_writes_are_frequently_rolled_back(scene: Scene) -> None:
     """Its rows are counted and never arrive: no reason for anything."""
 
     def write() -> None:
@@ -193,7 +193,7 @@ def test_frequent_rollbacks_do_not_cause_a_false_alarm(scene: Scene) -> None:
         quietly(scene, QUIET_SECONDS, "healthy")
 
 
-def test_pruning_under_load_does_not_cause_a_false_alarm(scene: Scene) -> None:
+def test_status_stays_healthy_while_the_outbox_is_pruned_under_load(scene: Scene) -> None:
     """Rows vanish from the table while they are looked for: their records stay."""
     keep = scene.file.read_text()
     scene.file.write_text(keep.replace("writers: []", "writers: []\n  retention: 5s"))

@@ -104,7 +104,9 @@ def test_a_stopped_or_lagging_consumer_group_is_reported(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("service", ["connect", "postgres", "kafka"])
-def test_a_server_restart_is_not_reported_as_critical(scene: Scene, service: str) -> None:
+def test_restarting_postgres_kafka_or_connect_does_not_make_the_status_critical(
+    scene: Scene, service: str
+) -> None:
     """With the product's own thresholds: a restart warns at most, and ends healthy."""
     scene.thresholds = UNHURRIED
     scene.history = History()  # the scenes before wrote WAL in bursts, which the forecast rightly remembers
@@ -238,7 +240,7 @@ def _own(like: Path, tree: Path) -> None:
     tree.chmod(0o700)
 
 
-def test_a_slot_recreated_past_the_stored_offset_is_reported(scene: Scene) -> None:
+def test_status_reports_a_slot_recreated_beyond_the_stored_offset_of_the_connector(scene: Scene) -> None:
     scene.history = History()
     postgres = scene.definition.postgres
     name = scene.definition.connect.connector

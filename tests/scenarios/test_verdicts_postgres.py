@@ -48,7 +48,7 @@ def test_watch_supports_table_and_publication_names_that_need_quoting(stage: Sta
         stage.expect("healthy", stage.insert)
 
 
-def test_a_role_without_privileges_can_still_detect_a_stopped_connector(stage: Stage) -> None:
+def test_status_detects_a_stopped_connector_even_with_an_unprivileged_postgres_role(stage: Stage) -> None:
     role = f"r_{stage.database.name}"
     stage.admin.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD 'x'").format(sql.Identifier(role)))
     stage.login = {"user": role, "password": "x"}
@@ -249,7 +249,7 @@ def test_a_shrinking_backlog_is_reported_as_catching_up(stage: Stage) -> None:
 
 
 @on_one_major
-def test_a_large_batch_insert_does_not_cause_a_false_alarm(stage: Stage) -> None:
+def test_status_raises_no_false_alarm_for_a_large_batch_insert_into_the_outbox(stage: Stage) -> None:
     """With the product's own thresholds: a large transaction is at most a backlog."""
     stage.thresholds = Thresholds()
     said = set()
@@ -264,7 +264,7 @@ def test_a_large_batch_insert_does_not_cause_a_false_alarm(stage: Stage) -> None
     assert said <= {"healthy", "catching_up"}
 
 
-def test_decoding_the_same_wal_repeatedly_is_reported_as_a_decode_loop(stage: Stage) -> None:
+def test_status_reports_a_slot_whose_reader_keeps_decoding_the_same_wal(stage: Stage) -> None:
     """The session ends before the large transaction is through, and the next one begins again."""
     stage.insert(5_000)
 

@@ -85,7 +85,7 @@ def publisher_of(scene: Scene) -> str:
     return str(document.status(facts, scene.look())["publisher"])
 
 
-def test_switching_to_the_relay_and_back_causes_no_critical_verdict(scene: Scene) -> None:
+def test_switching_to_the_relay_and_back_never_makes_the_status_critical(scene: Scene) -> None:
     """No verdict is critical but those of real faults, and each fault's step ends it."""
     with scene.load():
         scene.expect("healthy")

@@ -192,7 +192,9 @@ def test_a_standby_is_not_failover_ready_until_the_slot_is_synchronized(
             assert ("own" in read_slots(conn)) is remains
 
 
-def test_a_standby_is_blamed_for_blocking_vacuum_only_during_an_open_transaction(standby: Standby) -> None:
+def test_status_blames_a_standby_for_blocking_vacuum_only_during_an_open_transaction(
+    standby: Standby,
+) -> None:
     def connect() -> psycopg.Connection[Any]:
         return psycopg.connect(standby.primary.conninfo("shop"), autocommit=True)
 

@@ -25,7 +25,9 @@ SOURCES = {
         ("outbox_pipeline/cli/events", {"command"}),
     ],
 )
-def test_importers_are_found_through_other_modules(changed: str, tests: set[str]) -> None:
+def test_selection_of_affected_tests_follows_indirect_imports_of_a_changed_module(
+    changed: str, tests: set[str]
+) -> None:
     found = affected(SOURCES, [f"pipeline/{changed}.py"])
     assert {path for path in found if path.startswith("tests/")} == {
         f"tests/unit/test_{one}.py" for one in tests

@@ -138,7 +138,7 @@ def test_pipeline_recovers_when_a_postgres_upgrade_is_cancelled(shop: Deployment
 
 
 @pytest.mark.parametrize("major", [16])
-def test_a_relay_continues_with_its_backlog(shop: Deployment, old_server: Stack) -> None:
+def test_relay_publishes_its_backlog_after_a_postgres_upgrade(shop: Deployment, old_server: Stack) -> None:
     shop.set_up(relay=True)
     shop.write(500)
     shop.shell("outboxctl relay --until-empty")

@@ -46,7 +46,7 @@ def follow(deployment: Deployment, block: str) -> None:
         deployment.shell(command, codes=(0, int(code.split()[0])) if code else (0,))
 
 
-def test_upgraded_tables_equal_new_ones(
+def test_tables_upgraded_from_the_previous_release_have_the_structure_of_new_ones(
     old: Deployment, new: Deployment, stack: Stack, new_database: Callable[[Stack], Database]
 ) -> None:
     old.shell("outboxctl apply --no-wait && outboxctl inbox init --webhooks")

@@ -74,7 +74,9 @@ def records_of(existing: ExistingOutbox, topics: list[str]) -> list[Message]:
 
 
 @pytest.mark.parametrize("schemas", ["true", "false"])
-def test_each_change_takes_effect_once(existing: ExistingOutbox, schemas: str) -> None:
+def test_consumer_applies_each_debezium_change_event_once_even_if_it_is_redelivered(
+    existing: ExistingOutbox, schemas: str
+) -> None:
     converters = {f"{part}.converter": JSON_CONVERTER for part in ("key", "value")}
     converters |= {f"{part}.converter.schemas.enable": schemas for part in ("key", "value")}
     name, stack = existing.name, existing.database.server

@@ -113,7 +113,7 @@ def test_disabling_snapshots_is_rejected_while_the_initial_snapshot_is_running(
     run_with_file(existing, "register --dry-run", ExitCode.OK, **no_data)
 
 
-def test_suggested_fix_repairs_a_task_that_cannot_filter_a_publication_for_all_tables(
+def test_suggested_fix_repairs_a_connector_that_fails_to_filter_an_all_tables_publication(
     existing: ExistingOutbox,
 ) -> None:
     existing.sql(f"{TABLE}; CREATE PUBLICATION dbz_publication FOR ALL TABLES")

@@ -77,7 +77,7 @@ def test_status_ignores_a_slot_with_the_same_name_on_another_server(
 
 
 @pytest.mark.slow
-def test_database_behind_an_unresolvable_hostname_is_identified_by_the_stored_offset(
+def test_status_finds_the_slot_by_the_connector_offset_if_the_hostname_is_unresolvable(
     existing: ExistingOutbox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = existing.name

@@ -86,7 +86,7 @@ def test_adopt_keeps_a_custom_transform_and_reports_the_resulting_limitations(
     existing.assert_consumers_saw_no_difference()
 
 
-def test_recorded_data_loss_is_cleared_only_if_database_and_topics_were_both_replaced(
+def test_status_forgets_a_data_loss_only_if_database_and_topics_were_both_replaced(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

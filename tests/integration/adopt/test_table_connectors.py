@@ -252,7 +252,7 @@ def test_fixes_suggested_by_doctor_work_for_a_connector_of_ordinary_tables(exist
     until(lambda: existing.sql(passed, name, end), "the heartbeat advances the slot", pause_seconds=1)
 
 
-def test_commands_explain_what_is_missing_when_they_cannot_inspect_a_connector(
+def test_commands_explain_why_they_cannot_inspect_a_connector(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, stack = existing.name, existing.database.server

@@ -103,7 +103,9 @@ def test_adopt_and_apply_preserve_config_provider_references(existing: ExistingO
 
 
 @pytest.mark.slow
-def test_a_connector_that_drops_its_slot_is_not_restarted(existing: ExistingOutbox) -> None:
+def test_restart_is_refused_for_a_connector_configured_to_drop_its_slot_on_stop(
+    existing: ExistingOutbox,
+) -> None:
     existing.start(DEBEZIUM_DEFAULT, {"slot.drop.on.stop": "true", "table.include.list": None})
     existing.adopt("--add-position")
     existing.run("connectors", "restart", exits=ExitCode.REFUSED)
@@ -148,7 +150,7 @@ def test_switch_to_relay_is_rejected_if_the_relay_cannot_fully_replace_the_conne
 
 
 @pytest.mark.slow
-def test_rows_whose_records_have_expired_are_not_published_again(existing: ExistingOutbox) -> None:
+def test_recover_does_not_republish_rows_whose_kafka_records_have_expired(existing: ExistingOutbox) -> None:
     existing.start(DEBEZIUM_DEFAULT)
     admin, topic = (
         administrator({"bootstrap.servers": existing.database.server.kafka}),
@@ -176,7 +178,9 @@ def test_rows_whose_records_have_expired_are_not_published_again(existing: Exist
 
 
 @pytest.mark.slow
-def test_an_unpublishable_row_becomes_a_dead_letter_and_retry_restores_it(existing: ExistingOutbox) -> None:
+def test_relay_dead_letters_an_unpublishable_row_and_retry_puts_it_back_in_the_outbox(
+    existing: ExistingOutbox,
+) -> None:
     one_topic = {"transforms.outbox.route.topic.replacement": f"{existing.name}.events"}
     existing.start(DEBEZIUM_DEFAULT, one_topic)
     existing.adopt("--add-position", "--add-constraints")

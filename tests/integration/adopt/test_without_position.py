@@ -77,7 +77,9 @@ def test_missing_events_alert_clears_after_the_events_are_replayed_and_audited(
     assert "run outboxctl write-off" in adopted.run("audit", exits=ExitCode.WARNING).err
 
 
-def test_missing_slot_advice_says_that_recovery_needs_a_position_column(adopted: ExistingOutbox) -> None:
+def test_status_says_to_add_an_ordering_column_to_the_outbox_to_recover_a_lost_slot(
+    adopted: ExistingOutbox,
+) -> None:
     adopted.run("connectors", "stop")
     until(lambda: adopted.sql(DROP_SLOT, adopted.name), "the release of the slot", pause_seconds=0.3)
     adopted.write(3)

@@ -102,7 +102,7 @@ def test_password_rotation_keeps_the_old_password_until_workers_have_the_new_sec
     delivers_after_a_broken_connection(rotated, NEW)
 
 
-def test_an_interrupted_password_rotation_is_completed_by_the_next_apply(
+def test_apply_command_completes_an_interrupted_rotation_of_the_connector_password(
     working: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(_: object) -> None:

@@ -252,7 +252,9 @@ def test_config_checks_detect_each_known_broken_connector_config(seen: dict[str,
 
 
 @pytest.mark.parametrize("case", [case for case, broken in CASES.items() if not broken.slot])
-def test_a_missing_slot_is_reported_before_the_connector_starts(seen: dict[str, Seen], case: str) -> None:
+def test_a_missing_slot_is_diagnosed_before_starting_the_connector_silently_recreates_it(
+    seen: dict[str, Seen], case: str
+) -> None:
     """The start itself creates the slot at the end of the log, without a word."""
     assert seen[case].verdicts == {"slot_missing"}
 

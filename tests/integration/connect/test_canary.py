@@ -53,7 +53,9 @@ def until_stopped_by(made: ConnectedPipeline, cause: str) -> str:
     raise AssertionError(said)
 
 
-def test_consecutive_canary_events_arrive_with_increasing_wal_positions(pipeline: ConnectedPipeline) -> None:
+def test_end_to_end_probe_events_arrive_in_kafka_with_increasing_wal_positions(
+    pipeline: ConnectedPipeline,
+) -> None:
     travels = [
         canary.send_and_wait(pipeline.conn, pipeline.definition, timeout_seconds=PATIENCE_SECONDS)
         for _ in range(5)
@@ -63,7 +65,7 @@ def test_consecutive_canary_events_arrive_with_increasing_wal_positions(pipeline
     assert positions == sorted(set(positions))
 
 
-def test_canary_check_ignores_heartbeats_with_a_different_id(
+def test_end_to_end_probe_does_not_mistake_another_heartbeat_for_its_own_event(
     pipeline: ConnectedPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nor is another process's canary: only the id decides."""
@@ -72,14 +74,16 @@ def test_canary_check_ignores_heartbeats_with_a_different_id(
     assert "no canary arrived" in stopped(pipeline)
 
 
-def test_a_canary_leaves_no_group_behind(pipeline: ConnectedPipeline) -> None:
+def test_end_to_end_probe_leaves_no_kafka_consumer_group_behind(pipeline: ConnectedPipeline) -> None:
     canary.send_and_wait(pipeline.conn, pipeline.definition, timeout_seconds=PATIENCE_SECONDS)
     admin = administrator(pipeline.definition.kafka.client)
     groups = admin.list_consumer_groups().result().valid
     assert [group.group_id for group in groups if group.group_id.startswith("outboxctl")] == []
 
 
-def test_a_failed_canary_check_reports_which_component_is_broken(pipeline: ConnectedPipeline) -> None:
+def test_a_failed_end_to_end_probe_reports_which_pipeline_component_is_broken(
+    pipeline: ConnectedPipeline,
+) -> None:
     """One pipeline, broken further and further."""
     name, client = pipeline.definition.connect.connector, pipeline.client
 

@@ -144,7 +144,7 @@ def test_column_type_warnings_cover_only_columns_that_the_connector_captures(dat
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("properties", "operations"), [({}, "c"), ({"skipped.operations": "none"}, "tc")])
-def test_truncate_is_sent_only_on_request(
+def test_debezium_publishes_a_table_truncation_only_if_configured_to(
     existing: ExistingOutbox, properties: dict[str, str], operations: str
 ) -> None:
     config = tables_connector(**JSON, **ONE_PARTITION, **properties)

@@ -79,7 +79,7 @@ def test_a_connector_can_be_registered_paused_resumed_restarted_and_deleted(pipe
 
 
 @pytest.mark.slow
-def test_an_update_shows_the_fields_that_change(pipeline: Pipeline) -> None:
+def test_register_shows_which_settings_change_when_it_updates_a_connector(pipeline: Pipeline) -> None:
     pipeline.register()
     text = pipeline.file.read_text()
     changed = text.replace("connect:\n", "connect:\n  config: {poll.interval.ms: 20, max.batch.size: 4096}\n")
@@ -137,7 +137,9 @@ def test_connector_validation_prints_one_line_for_each_invalid_property(pipeline
     assert {"slot.name", "max.queue.size", "lsn.flush.mode"} <= {error["field"] for error in errors}
 
 
-def test_a_wrong_password_is_reported_and_not_shown(pipeline: Pipeline, tmp_path: Path) -> None:
+def test_register_reports_a_wrong_database_password_without_printing_it(
+    pipeline: Pipeline, tmp_path: Path
+) -> None:
     dry = pipeline.outboxctl("register", "--dry-run", "--json").document
     config = {change["field"]: change["want"] for change in dry["changes"]}
     file = tmp_path / "connector.json"
@@ -154,7 +156,9 @@ def test_a_wrong_password_is_reported_and_not_shown(pipeline: Pipeline, tmp_path
 
 
 @pytest.mark.slow
-def test_a_failed_task_shows_its_root_cause_and_can_be_restarted(pipeline: Pipeline) -> None:
+def test_connectors_commands_show_the_root_cause_of_a_failed_task_and_can_restart_it(
+    pipeline: Pipeline,
+) -> None:
     publication = pipeline.definition.postgres.publication
     pipeline.conn.execute(f'DROP PUBLICATION "{publication}"'.encode())
     refused = pipeline.outboxctl("register")
@@ -290,7 +294,7 @@ def test_register_reports_a_connector_class_that_is_not_installed(pipeline: Pipe
 
 
 @pytest.mark.slow
-def test_a_connector_update_that_changes_the_record_format_needs_confirmation(
+def test_register_needs_confirmation_to_change_the_format_of_a_connectors_kafka_records(
     pipeline: Pipeline, tmp_path: Path
 ) -> None:
     """Somebody's own connector with a literal secret: kept in the file, shown nowhere."""

@@ -272,7 +272,9 @@ def _step_back(pipelines: CrashPipelines, pipeline: ProvisionedPipeline, stored:
     pipelines.client.resume(pipeline.connector)
 
 
-def test_restart_safety_check_detects_a_prepared_transaction(outcomes: dict[str, Outcome]) -> None:
+def test_check_before_a_connector_restart_detects_an_open_prepared_transaction(
+    outcomes: dict[str, Outcome],
+) -> None:
     """No process holds it, yet its rows come when it commits; the shared stack has none of its kind."""
     pipeline = outcomes["commits while down, a row stored"].pipeline
     publication = pipeline.definition.postgres.publication
@@ -292,7 +294,7 @@ def test_no_rows_are_lost_when_the_connect_worker_is_killed(outcomes: dict[str, 
 
 
 @pytest.mark.parametrize("case", OURS)
-def test_the_stored_connector_offset_always_points_at_an_insert(
+def test_offset_stored_by_debezium_points_at_an_insert_and_not_at_a_transaction_begin(
     outcomes: dict[str, Outcome], case: str
 ) -> None:
     assert outcomes[case].stored.message_type == "INSERT"
@@ -319,13 +321,15 @@ def test_debezium_loses_rows_when_it_resumes_from_an_offset_stored_at_begin(
     assert set(outcome.pipeline.long[:5]) <= outcome.lost <= set(outcome.pipeline.long[:6])
 
 
-def test_moving_a_begin_offset_back_one_byte_prevents_the_loss_of_rows(outcomes: dict[str, Outcome]) -> None:
+def test_debezium_loses_no_rows_if_an_offset_at_a_transaction_begin_is_moved_back(
+    outcomes: dict[str, Outcome],
+) -> None:
     outcome = outcomes["BEGIN stored, stepped back"]
     assert outcome.stored.message_type == "BEGIN"
     assert outcome.lost == set()
 
 
-def test_rows_written_with_copy_survive_a_connect_crash_even_without_the_trigger(
+def test_rows_written_with_copy_survive_a_connect_crash_without_a_workaround_trigger(
     outcomes: dict[str, Outcome],
 ) -> None:
     """Since Debezium 3.7.1. Before, all but its first row were lost, hence the table's trigger."""

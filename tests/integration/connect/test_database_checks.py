@@ -379,7 +379,7 @@ def test_register_accepts_database_setups_that_work(new_connector: NewConnector,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["plugin.name", "publication.name", MODE])
-def test_missing_replica_identity_is_reported_even_if_the_config_uses_placeholders(
+def test_validate_reports_a_missing_replica_identity_in_a_config_with_env_variables(
     new_connector: NewConnector, key: str
 ) -> None:
     connector = new_connector(Setup(ORDERS + TAGS, {key: "${env:PGUSER}"}))
@@ -493,7 +493,7 @@ def test_register_warns_when_an_update_adds_a_table_without_a_topic(new_connecto
 
 
 @pytest.mark.slow
-def test_register_warns_of_an_undelivered_snapshot_even_without_a_kafka_address(
+def test_register_warns_that_a_connector_published_nothing_even_without_a_kafka_address(
     new_connector: NewConnector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     creation = ("topic.creation.default.partitions", "topic.creation.default.replication.factor")

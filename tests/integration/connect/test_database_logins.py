@@ -72,7 +72,7 @@ def test_no_command_sends_a_password_to_a_server_that_fails_tls_verification(
     assert "of the operator" in impostor.passwords, "without TLS settings, the trap works"
 
 
-def test_no_fallback_connection_is_tried_after_a_failed_tls_check(
+def test_cli_tries_no_fallback_database_connection_after_a_failed_tls_check(
     untouched: Pipeline, impostor: StrangersHost
 ) -> None:
     before = impostor.connections
@@ -85,7 +85,9 @@ def test_no_fallback_connection_is_tried_after_a_failed_tls_check(
 
 
 @pytest.mark.usefixtures("impostor")
-def test_stop_warns_when_it_cannot_check_whether_the_database_is_a_copy(untouched: Pipeline) -> None:
+def test_stopping_a_connector_warns_if_the_identity_of_its_database_cannot_be_verified(
+    untouched: Pipeline,
+) -> None:
     name = untouched.site.definition.pipeline
     pipeline = untouched.changed(postgres={"admin": "port=1"}, connect={"connector": name})
     answer = pipeline.run("connectors", "stop")

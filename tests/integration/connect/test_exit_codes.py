@@ -52,7 +52,7 @@ def code_of(severities: list[str]) -> ExitCode:
 
 
 @pytest.mark.slow
-def test_an_unpublished_table_changes_the_exit_code_but_mere_advice_does_not(
+def test_connector_checks_exit_as_critical_for_an_unpublished_table_but_not_for_advice(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

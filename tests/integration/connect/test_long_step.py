@@ -61,7 +61,7 @@ def test_suggested_command_publishes_every_table_even_with_hundreds_of_tables(
         assert conn.execute("TABLE pg_publication_tables").rowcount == tables
 
 
-def test_a_suggested_command_that_is_too_long_for_a_shell_is_not_printed(
+def test_validate_omits_a_suggested_command_that_is_too_long_for_a_shell(
     database: Database, tmp_path: Path
 ) -> None:
     printed = validate(database, tmp_path, "a" * 132_000, 1)

@@ -49,7 +49,9 @@ def patch(pipeline: Pipeline, **offset: object) -> None:
 
 
 @pytest.mark.slow
-def test_setting_an_offset_that_skips_rows_is_rejected_with_the_row_count(pipeline: Pipeline) -> None:
+def test_setting_a_connector_offset_that_skips_rows_is_rejected_with_the_row_count(
+    pipeline: Pipeline,
+) -> None:
     before, rows, ends = stopped_with_rows(pipeline)
     harmless = pipeline.outboxctl("offsets", "set", lsn.text(before - 1), "--dry-run", "--json")
     assert (harmless.code, harmless.document["skipped"]) == (0, 0), harmless.text
@@ -67,7 +69,9 @@ def test_setting_an_offset_that_skips_rows_is_rejected_with_the_row_count(pipeli
 
 
 @pytest.mark.slow
-def test_setting_the_offset_to_the_position_of_a_row_also_skips_that_row(pipeline: Pipeline) -> None:
+def test_setting_the_connector_offset_to_the_wal_position_of_a_row_also_skips_that_row(
+    pipeline: Pipeline,
+) -> None:
     """Debezium takes the row at the stored position as delivered, and so does the count."""
     stopped_with_rows(pipeline)
     with pipeline.conn.transaction():
@@ -106,7 +110,9 @@ def test_offset_reset_needs_confirmation_and_loses_nothing_while_the_slot_exists
     assert set(go_on(pipeline)) == set(pipeline.written)
 
 
-def test_offsets_of_a_running_connector_are_shown_and_not_changed(pipeline: Pipeline) -> None:
+def test_offsets_command_shows_but_refuses_to_change_the_offset_of_a_running_connector(
+    pipeline: Pipeline,
+) -> None:
     pipeline.register()
     pipeline.add()
     offset = pipeline.wait_until_stored()
@@ -166,7 +172,7 @@ def test_resume_is_rejected_when_the_stored_offset_is_at_a_transaction_begin(pip
     assert pipeline.outboxctl("stop").code == 0
 
 
-def test_restart_safety_check_finds_open_transactions_that_wrote_to_the_outbox(
+def test_check_before_a_connector_restart_finds_open_transactions_that_wrote_events(
     new_pipeline: NewPipeline,
 ) -> None:
     pipeline, other = new_pipeline(), new_pipeline()
@@ -188,7 +194,9 @@ def test_restart_safety_check_finds_open_transactions_that_wrote_to_the_outbox(
 
 
 @pytest.mark.slow
-def test_commands_suggested_by_a_rejected_resume_restart_the_stopped_connector(pipeline: Pipeline) -> None:
+def test_when_resuming_a_connector_is_refused_the_suggested_commands_get_it_running(
+    pipeline: Pipeline,
+) -> None:
     """The offset of a stopped connector does not move: waiting would last for ever."""
     stored, rows, _ = stopped_with_rows(pipeline)
     patch(pipeline, lsn=stored, lsn_proc=stored, lsn_commit=stored, messageType="BEGIN", txId=1)

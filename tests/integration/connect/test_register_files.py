@@ -23,7 +23,9 @@ def save(name: str, config: dict[str, str]) -> tuple[str, str]:
     return "--file", f"{name}.json"
 
 
-def test_no_connector_is_changed_unless_all_can_be(existing: ExistingOutbox) -> None:
+def test_registering_several_connectors_creates_none_if_one_of_them_is_invalid(
+    existing: ExistingOutbox,
+) -> None:
     names, config = [existing.name + "a", existing.name + "b"], existing.config(tables_connector())
     files = (*save(names[0], config), *save(names[1], config))
     assert "share its slot" in existing.run(*REGISTER, *files, exits=ExitCode.REFUSED).err
@@ -53,7 +55,7 @@ def test_register_rejects_two_connectors_that_filter_the_same_publication(existi
 
 
 @pytest.mark.slow
-def test_an_unpublished_table_is_critical_unless_the_update_restarts_the_connector(
+def test_validate_rates_an_unpublished_table_critical_unless_the_connector_will_restart(
     existing: ExistingOutbox,
 ) -> None:
     properties = tables_connector(
@@ -68,7 +70,9 @@ def test_an_unpublished_table_is_critical_unless_the_update_restarts_the_connect
     existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.WARNING)
 
 
-def test_a_missing_publication_is_critical_when_autocreate_is_disabled(existing: ExistingOutbox) -> None:
+def test_validate_rates_a_missing_publication_critical_if_debezium_may_not_create_it(
+    existing: ExistingOutbox,
+) -> None:
     config = existing.config(tables_connector(**{"publication.autocreate.mode": "disabled"}))
     answer = existing.run("connectors", "validate", *save(existing.name, config), exits=ExitCode.CRITICAL)
     assert "publication dbz_publication does not exist" in answer.err
@@ -151,7 +155,9 @@ def test_each_override_option_of_register_bypasses_only_its_own_safety_check(
 
 
 @pytest.mark.slow
-def test_a_connector_that_never_worked_can_be_corrected_without_force(existing: ExistingOutbox) -> None:
+def test_register_updates_a_connector_that_never_worked_without_an_override_option(
+    existing: ExistingOutbox,
+) -> None:
     existing.sql("CREATE TABLE orders (id int PRIMARY KEY)")
     existing.sql("CREATE PUBLICATION dbz_publication FOR TABLE orders")
     config = existing.config(tables_connector(**{"offsets.storage.topic": f"{existing.name}.offsets"}))

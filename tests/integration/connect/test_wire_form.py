@@ -98,7 +98,7 @@ def as_written(message: Message) -> tuple[object, ...]:
     )
 
 
-def test_republishing_is_rejected_if_the_connector_uses_a_different_record_format(
+def test_republishing_is_refused_if_the_connector_encodes_records_differently(
     own_pipeline: Pipeline,
 ) -> None:
     pipeline = applied(own_pipeline, OTHER_FORM)
@@ -129,7 +129,7 @@ def test_republishing_is_rejected_if_the_connector_uses_a_different_record_forma
     assert pipeline.sql("SELECT to_regclass('outbox_replay')") == [(None,)]
 
 
-def test_replay_is_rejected_if_the_live_connector_record_format_was_changed_by_hand(
+def test_replay_and_recover_are_refused_if_the_connector_encoding_was_changed_by_hand(
     own_pipeline: Pipeline,
 ) -> None:
     """Somebody has changed the connector by hand: only Connect knows."""
@@ -152,7 +152,7 @@ def test_replay_is_rejected_if_the_live_connector_record_format_was_changed_by_h
     assert pipeline.run("recover", "--dry-run").code == ExitCode.OK
 
 
-def test_replay_accepts_connector_settings_that_do_not_affect_the_record_format(
+def test_replay_command_accepts_connector_settings_that_do_not_change_kafka_records(
     own_pipeline: Pipeline,
 ) -> None:
     pipeline = applied(own_pipeline, HARMLESS)

@@ -61,7 +61,7 @@ writing.wait()
 WARNING: Final = "the workers' log records will be lost"
 
 
-def test_run_does_not_change_the_garbage_collector(bench: Bench) -> None:
+def test_running_a_consumer_does_not_change_the_garbage_collector_settings(bench: Bench) -> None:
     app, seen = bench.app(), []
 
     @app.handler("Placed")
@@ -95,7 +95,7 @@ def test_consume_command_keeps_the_default_garbage_collector_settings(bench: Ben
     [("queue.Queue()", LISTENER), ("queue.SimpleQueue()", LISTENER), ("multiprocessing.Queue()", OWN_THREAD)],
     ids=["Queue", "SimpleQueue", "multiprocessing"],
 )
-def test_forked_workers_log_through_a_queue_handler(
+def test_logs_of_forked_consumer_workers_reach_the_logging_queue_of_the_application(
     bench: Bench, tmp_path: Path, queue: str, listen: str
 ) -> None:
     for key in "abc":
@@ -123,7 +123,9 @@ def test_forked_workers_can_log_even_if_the_log_listener_was_writing_during_the_
 
 
 @pytest.mark.slow
-def test_a_queue_that_workers_cannot_use_gets_a_warning(bench: Bench, tmp_path: Path) -> None:
+def test_consumer_warns_of_a_logging_queue_that_forked_workers_cannot_use(
+    bench: Bench, tmp_path: Path
+) -> None:
     code = REJECT_AND_LOG.format(queue="queue.Queue()", listen=OWN_THREAD)
     with consumer_program(bench, tmp_path, ["worker.py"], code=code) as program:
         until(lambda: WARNING in program.log)

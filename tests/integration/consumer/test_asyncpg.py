@@ -160,7 +160,7 @@ def test_cutting_the_asyncpg_connection_at_any_point_does_not_lose_or_duplicate_
     bench.applied_once()
 
 
-def test_consumer_settings_do_not_leak_into_asyncpg_transactions_of_the_application(bench: Bench) -> None:
+def test_consumer_database_settings_do_not_leak_into_the_applications_asyncpg_pool(bench: Bench) -> None:
     with opened("async asyncpg", bench.dsn, pool_size=1, max_overflow=0) as orm:
         app = bench.app(dsn="", sessions=orm.sessions)
         app.handler("Placed")(write)

@@ -52,7 +52,7 @@ def consume(app: Consumer, records: int) -> None:
         until(lambda: counters.processed + counters.dead_letters + counters.skipped == records)
 
 
-def test_check_command_predicts_the_outcomes_of_the_real_deployment(
+def test_check_command_predicts_which_events_a_new_consumer_version_will_fail_on(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     for number in range(5):
@@ -126,7 +126,7 @@ def test_check_command_examines_only_the_latest_committed_records(
     assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 10
 
 
-def test_check_command_reports_each_way_an_event_would_fail(
+def test_check_command_predicts_what_a_consumer_would_do_with_each_failing_event(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     app = bench.app(policies=Policies(unknown="dead_letter"))
@@ -161,7 +161,7 @@ def test_check_command_reports_a_mismatched_event_type_header(
     assert "RecordLayout(type='header:eventType')" in on_app(bench.applying(), CHECK, 5)
 
 
-def test_check_command_reports_dead_letters_rejected_by_a_handler_as_untested(
+def test_check_command_does_not_predict_retries_of_dead_letters_that_a_handler_rejected(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     def reject(conn: object, event: Event) -> None:
@@ -177,7 +177,7 @@ def test_check_command_reports_dead_letters_rejected_by_a_handler_as_untested(
     assert forecasts(on_app.document(app, CHECK)) == {("untested", "Placed"): 1, ("now_passes", "Paid"): 1}
 
 
-def test_check_command_does_not_fail_because_of_a_discarded_event(
+def test_consumer_check_command_passes_once_the_failing_dead_letter_is_discarded(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     bench.send({"amount": 1}, kind="OrderPlaced")
@@ -196,7 +196,7 @@ def test_check_command_does_not_fail_because_of_a_discarded_event(
     assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 1
 
 
-def test_check_command_covers_the_handlers_and_dead_jobs_of_a_durable_inbox(
+def test_check_command_predicts_the_outcomes_of_new_events_and_failed_jobs_of_a_job_queue(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     kafka = {"bootstrap.servers": bench.server.kafka}

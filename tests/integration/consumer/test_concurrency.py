@@ -84,7 +84,7 @@ def test_concurrent_handlers_hold_no_connection_until_their_first_statement(benc
     bench.applied_in_order()
 
 
-def test_a_failing_key_holds_back_the_offset_but_not_events_with_other_keys(bench: Bench) -> None:
+def test_a_failing_event_holds_back_the_kafka_offset_but_not_events_with_other_keys(bench: Bench) -> None:
     app, fixed = bench.app(concurrency=4, batch_size=10), threading.Event()
 
     @app.handler("Placed")
@@ -158,7 +158,7 @@ def test_a_timeout_during_the_first_statement_of_a_handler_affects_no_other_even
     bench.applied_in_order()
 
 
-def test_consumer_with_the_stop_policy_commits_offsets_only_up_to_the_failing_event(bench: Bench) -> None:
+def test_consumer_set_to_stop_on_failure_commits_offsets_only_up_to_the_failing_event(bench: Bench) -> None:
     app = bench.app(concurrency=4, retry=RetryStrategy(max_attempts=1))
     app.handler("Placed", on_failure="stop")(lambda conn, event: 1 / (event.data["n"] - 2))
     send(bench, "aaaa")
@@ -266,7 +266,7 @@ def test_a_handler_does_not_wait_for_a_busy_connection_while_the_pool_has_room(b
     bench.applied_once()
 
 
-def test_asynchronous_handlers_need_no_threads(bench: Bench) -> None:
+def test_consumer_runs_200_async_handlers_at_once_without_a_thread_for_each(bench: Bench) -> None:
     app, gate, inside = bench.app(concurrency=200, pool_size=3), threading.Event(), set[int]()
 
     @app.handler("Placed")
@@ -305,6 +305,6 @@ def test_concurrent_batch_handler_receives_events_with_different_keys_together(b
     bench.applied_in_order()
 
 
-def test_concurrency_must_be_positive() -> None:
+def test_consumer_rejects_a_concurrency_of_zero() -> None:
     with pytest.raises(UsageError, match="concurrency=0"):
         Consumer("billing", kafka={}, topics=["orders"], concurrency=0)

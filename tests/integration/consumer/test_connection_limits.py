@@ -77,7 +77,7 @@ def test_threaded_job_handlers_stay_within_the_pool_size(bench: Bench) -> None:
     assert max(counts) == 3
 
 
-def test_a_pool_size_below_the_concurrency_is_rejected_for_django() -> None:
+def test_django_consumer_rejects_a_connection_pool_smaller_than_its_concurrency() -> None:
     with pytest.raises(UsageError, match="pool_size=3 is too small for concurrency=50"):
         Consumer("billing", kafka={}, topics=["orders"], sessions=connection, concurrency=50, pool_size=3)
     with pytest.raises(UsageError, match="pool_size=10 is too small"):

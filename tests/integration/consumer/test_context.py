@@ -70,7 +70,7 @@ def test_events_written_by_a_handler_inherit_correlation_and_causation_ids_by_de
 
 
 @pytest.mark.parametrize("correlation_id", [None, b"", b"\xff", b"\0", b"x" * 256])
-def test_event_id_is_used_as_correlation_id_when_the_header_is_missing_or_invalid(
+def test_events_written_by_a_handler_use_the_handled_event_id_as_fallback_correlation_id(
     app: Consumer, conn: psycopg.Connection, correlation_id: bytes | None
 ) -> None:
     @app.handler("Placed")
@@ -96,7 +96,7 @@ def test_events_written_by_a_batch_handler_inherit_no_correlation_or_causation_i
     assert context(conn) == [(None, None)]
 
 
-def test_correlation_id_propagates_through_a_job_to_an_async_handler(
+def test_correlation_id_passes_from_an_event_through_a_queued_job_to_the_events_it_writes(
     app: Consumer, conn: psycopg.Connection, database: Database
 ) -> None:
     jobs, job_id = DurableInbox("mail", dsn=database.conninfo), UUID(int=5)
@@ -120,7 +120,7 @@ def test_correlation_id_propagates_through_a_job_to_an_async_handler(
     assert context(conn) == [("c", str(job_id))]
 
 
-def test_version_check_from_the_guide_ignores_an_event_that_arrives_out_of_order(
+def test_documented_handler_that_compares_versions_ignores_an_out_of_order_event(
     app: Consumer, conn: psycopg.Connection
 ) -> None:
     conn.execute(pages.code(PAGE, "sql")[0].encode())

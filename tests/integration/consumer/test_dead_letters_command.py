@@ -160,7 +160,7 @@ def test_dead_letters_commands_take_the_database_and_consumer_name_from_the_app(
     assert on_app.document(app, f"{forget} billing:app")["forgotten"] == 1
 
 
-def test_dsn_and_table_options_override_the_settings_of_the_app(
+def test_cli_dsn_and_table_options_override_the_settings_of_the_consumer_object(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     app = DurableInbox("billing", dsn="host=127.0.0.1 port=1", table="mail")

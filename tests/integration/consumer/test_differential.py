@@ -196,7 +196,9 @@ PATHS: Final[dict[str, tuple[Callable[[Bench, Cases, str], Rows], Callable[[str,
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_handlers_behave_as_in_a_plain_transaction_in_every_execution_mode(bench: Bench, path: str) -> None:
+def test_handlers_have_the_same_effects_in_every_consumer_mode_as_in_a_plain_transaction(
+    bench: Bench, path: str
+) -> None:
     run, takes = PATHS[path]
     cases = {name: one for name, one in CASES.items() if takes(name, one)}
     assert len(cases) >= 30
@@ -272,7 +274,7 @@ def test_orm_handlers_behave_as_in_a_normal_orm_transaction(bench: Bench, name: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS[1:])
-def test_handlers_on_asyncpg_behave_the_same_with_a_pooler_or_a_tracer(
+def test_asyncpg_handlers_have_the_same_effects_with_pgbouncer_or_opentelemetry(
     bench: Bench, tmp_path: Path, setup: str
 ) -> None:
     bench.run(TABLES)

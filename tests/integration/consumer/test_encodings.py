@@ -46,7 +46,7 @@ def encoded(database: Database, request: pytest.FixtureRequest) -> Iterator[psyc
         yield conn
 
 
-def test_dead_letters_and_parked_events_keep_their_bytes_in_any_database_encoding(
+def test_failed_events_are_stored_with_their_exact_bytes_in_any_database_encoding(
     broker: Stack, database: Database, encoded: psycopg.Connection[Any], pipeline_name: str
 ) -> None:
     bench = make_bench(broker, database, pipeline_name, partitions=1)

@@ -98,7 +98,7 @@ async def wait_in_a_savepoint(conn: psycopg.AsyncConnection[Any], inside: asynci
 
 @KINDS
 @pytest.mark.parametrize("work", [sleep_in_a_statement, wait_in_a_copy, wait_in_a_savepoint])
-def test_a_leftover_task_using_the_handler_connection_fails_only_that_event(
+def test_an_asyncio_task_left_using_the_connection_of_a_handler_fails_only_that_event(
     bench: Bench, kind: str, work: Callable[..., Any]
 ) -> None:
     app, left = application(bench, kind, QUICK), list[asyncio.Task[None]]()
@@ -205,7 +205,7 @@ def test_calling_stop_before_run_makes_the_consumer_exit_immediately(bench: Benc
     ]
 
 
-def test_a_fatal_consumer_error_is_raised_from_the_running_context_manager(
+def test_a_fatal_error_of_a_background_async_consumer_is_raised_in_the_application(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = bench.app(retry=RetryStrategy(max_attempts=1))

@@ -15,7 +15,7 @@ from support.waiting import until
 
 
 @pytest.mark.core
-def test_every_event_is_applied_once_in_order_per_key(bench: Bench) -> None:
+def test_consumer_applies_every_event_once_and_in_order_per_key(bench: Bench) -> None:
     bench.send_many(2000)
     with running(bench.applying()) as app:
         until(lambda: app.counters.processed == 2000)
@@ -36,7 +36,7 @@ def test_a_restarted_consumer_does_not_reread_events_that_it_has_handled(bench: 
     bench.applied_once()
 
 
-def test_duplicates_across_batches_and_inside_one_are_skipped(bench: Bench) -> None:
+def test_consumer_skips_duplicate_events_within_a_batch_and_across_batches(bench: Bench) -> None:
     ids = [bench.send({"n": n}, partition=0) for n in range(50)]
     for n, event_id in enumerate(ids):
         bench.send({"n": n}, id=event_id, partition=0)
@@ -69,7 +69,7 @@ def test_consumer_groups_with_the_same_consumer_name_share_deduplication(bench: 
 
 
 @pytest.mark.core
-def test_a_batch_handler_gets_events_together(bench: Bench) -> None:
+def test_a_batch_handler_receives_many_events_per_call_up_to_its_maximum_size(bench: Bench) -> None:
     sizes: list[int] = []
     app = bench.app()
 
@@ -172,7 +172,7 @@ def test_a_batch_handler_that_fails_is_called_with_each_event_alone(bench: Bench
     assert bench.effects() == [n for n in range(20) if n != 7]
 
 
-def test_a_rejected_event_is_rolled_back_and_its_redelivery_is_skipped(bench: Bench) -> None:
+def test_an_event_rejected_by_its_handler_is_rolled_back_and_its_redelivery_is_skipped(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")
@@ -250,7 +250,7 @@ def test_events_without_a_handler_are_not_recorded_in_the_inbox(bench: Bench) ->
     assert bench.query("SELECT count(*) FROM inbox") == [(1,)]
 
 
-def test_records_without_an_id_or_with_a_text_id_are_handled(bench: Bench) -> None:
+def test_consumer_deduplicates_text_event_ids_but_not_records_without_an_id(bench: Bench) -> None:
     for _ in range(2):
         bench.send({"n": 1}, headers=[("event_type", b"Placed")])
         bench.send({"n": 2}, headers=[("event_type", b"Placed"), ("id", b"order-17")])
@@ -261,7 +261,7 @@ def test_records_without_an_id_or_with_a_text_id_are_handled(bench: Bench) -> No
     assert app.counters.without_id >= 2
 
 
-def test_a_payload_that_is_not_json_is_rejected_without_retries(bench: Bench) -> None:
+def test_consumer_rejects_a_payload_that_is_not_json_without_retrying_it(bench: Bench) -> None:
     bench.send(b"{not json")
     bench.send(b"\xff\xfe")
     bench.send({"n": 3})
@@ -272,7 +272,7 @@ def test_a_payload_that_is_not_json_is_rejected_without_retries(bench: Bench) ->
     assert bench.effects() == [3]
 
 
-def test_a_tombstone_arrives_with_data_none(bench: Bench) -> None:
+def test_a_kafka_tombstone_reaches_the_handler_with_none_as_its_data(bench: Bench) -> None:
     app = bench.app()
     seen: list[object] = []
 

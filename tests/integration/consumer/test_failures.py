@@ -129,7 +129,7 @@ def test_a_retried_dead_letter_that_still_fails_becomes_a_dead_letter_again(benc
 
 
 @pytest.mark.slow
-def test_a_failing_parked_event_with_the_stop_policy_blocks_later_events_of_its_key(bench: Bench) -> None:
+def test_a_deferred_event_set_to_stop_on_failure_keeps_retrying_and_blocks_its_key(bench: Bench) -> None:
     broken, attempts = Broken(0), []
     app = failing(bench, broken, "park", retry=QUICK)
 
@@ -163,7 +163,9 @@ def test_a_discarded_dead_letter_is_deleted_and_its_redelivery_is_skipped(bench:
     assert letters(bench) == []
 
 
-def test_parking_a_failed_event_delays_only_its_aggregate_and_keeps_the_order(bench: Bench) -> None:
+def test_setting_a_failed_event_aside_for_retry_delays_only_its_aggregate_and_keeps_order(
+    bench: Bench,
+) -> None:
     broken = Broken(2)
     for n in range(20):
         bench.send({"n": n}, partition=0, key=f"k{n % 2}")
@@ -181,7 +183,7 @@ def test_parking_a_failed_event_delays_only_its_aggregate_and_keeps_the_order(be
     bench.applied_once()
 
 
-def test_events_of_a_parked_aggregate_stay_in_order_across_a_restart(bench: Bench) -> None:
+def test_events_set_aside_for_retry_stay_in_order_across_a_consumer_restart(bench: Bench) -> None:
     broken = Broken(0)
     for n in range(3):
         bench.send({"n": n}, key="k")
@@ -199,7 +201,7 @@ def test_events_of_a_parked_aggregate_stay_in_order_across_a_restart(bench: Benc
     bench.applied_once()
 
 
-def test_a_parked_event_that_runs_out_of_attempts_becomes_a_dead_letter(
+def test_an_event_set_aside_for_retry_becomes_a_dead_letter_after_its_last_attempt(
     bench: Bench,
 ) -> None:
     broken = Broken(0)
@@ -251,7 +253,9 @@ def test_unknown_event_types_stop_the_consumer_or_become_dead_letters_as_configu
     assert letters(bench)[0]["error"] == "Reject: no handler for this event type"
 
 
-def test_a_parked_event_without_a_handler_stops_the_consumer_under_the_fail_policy(bench: Bench) -> None:
+def test_consumer_set_to_fail_on_unknown_types_stops_at_a_pending_retry_without_a_handler(
+    bench: Bench,
+) -> None:
     broken = Broken(0)
     bench.send({"n": 0}, partition=0)
     bench.flush()
@@ -269,7 +273,7 @@ def test_a_parked_event_without_a_handler_stops_the_consumer_under_the_fail_poli
     assert bench.effects() == [0]
 
 
-def test_a_handler_can_stop_the_consumer_while_retrying_a_parked_event(bench: Bench) -> None:
+def test_a_handler_can_stop_the_consumer_while_retrying_an_event_that_was_set_aside(bench: Bench) -> None:
     broken = Broken(0)
     bench.send({"n": 0}, partition=0)
     bench.flush()
@@ -328,7 +332,9 @@ def test_an_event_is_retried_until_it_can_be_copied_to_the_dead_letter_topic(ben
 
 
 @pytest.mark.parametrize("kind", ["handler", "batch handler"])
-def test_a_bad_event_causes_other_events_to_be_rerun_only_in_a_batch_handler(bench: Bench, kind: str) -> None:
+def test_a_failing_event_causes_other_events_to_be_rerun_only_in_a_batch_handler(
+    bench: Bench, kind: str
+) -> None:
     app = bench.app(retry=TWICE)
     calls: list[int] = []
 

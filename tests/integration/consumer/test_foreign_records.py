@@ -132,7 +132,7 @@ def test_a_retried_unreadable_record_becomes_a_dead_letter_with_the_same_id(benc
     assert again["error"] == "Reject: the record has no readable event type"
 
 
-def test_an_unreadable_record_waits_behind_a_parked_event_with_the_same_key(bench: Bench) -> None:
+def test_an_unreadable_record_waits_behind_an_event_of_its_key_that_is_awaiting_retry(bench: Bench) -> None:
     """Parking keeps bytes and id as well; when its turn comes it is given up."""
     mended: list[bool] = []
     app = bench.app(retry=QUICK)
@@ -228,7 +228,7 @@ ALSO_PARKED = (
         if LONG or on_failure == "dead_letter" or name in ALSO_PARKED
     ],
 )
-def test_a_malformed_record_does_not_block_the_next_record(
+def test_a_malformed_kafka_record_does_not_block_the_consumer(
     bench: Bench, traced: None, record: RawRecord, on_failure: Any
 ) -> None:
     """A handler that looks at everything and repeats what it saw in its error does not stand still at it."""
@@ -254,7 +254,7 @@ def observe(app: Consumer, on_failure: Any) -> None:
 
 
 @pytest.mark.parametrize("text", [b"\\u0000", b"\\ud800"])
-def test_a_parked_event_with_an_unstorable_error_message_becomes_a_dead_letter(
+def test_a_retried_event_becomes_a_dead_letter_even_if_postgresql_cannot_store_its_error(
     bench: Bench, text: bytes
 ) -> None:
     app = bench.app(retry=RetryStrategy(max_attempts=3, exponential_wait=0))

@@ -167,7 +167,7 @@ def test_offsets_are_committed_when_partitions_are_revoked(bench: Bench, protoco
     bench.applied_once()
 
 
-def test_records_of_an_aborted_transaction_are_not_handled(bench: Bench) -> None:
+def test_consumer_ignores_records_of_an_aborted_kafka_transaction(bench: Bench) -> None:
     producer = Producer({"bootstrap.servers": bench.server.kafka, "transactional.id": bench.topic})
     producer.init_transactions()
     headers: list[tuple[str, str | bytes | None]] = [("event_type", b"Placed")]

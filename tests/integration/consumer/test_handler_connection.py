@@ -60,7 +60,9 @@ def test_threads_started_by_a_handler_share_one_connection_and_transaction(
 
 
 @pytest.mark.parametrize("raises", [True, False])
-def test_a_thread_that_outlasts_its_handler_commits_nothing(jobs_db: JobDatabase, raises: bool) -> None:
+def test_database_writes_of_a_thread_that_outlasts_its_handler_are_not_committed(
+    jobs_db: JobDatabase, raises: bool
+) -> None:
     durable, sending = new_inbox(jobs_db.dsn), threading.Event()
 
     class SlowDumper(psycopg.adapt.Dumper):
@@ -147,7 +149,7 @@ def test_inspecting_the_handler_connection_does_not_start_a_transaction(jobs_db:
     assert (statuses, jobs_db.states()) == (["IDLE"], {})
 
 
-def test_an_asynchronous_handler_can_choose_serializable(jobs_db: JobDatabase) -> None:
+def test_an_async_handler_can_set_the_serializable_isolation_level(jobs_db: JobDatabase) -> None:
     durable, levels = new_inbox(jobs_db.dsn), []
 
     @durable.handler("Work", max_attempts=1)
@@ -224,7 +226,9 @@ def test_idle_transaction_timeout_still_applies_after_psycopg_pipeline_mode(benc
     assert bench.query("SELECT event_id FROM effect") == [(bench.sent[0],)]
 
 
-def test_concurrent_executemany_and_execute_calls_return_correct_row_counts(jobs_db: JobDatabase) -> None:
+def test_concurrent_executemany_and_execute_in_a_handler_return_correct_row_counts(
+    jobs_db: JobDatabase,
+) -> None:
     durable, counts = new_inbox(jobs_db.dsn), list[int]()
 
     @durable.handler("Work")
@@ -261,7 +265,7 @@ def spans(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_each_statement_of_a_handler_has_one_span(
+def test_each_sql_statement_of_a_handler_produces_one_opentelemetry_span(
     jobs_db: JobDatabase, spans: InMemorySpanExporter, asynchronous: bool
 ) -> None:
     durable = new_inbox(jobs_db.dsn)
@@ -291,7 +295,7 @@ def test_each_statement_of_a_handler_has_one_span(
 
 
 @pytest.mark.parametrize("spans", [True], indirect=True)
-def test_worker_leases_are_renewed_with_the_opentelemetry_sql_commenter_enabled(
+def test_job_workers_keep_reporting_alive_with_the_opentelemetry_sql_commenter_enabled(
     jobs_db: JobDatabase, spans: InMemorySpanExporter, caplog: pytest.LogCaptureFixture
 ) -> None:
     lease = "SELECT alive_until FROM inbox_worker"

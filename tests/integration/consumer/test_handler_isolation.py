@@ -220,7 +220,7 @@ def cases(paths: tuple[str, ...]) -> list[Any]:
 
 
 @pytest.mark.parametrize(("name", "path"), cases(tuple(PATHS)))
-def test_handlers_and_listeners_see_the_same_state_as_in_a_plain_transaction(
+def test_handlers_and_sqlalchemy_listeners_see_the_same_state_as_in_a_plain_transaction(
     bench: Bench, name: str, path: str
 ) -> None:
     events = [Event("Sold", {"n": n}, id=uuid7(), key="one key") for n in range(EVENTS)]
@@ -234,7 +234,7 @@ def test_handlers_and_listeners_see_the_same_state_as_in_a_plain_transaction(
 
 
 @pytest.mark.parametrize(("name", "path"), cases(("default", "concurrency", "jobs, concurrency")))
-def test_requests_that_lock_rows_in_order_never_deadlock_with_handlers(
+def test_application_transactions_that_lock_rows_in_order_never_deadlock_with_handlers(
     bench: Bench, name: str, path: str
 ) -> None:
     chance, finished = random.Random(1), threading.Event()

@@ -133,7 +133,7 @@ def test_moving_handlers_between_consumers_does_not_repeat_or_skip_events(
         "move handlers between consumers that have a type in common",
     ],
 )
-def test_rolling_back_a_handler_move_requires_moving_the_inbox_records_back(
+def test_moving_a_handler_back_to_its_old_consumer_requires_moving_its_inbox_rows_back(
     shop: Shop, name: str, together: bool
 ) -> None:
     change = CHANGES[name]
@@ -159,7 +159,7 @@ def test_rolling_back_a_handler_move_requires_moving_the_inbox_records_back(
 
 
 @pytest.mark.slow
-def test_a_handler_move_can_be_undone_before_the_new_code_is_deployed(shop: Shop) -> None:
+def test_moving_a_handler_to_another_consumer_can_be_undone_before_the_deployment(shop: Shop) -> None:
     change = CHANGES["move a handler"]
     shop.run(*change.before)
     shop.take_over(change.after[0], change.after)
@@ -178,7 +178,7 @@ def test_a_consumer_starts_after_its_handler_has_moved_to_another_consumer(shop:
 
 
 @pytest.mark.slow
-def test_allowing_a_shared_event_type_for_one_handler_does_not_affect_other_handlers(shop: Shop) -> None:
+def test_letting_two_consumers_share_one_event_type_does_not_allow_sharing_others(shop: Shop) -> None:
     mail = Code("mail", "Placed:mail Shipped", {"Placed": ["billing"]})
     billing = Code("billing", "Placed", {"Placed": ["mail"]})
     shop.run(mail)
@@ -256,7 +256,9 @@ def test_splitting_a_consumer_transfers_only_the_moved_handlers(shop: Shop) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("when", ["in the same release", "later"])
-def test_moving_a_handler_does_not_hide_old_events_from_other_handlers(shop: Shop, when: str) -> None:
+def test_moving_a_handler_between_consumers_does_not_hide_old_events_from_other_handlers(
+    shop: Shop, when: str
+) -> None:
     giver = Code("payments", "Paid Received")
     shop.run(BILLING, Code("payments", "Paid Shipped Received"))
 
@@ -270,7 +272,7 @@ def test_moving_a_handler_does_not_hide_old_events_from_other_handlers(shop: Sho
 
 @pytest.mark.slow
 @pytest.mark.parametrize("receiver", ["existing", "new", "renamed"])
-def test_a_handler_move_is_rejected_if_a_new_handler_would_receive_old_events(
+def test_moving_a_handler_to_a_consumer_is_refused_if_a_new_handler_would_get_old_events(
     shop: Shop, receiver: str
 ) -> None:
     others = [Code("shipping", "Received")] if receiver == "new" else []
@@ -305,7 +307,7 @@ def test_inbox_rows_of_a_removed_handler_do_not_make_a_moved_handler_skip_events
 
 
 @pytest.mark.slow
-def test_a_handler_move_does_not_apply_events_from_before_the_start_offset(shop: Shop) -> None:
+def test_moving_a_handler_to_a_consumer_applies_no_events_from_before_its_start_offset(shop: Shop) -> None:
     mail = Code("mail", "Paid:mail", start="latest")
     shop.run(Code("billing", "Placed Shipped"))
     before_the_start = shop.expected([mail])
@@ -320,7 +322,9 @@ def test_a_handler_move_does_not_apply_events_from_before_the_start_offset(shop:
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", ["catch up", "rewind", "declare"])
 @pytest.mark.parametrize("late", ["consumer", "handler"])
-def test_a_move_that_would_apply_old_events_is_rejected(shop: Shop, late: str, choice: str) -> None:
+def test_merging_consumers_is_refused_if_a_handler_would_get_events_from_before_its_start(
+    shop: Shop, late: str, choice: str
+) -> None:
     shipping, mail = Code("shipping", "Shipped"), Code("mail", "Paid Placed:mail", start="latest")
     shop.run(shipping, *([replace(mail, handlers="Paid", start="earliest")] if late == "handler" else []))
     applied = shop.expected([shipping])
@@ -384,7 +388,7 @@ def test_consumers_of_the_same_event_type_can_be_merged_only_when_both_are_caugh
 
 
 @pytest.mark.slow
-def test_a_merge_keeps_pending_events_even_if_a_since_removed_handler_had_applied_them(shop: Shop) -> None:
+def test_merging_consumers_keeps_pending_events_that_only_a_removed_handler_had_applied(shop: Shop) -> None:
     mail = Code("mail", "Placed:mail Received")
     shop.run(mail)
     shop.failing.update(event_id for event_id, _ in shop.sent)
@@ -443,7 +447,7 @@ def test_consumers_may_handle_the_same_event_type_if_it_comes_from_different_top
 
 
 @pytest.mark.slow
-def test_merging_consumers_clears_unknown_event_types_that_either_one_handled(shop: Shop) -> None:
+def test_merged_consumer_no_longer_lists_event_types_as_unknown_if_it_handles_them(shop: Shop) -> None:
     shop.run(BILLING, PAYMENTS)
     shop.bench.run(
         "UPDATE inbox_group SET unknown_types = jsonb_build_object("

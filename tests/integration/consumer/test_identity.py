@@ -44,7 +44,9 @@ def handled(app: Consumer) -> int:
     return counters.processed + counters.duplicates + counters.dead_letters
 
 
-def test_equal_numeric_ids_from_different_topics_are_not_duplicates(bench: Bench, other: str) -> None:
+def test_consumer_does_not_treat_equal_numeric_ids_from_different_topics_as_duplicates(
+    bench: Bench, other: str
+) -> None:
     send(bench, bench.topic, [b"1", b"2", b"3"])
     send(bench, other, [b"1", b"2", b"3"], first=11)
     with running(bench.applying(topics=[bench.topic, other])) as app:
@@ -53,14 +55,16 @@ def test_equal_numeric_ids_from_different_topics_are_not_duplicates(bench: Bench
     assert sorted(bench.effects()) == [1, 2, 3, 11, 12, 13]
 
 
-def test_a_repeated_numeric_id_in_the_same_topic_is_a_duplicate(bench: Bench, other: str) -> None:
+def test_consumer_skips_a_repeated_numeric_event_id_in_the_same_topic(bench: Bench, other: str) -> None:
     send(bench, bench.topic, [b"1", b"2", b"1", b"2"])
     with running(bench.applying(topics=[bench.topic, other])) as app:
         until(lambda: handled(app) == 4)
     assert sorted(bench.effects()) == [1, 2]
 
 
-def test_topics_with_the_same_id_scope_are_deduplicated_together(bench: Bench, other: str) -> None:
+def test_consumer_deduplicates_across_topics_that_are_configured_to_share_event_ids(
+    bench: Bench, other: str
+) -> None:
     """An event that is written again to another topic of the same outbox is the same event."""
     send(bench, bench.topic, [b"1", b"2"])
     send(bench, other, [b"2", b"3"], first=2)
@@ -197,7 +201,7 @@ def test_claim_rejects_empty_null_or_nil_event_ids(bench: Bench, nothing: Any) -
         claim(conn, "billing", [nothing])
 
 
-def test_a_job_with_the_nil_uuid_is_refused(bench: Bench) -> None:
+def test_queueing_a_job_with_the_nil_uuid_as_its_id_is_refused(bench: Bench) -> None:
     durable = DurableInbox("billing", dsn=bench.dsn)
     with bench.database.connect() as conn, pytest.raises(UsageError, match="nil UUID"):
         durable.put(conn, "Placed", id=UUID(int=0), allow_autocommit=True)

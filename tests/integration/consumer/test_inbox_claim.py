@@ -106,7 +106,7 @@ def test_a_concurrent_claim_of_the_same_id_waits_for_the_first_transaction(inbox
         assert claimed == [expected]
 
 
-def test_overlapping_batches_in_any_order_never_deadlock(inbox: Database) -> None:
+def test_concurrent_claim_calls_with_overlapping_event_ids_never_deadlock(inbox: Database) -> None:
     ids = [uuid4() for _ in range(200)]
     failures: list[Exception] = []
     fresh: list[int] = []

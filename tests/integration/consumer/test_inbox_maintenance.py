@@ -151,7 +151,7 @@ def test_id_retention_can_extend_but_never_shorten_how_long_ids_are_kept(
     assert ages(bench) == kept
 
 
-def test_receiving_a_duplicate_extends_the_retention_of_a_random_event_id(bench: Bench) -> None:
+def test_a_duplicate_event_extends_how_long_the_inbox_keeps_its_uuid4_id(bench: Bench) -> None:
     age_inbox(bench)
     republished = bench.send({"n": 1}, id=uuid4())
     bench.query("INSERT INTO inbox VALUES (%s, 'billing', %s) RETURNING 1", republished, NOW - 20 * DAY)
@@ -224,6 +224,6 @@ def test_job_workers_prune_event_ids_only_if_id_retention_is_set(bench: Bench) -
 
 
 @pytest.mark.parametrize("id_retention", [30, "30 days", timedelta(0), timedelta.max])
-def test_an_invalid_id_retention_is_rejected(id_retention: Any) -> None:
+def test_an_invalid_retention_period_for_event_ids_in_the_inbox_is_rejected(id_retention: Any) -> None:
     with pytest.raises(UsageError, match="id_retention="):
         DurableInbox("billing", id_retention=id_retention)

@@ -231,7 +231,7 @@ def test_an_event_redelivered_after_its_id_was_pruned_becomes_a_dead_letter(benc
     assert bench.query("SELECT event_id FROM inbox_dead_letter") == [(old,)]
 
 
-def test_the_id_of_a_dead_letter_does_not_expire(bench: Bench) -> None:
+def test_inbox_pruning_keeps_the_event_id_of_a_dead_letter(bench: Bench) -> None:
     """It may be retried at any time, and is then an event that was handled today."""
     dead = bench.send({}, kind="Unknown", id=uuid4())
     bench.send({"n": 1}, id=uuid4())
@@ -272,7 +272,7 @@ def test_an_inbox_retention_shorter_than_the_topic_retention_is_rejected(
 @pytest.mark.parametrize(
     ("stale", "concurrency"), [("dead_letter", 1), ("process", 1), ("skip", 1), ("dead_letter", 4)]
 )
-def test_events_older_than_the_inbox_retention_are_handled_as_configured(
+def test_events_older_than_inbox_retention_are_applied_skipped_or_dead_lettered_as_set(
     bench: Bench, stale: Any, concurrency: int
 ) -> None:
     forget_an_old_id(bench)

@@ -13,7 +13,7 @@ from support.waiting import until
 
 
 @pytest.mark.slow
-def test_a_paused_partition_that_is_revoked_and_assigned_again_continues(bench: Bench) -> None:
+def test_consumer_resumes_a_paused_partition_that_was_revoked_and_assigned_again(bench: Bench) -> None:
     """The client keeps a partition paused over a rebalance, without telling."""
     settings = {"group.id": f"{bench.topic}.g", "partition.assignment.strategy": "range"}
     broken = True
@@ -46,7 +46,7 @@ def test_a_paused_partition_that_is_revoked_and_assigned_again_continues(bench: 
     bench.applied_once()
 
 
-def test_waiting_for_a_retry_holds_no_transaction(bench: Bench) -> None:
+def test_consumer_keeps_no_transaction_open_while_waiting_to_retry_an_event(bench: Bench) -> None:
     app = bench.app(retry=RetryStrategy(wait=3600, exponential_wait=0, max_wait=3600, jitter=0))
 
     @app.handler("Placed")

@@ -80,7 +80,9 @@ def test_dead_letters_commands_do_not_load_all_payloads_into_memory(conn: psycop
             tracemalloc.stop()
 
 
-def test_control_characters_are_escaped(conn: psycopg.Connection, capsys: pytest.CaptureFixture[str]) -> None:
+def test_dead_letters_commands_escape_control_characters_in_their_output(
+    conn: psycopg.Connection, capsys: pytest.CaptureFixture[str]
+) -> None:
     fill(conn, 1, "\x1b]0;owned\x07\x9b\nforged")
     for command in (("list",), ("show",), ("show", "--json")):
         run("dead-letters", *command)

@@ -129,7 +129,7 @@ def try_out(database: JobDatabase, app: Consumer, *events: Event) -> tuple[Resul
 
 
 @kinds
-def test_middleware_runs_in_the_test_helper_but_not_for_duplicate_events(
+def test_consumer_test_helper_runs_middleware_for_every_event_except_duplicates(
     jobs_db: JobDatabase, handler: Any, asynchronous: bool
 ) -> None:
     app = unconnected()

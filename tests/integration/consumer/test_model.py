@@ -237,7 +237,9 @@ class Model(RuleBasedStateMachine):
 
 
 @soak_timeout(3600)
-def test_consumers_match_a_reference_model_under_random_failures(bench: Bench, members: Members) -> None:
+def test_consumers_apply_each_event_once_and_in_order_under_random_failures(
+    bench: Bench, members: Members
+) -> None:
     chosen = settings(
         max_examples=sized(2, 40),
         stateful_step_count=sized(12, 30),
@@ -251,7 +253,9 @@ def test_consumers_match_a_reference_model_under_random_failures(bench: Bench, m
 
 
 @pytest.mark.slow
-def test_consumers_match_a_reference_model_after_each_kind_of_failure(bench: Bench, members: Members) -> None:
+def test_consumers_apply_each_event_once_and_in_order_after_each_kind_of_failure(
+    bench: Bench, members: Members
+) -> None:
     """The few examples of the short form leave steps out."""
     Model.bench, Model.members = bench, members
     model = Model()

@@ -162,7 +162,7 @@ def test_durable_inbox_and_webhook_receivers_stop_when_unread_records_have_expir
 
 
 @pytest.mark.slow
-def test_records_that_expire_while_a_partition_is_blocked_are_counted(
+def test_consumer_counts_records_that_kafka_deletes_while_a_failing_event_blocks_it(
     bench: Bench, admin: AdminClient
 ) -> None:
     """Those that the consumer holds are handled, and all others are counted."""
@@ -184,7 +184,7 @@ def test_records_that_expire_while_a_partition_is_blocked_are_counted(
 
 
 @pytest.mark.slow
-def test_a_committed_offset_past_the_end_restarts_the_partition_from_the_beginning(bench: Bench) -> None:
+def test_consumer_rereads_a_partition_if_its_committed_offset_is_past_the_end(bench: Bench) -> None:
     send(bench, range(3))
     settings = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
     with closing(KafkaConsumer(settings)) as client:
@@ -233,7 +233,7 @@ def test_committed_offset_advances_past_aborted_records_but_not_past_a_failing_e
     assert app.counters.processed == 2
 
 
-def test_invalid_values_for_the_start_and_expired_options_are_rejected() -> None:
+def test_consumer_rejects_an_invalid_start_position_or_policy_for_expired_records() -> None:
     wrong: Any = "end"
     with pytest.raises(UsageError, match="start='end' is not valid"):
         Consumer("billing", kafka={"bootstrap.servers": "x"}, topics=["orders"], start=wrong)

@@ -150,7 +150,9 @@ def test_cancelling_an_async_orm_flush_leaves_the_pooled_connection_usable(bench
 
 
 @pytest.mark.core
-def test_callbacks_run_once_after_the_real_commit(bench: Bench, orm: Orm) -> None:
+def test_orm_commit_callbacks_of_a_handler_run_once_after_the_event_is_committed(
+    bench: Bench, orm: Orm
+) -> None:
     app, seen = app_of(bench, orm.sessions), list[tuple[int, bool]]()
 
     def placed(held: Any, event: Event) -> None:
@@ -197,7 +199,7 @@ def test_the_running_statement_of_a_job_is_cancelled_when_the_job_times_out(benc
 
 
 @pytest.mark.slow
-def test_the_transaction_of_a_worker_without_a_lease_is_terminated(bench: Bench, orm: Orm) -> None:
+def test_open_transaction_of_a_job_worker_that_is_presumed_dead_is_terminated(bench: Bench, orm: Orm) -> None:
     """A frozen worker would otherwise keep its locks."""
     durable, calls = DurableInbox("jobs", sessions=orm.sessions), list[int]()
     labelled = (
@@ -220,7 +222,7 @@ def test_the_transaction_of_a_worker_without_a_lease_is_terminated(bench: Bench,
     assert (calls, outcomes(bench)) == ([1, 1], [0])
 
 
-def test_handler_session_leaks_no_settings_and_is_unusable_after_the_handler_returns(bench: Bench) -> None:
+def test_sqlalchemy_session_of_a_handler_leaks_no_settings_and_is_unusable_afterwards(bench: Bench) -> None:
     bench.run(TABLES)
     engine = create_engine("postgresql+psycopg://", connect_args=conninfo_to_dict(bench.dsn), pool_size=1)
     app, kept = app_of(bench, sessionmaker(engine)), list[Session]()
@@ -364,7 +366,9 @@ def test_session_classes_that_bypass_the_handler_transaction_are_rejected(bench:
 
 
 @pytest.mark.parametrize("sessions", [connection, None])
-def test_a_lost_connection_to_a_replica_is_replaced(bench: Bench, sessions: object) -> None:
+def test_consumer_replaces_a_lost_connection_to_a_secondary_django_database(
+    bench: Bench, sessions: object
+) -> None:
     app = bench.app(sessions=sessions)
 
     @app.handler("Placed")
@@ -559,7 +563,7 @@ def test_misusing_the_consumer_test_helper_gives_a_clear_error(bench: Bench) -> 
             assert (app.test(given).processed, django_handlers.Outcome.objects.count()) == (1, 1)
 
 
-def test_dsn_includes_the_connect_args_of_an_engine_created_after_another_was_freed() -> None:
+def test_consumer_dsn_includes_sqlalchemy_connect_args_even_after_other_engines_are_freed() -> None:
     """SQLAlchemy remembers listeners by the id() of their target, for as long as the dialect lives."""
     dialects = []
     for _ in range(200):

@@ -64,7 +64,7 @@ def test_stopping_a_consumer_does_not_wait_for_the_rest_of_a_long_batch(bench: B
 
 
 @pytest.mark.slow
-def test_stopping_a_consumer_does_not_wait_for_all_parked_events(bench: Bench) -> None:
+def test_stopping_a_consumer_does_not_wait_for_all_pending_retries(bench: Bench) -> None:
     app, mended = bench.app(), threading.Event()
 
     @app.handler("Placed", on_failure="park")

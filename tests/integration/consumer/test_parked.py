@@ -64,7 +64,7 @@ def routed(key: str, route: Route | None = None) -> Event:
 
 
 @pytest.mark.core
-def test_a_parked_event_that_fails_at_commit_still_blocks_later_events_of_its_key(bench: Bench) -> None:
+def test_a_retried_event_that_fails_at_commit_still_blocks_later_events_of_its_key(bench: Bench) -> None:
     bench.run(
         "CREATE TABLE parent (n int PRIMARY KEY); INSERT INTO parent VALUES (2), (3);"
         "ALTER TABLE effect ADD FOREIGN KEY (n) REFERENCES parent DEFERRABLE INITIALLY DEFERRED"
@@ -79,7 +79,7 @@ def test_a_parked_event_that_fails_at_commit_still_blocks_later_events_of_its_ke
     assert bench.effects() == [1, 2, 3]
 
 
-def test_retried_dead_letters_run_in_order_before_parked_events_of_the_same_key(bench: Bench) -> None:
+def test_retried_dead_letters_run_in_order_before_waiting_events_of_the_same_key(bench: Bench) -> None:
     faults = {1: Reject("no"), 2: Reject("no"), 3: LookupError()}
     with running(parking(bench, faults, retry=RetryStrategy(wait=3600, exponential_wait=0))) as app:
         send(bench, 1, 2, 3, 4)
@@ -94,7 +94,7 @@ def test_retried_dead_letters_run_in_order_before_parked_events_of_the_same_key(
     assert bench.effects() == [1, 2, 3, 4]
 
 
-def test_a_parked_event_that_keeps_crashing_the_process_becomes_a_dead_letter(bench: Bench) -> None:
+def test_an_event_whose_retries_keep_crashing_the_consumer_becomes_a_dead_letter(bench: Bench) -> None:
     """A crash leaves an attempt that was committed by `take` and has no end. The model kills for real."""
     with bench.database.connect() as conn:
         for number in 1, 2:
@@ -111,7 +111,7 @@ def test_a_parked_event_that_keeps_crashing_the_process_becomes_a_dead_letter(be
     assert "crashed 3 times" in letter["error"]
 
 
-def test_a_parked_event_with_a_slow_handler_is_handled_only_once(bench: Bench) -> None:
+def test_an_event_set_aside_for_retry_is_handled_only_once_even_by_a_slow_handler(bench: Bench) -> None:
     """There is room for a second attempt of a parked event, and the handler outlasts the idle time-out."""
     app, calls = bench.app(concurrency=4, timeouts=Timeouts(idle=1)), []
 
@@ -131,7 +131,7 @@ def test_a_parked_event_with_a_slow_handler_is_handled_only_once(bench: Bench) -
     assert calls == bench.effects() == [1, 2]
 
 
-def test_a_parked_event_is_released_when_the_session_handling_it_disconnects(database: Database) -> None:
+def test_an_event_being_retried_can_be_taken_over_when_its_consumer_disconnects(database: Database) -> None:
     with database.connect() as conn:
         schema.apply(conn, schema.steps())
         PARKED.park(OwnStatements(conn), routed("k"))
@@ -143,7 +143,7 @@ def test_a_parked_event_is_released_when_the_session_handling_it_disconnects(dat
     assert taken.crashes == 1
 
 
-def test_a_lost_connection_during_a_parked_event_is_not_counted_as_a_crash(bench: Bench) -> None:
+def test_a_connection_lost_during_a_retry_is_not_counted_as_a_crash_caused_by_the_event(bench: Bench) -> None:
     app, seen = bench.app(), []
 
     @app.handler("Placed")
@@ -162,7 +162,9 @@ def test_a_lost_connection_during_a_parked_event_is_not_counted_as_a_crash(bench
 @pytest.mark.parametrize(
     "fault", [psycopg.OperationalError("of another connection"), QueryCanceled()], ids=repr
 )
-def test_an_error_that_only_looks_transient_does_not_block_other_keys(bench: Bench, fault: Exception) -> None:
+def test_a_persistent_handler_error_that_looks_transient_does_not_block_other_keys(
+    bench: Bench, fault: Exception
+) -> None:
     for number in 1, 2:
         bench.send({"n": number}, key=str(number), partition=0)
     bench.flush()
@@ -173,7 +175,7 @@ def test_an_error_that_only_looks_transient_does_not_block_other_keys(bench: Ben
 
 
 @pytest.mark.parametrize(("on_failure", "concurrency"), [("park", 1), ("dead_letter", 1), ("dead_letter", 4)])
-def test_a_handler_that_outlasts_the_idle_timeout_fails(
+def test_a_handler_that_exceeds_the_idle_transaction_timeout_counts_as_a_failed_attempt(
     bench: Bench, on_failure: OnFailure, concurrency: int
 ) -> None:
     app = bench.app(
@@ -195,7 +197,7 @@ def test_a_handler_that_outlasts_the_idle_timeout_fails(
     assert bench.query("SELECT attempts FROM inbox_dead_letter WHERE event_id = %s", bench.sent[0]) == [(2,)]
 
 
-def test_inbox_forget_keeps_the_ids_of_parked_events_and_dead_letters(bench: Bench) -> None:
+def test_inbox_forget_command_keeps_the_ids_of_dead_letters_and_events_awaiting_retry(bench: Bench) -> None:
     with running(parking(bench, {2: Reject("no"), 3: LookupError()})) as app:
         send(bench, 1, 2, 3, 4)
         until(lambda: app.counters.parked == 2)
@@ -204,7 +206,7 @@ def test_inbox_forget_keeps_the_ids_of_parked_events_and_dead_letters(bench: Ben
     assert {one for (one,) in bench.query("SELECT event_id FROM inbox")} == set(bench.sent[1:])
 
 
-def test_parked_events_can_be_listed_and_discarded_as_the_guide_describes(
+def test_events_awaiting_retry_can_be_listed_and_discarded_as_the_guide_describes(
     bench: Bench, capsys: pytest.CaptureFixture[str], on_app: ApplicationCommands
 ) -> None:
     def printed(command: str, code: int = 0) -> Any:
@@ -233,7 +235,7 @@ def test_parked_events_can_be_listed_and_discarded_as_the_guide_describes(
     assert bench.effects() == [2, 3]
 
 
-def test_a_parked_event_blocks_only_unexpired_events_with_the_same_key(database: Database) -> None:
+def test_an_event_awaiting_retry_blocks_only_unexpired_events_with_the_same_key(database: Database) -> None:
     with database.connect() as conn:
         schema.apply(conn, schema.steps())
         DurableInbox("billing").put(conn, "Placed", allow_autocommit=True)
@@ -248,7 +250,7 @@ def test_a_parked_event_blocks_only_unexpired_events_with_the_same_key(database:
 @pytest.mark.slow
 @pytest.mark.matrix
 @pytest.mark.parametrize("analyzed", [False, True])
-def test_handling_a_parked_event_reads_few_rows_even_with_a_long_queue(
+def test_taking_the_next_event_to_retry_reads_few_rows_even_with_a_long_queue(
     new_database: Callable[[Stack], Database], server: Stack, analyzed: bool
 ) -> None:
     rows_read = (
@@ -277,7 +279,7 @@ def test_handling_a_parked_event_reads_few_rows_even_with_a_long_queue(
     assert after - before < 100
 
 
-def test_parked_events_appear_in_health_and_survive_a_dropped_connection(bench: Bench) -> None:
+def test_events_awaiting_retry_appear_in_consumer_health_and_survive_a_lost_connection(bench: Bench) -> None:
     app = bench.app()
     reports: list[Any] = []
 

@@ -87,7 +87,7 @@ def test_cleanly_stopped_and_still_running_consumers_are_not_treated_as_crashed(
     )
 
 
-def test_a_lost_connection_is_not_counted_as_a_crash(bench: Bench) -> None:
+def test_a_lost_database_connection_is_not_counted_as_a_crash_caused_by_the_event(bench: Bench) -> None:
     bench.send_many(1)
     bench.run("INSERT INTO inbox_member (member, consumer) VALUES (gen_random_uuid(), 'billing')")
     app, counts = bench.app(), []

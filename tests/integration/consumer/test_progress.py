@@ -210,7 +210,7 @@ def test_slow_handlers_and_idle_topics_are_not_reported_as_stalls(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_an_unresponsive_connection_is_replaced_but_a_slow_statement_is_not_interrupted(
+def test_consumer_replaces_a_frozen_database_connection_but_lets_a_slow_statement_finish(
     bench: Bench, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, asynchronous: bool
 ) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_SECONDS", 1.0)
@@ -240,7 +240,7 @@ def test_an_unresponsive_connection_is_replaced_but_a_slow_statement_is_not_inte
     bench.applied_once()
 
 
-def test_a_connection_that_hangs_before_a_batch_commit_is_replaced(
+def test_consumer_replaces_a_database_connection_that_hangs_before_a_batch_commit(
     bench: Bench, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_SECONDS", 1.0)
@@ -261,7 +261,7 @@ def test_a_connection_that_hangs_before_a_batch_commit_is_replaced(
     bench.applied_once()
 
 
-def test_a_pause_in_psycopg_pipeline_mode_is_not_mistaken_for_a_dead_connection(
+def test_consumer_does_not_mistake_a_pause_in_psycopg_pipeline_mode_for_a_dead_connection(
     bench: Bench, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(silent_connections, "SILENT_SECONDS", 1.0)

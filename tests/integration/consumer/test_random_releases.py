@@ -213,7 +213,7 @@ WEIGHTS: Final[dict[Callable[[Model], None], int]] = {
 @pytest.mark.slow
 @soak_timeout(1800)
 @pytest.mark.parametrize("seed", range(SEED, SEED + sized(3, 20)))
-def test_random_handler_moves_and_rollbacks_are_accepted_and_apply_each_event_once(
+def test_randomly_moving_handlers_between_consumers_and_back_applies_each_event_once(
     bench: Bench, on_app: ApplicationCommands, seed: int
 ) -> None:
     model = Model(Shop.on(bench, on_app), random.Random(seed))

@@ -60,7 +60,7 @@ def retry(bench: Bench, *selection: str) -> None:
     assert cli.run(["dead-letters", "retry", "--dsn", from_file(bench.dsn), *selection], Interruption()) == 0
 
 
-def test_events_in_a_custom_record_layout_keep_fields_and_order_across_retries(bench: Bench) -> None:
+def test_events_from_a_third_party_outbox_keep_their_fields_and_order_across_retries(bench: Bench) -> None:
     app = bench.app(record=IN_VALUE)
     errors = {10: RuntimeError("later"), 30: Reject("no")}
     app.upcast("Placed", from_version=2)(lambda data: {"n": data["n"] * 10})
@@ -96,7 +96,7 @@ def test_unreadable_records_are_deduplicated_when_retried_with_a_fixed_decoder(b
     assert bench.query("SELECT payload FROM inbox_dead_letter") == [(b"never JSON",)]
 
 
-def test_durable_inbox_handles_custom_layout_records_and_directly_added_jobs(bench: Bench) -> None:
+def test_job_queue_handles_both_third_party_outbox_records_and_directly_added_jobs(bench: Bench) -> None:
     kafka = {"bootstrap.servers": bench.server.kafka, "group.id": bench.topic}
     durable = DurableInbox("billing", kafka=kafka, topics=[bench.topic], dsn=bench.dsn, record=IN_VALUE)
     rejected = {2}

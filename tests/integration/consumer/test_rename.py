@@ -315,7 +315,7 @@ def test_a_consumer_rename_is_detected_after_an_inbox_schema_upgrade(
     finish(bench, new)
 
 
-def test_only_the_new_consumer_can_declare_that_it_is_not_a_renamed_one(
+def test_a_consumer_mistaken_for_a_renamed_one_must_itself_declare_that_it_is_distinct(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     bench.send_many(2)
@@ -334,7 +334,9 @@ def test_only_the_new_consumer_can_declare_that_it_is_not_a_renamed_one(
 
 
 @pytest.mark.parametrize("pooler", [False, True])
-def test_a_running_consumer_is_not_renamed(bench: Bench, on_app: ApplicationCommands, pooler: bool) -> None:
+def test_inbox_rename_command_refuses_to_rename_a_running_consumer(
+    bench: Bench, on_app: ApplicationCommands, pooler: bool
+) -> None:
     group = {"group.id": bench.topic}
     bench.send_many(3)
     with running(named(bench, "billing", kafka=group, pooler=pooler)) as old:

@@ -92,7 +92,7 @@ def test_rewind_commands_from_the_guide_reprocess_the_expected_events(
 @pytest.mark.parametrize(
     ("option", "expected"), [("", [2, 3, 4]), ("--forget Placed --yes", [1, 2, 3, 4])], ids=["new", "forget"]
 )
-def test_parked_events_do_not_overtake_older_ones(
+def test_after_a_consumer_rewind_events_awaiting_retry_do_not_overtake_older_events(
     bench: Bench, on_app: ApplicationCommands, option: str, expected: list[int]
 ) -> None:
     for number, kind in enumerate(("Placed", "Shipped", "Placed", "Paid"), 1):
@@ -173,7 +173,9 @@ def test_rewind_is_rejected_if_a_group_member_is_running_or_joins_after_planning
 
 
 @pytest.mark.parametrize("offsets", ["committed", "expired"])
-def test_no_unread_record_is_skipped(bench: Bench, on_app: ApplicationCommands, offsets: str) -> None:
+def test_rewinding_a_consumer_never_skips_a_record_that_it_has_not_read(
+    bench: Bench, on_app: ApplicationCommands, offsets: str
+) -> None:
     bench.send({"n": 0}, at=ago(4 * HOUR))
     bench.flush()
     consume(handling(bench, "Placed"), 1)

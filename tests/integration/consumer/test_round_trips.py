@@ -139,7 +139,7 @@ def work(wire: Wire, function: Any, jobs: list[Job], **settings: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", HANDLERS)
-def test_handling_an_event_takes_the_expected_number_of_round_trips(
+def test_handling_an_event_takes_a_fixed_number_of_database_round_trips_per_handler_kind(
     bench: Bench, wire: Wire, kind: str
 ) -> None:
     with ExitStack() as stack:
@@ -193,7 +193,7 @@ class OtherCommit(OtherBegin):
     ("connection_class", "may_use_plpgsql", "round_trips"),
     [(OwnConnection, False, 3), (OtherBegin, True, 5), (OtherCommit, True, 5), (OtherCommit, False, 6)],
 )
-def test_custom_asyncpg_connections_get_the_timeouts_and_cannot_commit_in_a_handler(
+def test_handlers_on_a_custom_asyncpg_connection_class_get_timeouts_and_cannot_commit(
     site: Site, connection_class: type, may_use_plpgsql: bool, round_trips: int
 ) -> None:
     """They are sent with BEGIN if the driver allows it, or else as one DO block if the role may run one."""
@@ -256,7 +256,7 @@ def test_asyncpg_connection_opened_before_the_consumer_starts_adds_no_round_trip
     assert wire.between(MARK) == HANDLERS["async asyncpg"]
 
 
-def test_an_idle_consumer_does_not_search_for_parked_events(bench: Bench, wire: Wire) -> None:
+def test_an_idle_consumer_does_not_poll_the_database_for_events_to_retry(bench: Bench, wire: Wire) -> None:
     def sent(text: bytes) -> int:
         return sum(text in request for requests in [*wire.proxy.requests.values()] for request in requests)
 
@@ -270,7 +270,9 @@ def test_an_idle_consumer_does_not_search_for_parked_events(bench: Bench, wire: 
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "sync psycopg"])
-def test_a_batch_takes_as_many_round_trips_as_a_single_event(bench: Bench, wire: Wire, kind: str) -> None:
+def test_handling_a_batch_takes_as_many_database_round_trips_as_a_single_event(
+    bench: Bench, wire: Wire, kind: str
+) -> None:
     with ExitStack() as stack:
         function, database = handler(stack, wire, kind)
         app = bench.app(**database)
@@ -289,7 +291,9 @@ def test_a_batch_takes_as_many_round_trips_as_a_single_event(bench: Bench, wire:
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
 @pytest.mark.core
-def test_an_event_arriving_alone_takes_one_extra_round_trip(bench: Bench, wire: Wire, kind: str) -> None:
+def test_consuming_an_event_that_arrives_alone_takes_one_extra_database_round_trip(
+    bench: Bench, wire: Wire, kind: str
+) -> None:
     """Each event arrives alone, so it also needs a lookup in the inbox, on the consumer's own connection."""
     app = bench.app(dsn=wire.dsn)
     app.handler("Placed")(awaits if kind == "async def" else inserts)
@@ -304,7 +308,7 @@ def test_an_event_arriving_alone_takes_one_extra_round_trip(bench: Bench, wire: 
 
 
 @pytest.mark.parametrize("kind", HANDLERS)
-def test_running_and_completing_a_job_takes_the_expected_number_of_round_trips(wire: Wire, kind: str) -> None:
+def test_running_a_queued_job_takes_a_fixed_number_of_database_round_trips(wire: Wire, kind: str) -> None:
     with ExitStack() as stack:
         function, database = handler(stack, wire, kind)
         work(wire, function, [Job("Work", key=str(number)) for number in range(EVENTS)], **database)
@@ -325,7 +329,7 @@ def test_a_job_that_uses_executemany_takes_three_round_trips(wire: Wire, asynchr
 
 
 @pytest.mark.parametrize("kind", ["sync psycopg", "django"])
-def test_application_commit_hooks_still_run_before_the_commit(
+def test_orm_commit_hooks_of_the_application_run_before_a_job_is_committed(
     wire: Wire, database: Database, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """It could write in the transaction or veto it, so the COMMIT keeps a round trip of its own."""
@@ -347,19 +351,19 @@ def test_application_commit_hooks_still_run_before_the_commit(
     assert visible == [0, 1, 2]
 
 
-def test_leasing_the_next_job_of_a_key_takes_two_round_trips(wire: Wire) -> None:
+def test_worker_takes_the_next_job_of_a_key_in_two_database_round_trips(wire: Wire) -> None:
     work(wire, inserts, [Job("Work", key="one")] * EVENTS, dsn=wire.dsn)
     assert wire.between("SET state = 'leased'") == 2
 
 
-def test_leasing_and_completing_a_job_that_writes_nothing_takes_six_round_trips(wire: Wire) -> None:
+def test_worker_takes_and_completes_a_job_without_writes_in_six_database_round_trips(wire: Wire) -> None:
     """Both serve many jobs at once, unless all have one key."""
     work(wire, lambda conn, event: None, [Job("Work", key="one")] * EVENTS, dsn=wire.dsn)
     assert wire.between("SET state = 'leased'") == 2 + 4
 
 
 @pytest.mark.parametrize(("keys", "round_trips"), [("abcdefghijklmnopqrst", 3), ("a" * EVENTS, 4)])
-def test_leasing_a_newly_queued_job_takes_three_or_four_round_trips(
+def test_worker_takes_a_newly_queued_job_in_three_or_four_database_round_trips(
     wire: Wire, keys: str, round_trips: int
 ) -> None:
     """A key that has a job already takes one more, to lock that job."""
@@ -387,7 +391,7 @@ def test_leasing_a_newly_queued_job_takes_three_or_four_round_trips(
         ("AsyncSession on asyncpg", 2),
     ],
 )
-def test_writing_events_or_jobs_in_a_transaction_takes_the_expected_round_trips(
+def test_adding_events_or_jobs_in_a_transaction_takes_one_or_two_database_round_trips(
     wire: Wire, kind: str, each: int
 ) -> None:
     with psycopg.connect(wire.dsn) as conn:
@@ -411,7 +415,7 @@ def test_writing_events_or_jobs_in_a_transaction_takes_the_expected_round_trips(
     assert statements == dict.fromkeys(calls, 1) | {"put with an id": 2}
 
 
-def test_adding_a_job_in_autocommit_mode_takes_the_expected_number_of_round_trips(wire: Wire) -> None:
+def test_adding_a_job_in_autocommit_mode_takes_one_round_trip_or_four_with_a_given_id(wire: Wire) -> None:
     durable = DurableInbox("billing", dsn=wire.dsn)
     with psycopg.connect(wire.dsn, autocommit=True) as conn:
         assert wire.of(lambda: durable.put(conn, "Work", allow_autocommit=True)) == 1

@@ -123,7 +123,9 @@ def test_writing_through_a_separate_flask_session_in_a_handler_logs_a_warning(
 
 
 @pytest.mark.parametrize("name", ["sync psycopg2", "async asyncpg"])
-def test_a_scoped_session_resolves_to_the_session_of_the_current_event(bench: Bench, name: str) -> None:
+def test_sqlalchemy_scoped_session_in_a_handler_uses_the_transaction_of_the_current_event(
+    bench: Bench, name: str
+) -> None:
     bench.run(TABLES)
     with opened(name, bench.dsn) as orm:
         scoped: Any = (

@@ -113,7 +113,9 @@ def consume(
 
 
 @pytest.mark.parametrize("name", DRIVERS)
-def test_writes_through_per_tenant_engines_join_the_event_transaction(bench: Bench, name: str) -> None:
+def test_handler_writes_through_per_tenant_sqlalchemy_engines_join_the_event_transaction(
+    bench: Bench, name: str
+) -> None:
     bench.run(TABLES)
     with opened(name, bench.dsn, pool_size=1, max_overflow=0) as orm:
 
@@ -237,7 +239,7 @@ def takes_another_connection_in_a_flush(session: Session, acme: Engine, zenith: 
         (takes_another_connection_in_a_flush, True),
     ],
 )
-def test_a_row_is_written_to_the_right_tenant_schema_or_the_event_fails(
+def test_a_handler_switching_tenant_engines_writes_to_the_right_schema_or_fails(
     bench: Bench, work: Callable[[Session, Engine, Engine], None], is_rejected: bool
 ) -> None:
     bench.run(TABLES)
@@ -250,7 +252,9 @@ def test_a_row_is_written_to_the_right_tenant_schema_or_the_event_fails(
 
 
 @pytest.mark.parametrize("flushes_each", [True, False])
-def test_a_sharded_session_must_flush_each_tenant_separately(bench: Bench, flushes_each: bool) -> None:
+def test_a_handler_with_a_sqlalchemy_sharded_session_must_flush_each_tenant_separately(
+    bench: Bench, flushes_each: bool
+) -> None:
     def placed(session: Session, event: Event) -> None:
         session.add(Invoice(n=1))
         if flushes_each:
@@ -289,7 +293,7 @@ def write_text(session: Session, engine: Engine) -> None:
 @pytest.mark.parametrize(
     ("first", "is_rejected"), [("nothing", False), ("a query and a commit", False), ("a query", True)]
 )
-def test_event_fails_if_a_tenant_engine_would_bypass_an_after_begin_listener(
+def test_a_handler_fails_if_switching_sqlalchemy_engines_skips_an_after_begin_listener(
     bench: Bench, first: str, is_rejected: bool
 ) -> None:
     def placed(session: Session, event: Event) -> None:
@@ -319,7 +323,7 @@ def test_event_fails_if_a_tenant_engine_would_bypass_an_after_begin_listener(
         ("main", "before_cursor_execute", False),  # as a tracer has
     ],
 )
-def test_writing_through_a_tenant_engine_fails_if_its_listeners_would_be_skipped(
+def test_a_handler_cannot_write_via_a_sqlalchemy_engine_whose_listeners_would_be_skipped(
     bench: Bench, owner: str, name: str, is_rejected: bool
 ) -> None:
     def listener(connection: Connection, *_: object) -> None:
@@ -338,7 +342,7 @@ def test_writing_through_a_tenant_engine_fails_if_its_listeners_would_be_skipped
 
 
 @pytest.mark.parametrize("other", ["database", "pool", "isolation level"])
-def test_a_handler_can_read_but_not_write_through_another_engine(
+def test_a_handler_can_read_but_not_write_through_a_second_sqlalchemy_engine(
     bench: Bench, new_database: Callable[[Stack], Database], other: str
 ) -> None:
     bench.run(TABLES)
@@ -421,7 +425,7 @@ def test_handler_under_test_uses_the_test_database_and_not_the_configured_one(
     assert try_handler(development.sessions, test, placed, read_invoices) == ([], [1])
 
 
-def test_unbound_sessions_use_the_test_connection_in_handler_tests(
+def test_handler_test_helper_gives_unbound_sqlalchemy_sessions_the_test_connection(
     development_and_test: tuple[Orm, Orm],
 ) -> None:
     _, test = development_and_test
@@ -456,7 +460,7 @@ def test_tenant_schemas_set_by_a_handler_do_not_leak_into_the_rest_of_the_test(
     assert try_handler(routing(development), test, placed, read) == ([], ([1, 3], [(2,), (4,)]))
 
 
-def test_handler_tests_redirect_every_engine_to_the_test_connection(
+def test_handler_test_helper_redirects_every_sqlalchemy_engine_to_the_test_connection(
     development_and_test: tuple[Orm, Orm], database: Database
 ) -> None:
     development, test = development_and_test

@@ -109,7 +109,7 @@ def test_a_role_restricted_to_one_consumer_can_run_it_and_manage_its_events(role
         until(lambda: app.counters.processed == 1)
 
 
-def test_a_consumer_role_cannot_modify_the_inbox_journal_or_read_another_inbox(
+def test_a_consumer_role_cannot_alter_the_log_of_inbox_deletions_or_read_another_inbox(
     role: str, database: Database
 ) -> None:
     assert OWN_TABLES in GUIDE

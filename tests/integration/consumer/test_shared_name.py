@@ -173,7 +173,7 @@ def test_sharing_a_name_with_a_consumer_that_starts_later_is_logged_once_per_pro
         assert len(warnings_in(caplog)) == 2
 
 
-def test_a_handler_can_record_its_event_in_the_inbox_only_under_another_consumer_name(
+def test_a_handler_can_call_claim_for_its_own_event_only_under_another_consumer_name(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = bench.app()

@@ -248,7 +248,7 @@ def test_a_consumer_rename_followed_by_a_split_can_be_undone(
     finish(bench, oldest)
 
 
-def test_a_split_requires_confirmation_if_both_consumers_handle_the_same_event_type(
+def test_splitting_a_consumer_needs_confirmation_if_both_parts_handle_one_event_type(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     send(bench, 2)
@@ -270,7 +270,9 @@ def test_a_split_requires_confirmation_if_both_consumers_handle_the_same_event_t
     assert "like shop," in on_app(handling(bench, "store", "Placed", distinct_from=["mail"]), CHECK, 5)
 
 
-def test_splits_that_would_lose_events_are_rejected(bench: Bench, on_app: ApplicationCommands) -> None:
+def test_splitting_a_consumer_in_two_is_rejected_if_it_would_lose_events(
+    bench: Bench, on_app: ApplicationCommands
+) -> None:
     send(bench, 1)
     consume(handling(bench, "shop", *TYPES), 2)
 
@@ -305,7 +307,7 @@ def test_a_running_consumer_stops_when_its_handler_is_split_off_to_another_consu
         split_while_running()
 
 
-def test_splitting_a_durable_inbox_divides_its_jobs_by_event_type(
+def test_splitting_a_job_queue_consumer_in_two_divides_its_jobs_by_event_type(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     def queue(name: str, *types: str) -> DurableInbox:

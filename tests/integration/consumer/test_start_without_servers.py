@@ -140,7 +140,7 @@ def test_consumer_startup_recovers_from_a_lost_database_connection_at_any_point(
         asyncio.run(main(app))
 
 
-def test_jobs_are_handled_while_the_receiver_waits_for_kafka(bench: Bench) -> None:
+def test_queued_jobs_are_handled_even_if_kafka_is_unreachable_at_startup(bench: Bench) -> None:
     queue = DurableInbox(
         "billing", dsn=bench.dsn, kafka={"bootstrap.servers": "127.0.0.1:9"}, topics=["orders"]
     )

@@ -73,7 +73,9 @@ def test_describing_a_consumer_group_during_an_outage_times_out_without_a_crash(
 
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
-def test_each_worker_is_a_separate_static_member(bench: Bench, tmp_path: Path, protocol: str) -> None:
+def test_each_consumer_worker_process_gets_its_own_kafka_group_instance_id(
+    bench: Bench, tmp_path: Path, protocol: str
+) -> None:
     admin = administrator({"bootstrap.servers": bench.server.kafka})
 
     def instance_ids() -> set[str]:
@@ -90,7 +92,7 @@ def test_each_worker_is_a_separate_static_member(bench: Bench, tmp_path: Path, p
     bench.applied_once()
 
 
-def test_a_member_waits_until_the_broker_releases_its_id(
+def test_a_consumer_waits_until_its_predecessor_releases_the_kafka_group_instance_id(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
     """With group.protocol=consumer, the broker rejects the successor instead of fencing the predecessor."""
@@ -109,7 +111,7 @@ def test_a_member_waits_until_the_broker_releases_its_id(
     bench.applied_once()
 
 
-def test_a_member_gives_up_if_a_running_process_keeps_its_id(
+def test_a_consumer_fails_if_another_process_keeps_using_its_kafka_group_instance_id(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_member, "RELEASE_SECONDS", 1)

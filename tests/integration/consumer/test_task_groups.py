@@ -80,7 +80,7 @@ def test_handler_exceptions_from_a_task_group_are_treated_like_unwrapped_excepti
     assert "failed after its attempt" not in caplog.text
 
 
-def test_raising_skip_in_a_task_group_fails_the_event_if_it_cancels_a_running_query(bench: Bench) -> None:
+def test_a_handler_fails_if_skipping_its_event_in_a_task_group_cancels_a_running_query(bench: Bench) -> None:
     app = bench.app(retry=ONCE)
 
     async def skip_soon() -> None:

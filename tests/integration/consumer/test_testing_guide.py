@@ -293,7 +293,7 @@ def outbox_dsn(database: Database) -> str:
     return database.conninfo
 
 
-def test_the_fixture_does_not_lock_an_existing_inbox(
+def test_the_pytest_database_fixture_does_not_lock_an_existing_inbox_table(
     database: Database, outbox_connection: psycopg.Connection[Any]
 ) -> None:
     with psycopg.connect(database.conninfo, options="-c lock_timeout=1s") as other:

@@ -27,7 +27,7 @@ def outbox_dsn(bench: Bench) -> str:
     return bench.dsn
 
 
-def test_events_run_through_the_handlers_without_kafka(
+def test_the_consumer_test_helper_runs_handlers_without_kafka_and_counts_the_outcomes(
     bench: Bench, outbox_connection: psycopg.Connection[Any], outbox_event: Callable[..., Event]
 ) -> None:
     app = bench.app()
@@ -64,7 +64,7 @@ def test_events_run_through_the_handlers_without_kafka(
     assert bench.effects() == []  # nothing was committed
 
 
-def test_the_test_helper_reports_a_swallowed_database_error_as_a_failure(
+def test_the_consumer_test_helper_fails_an_event_whose_handler_swallows_a_database_error(
     bench: Bench, outbox_connection: psycopg.Connection[Any], outbox_event: Callable[..., Event]
 ) -> None:
     app = bench.app()

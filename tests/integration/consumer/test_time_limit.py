@@ -113,7 +113,9 @@ def test_a_retried_event_is_not_run_twice_while_it_waits_for_a_pooled_connection
 
 
 @pytest.mark.parametrize("is_parked", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_stalled_handler_is_not_recorded_as_a_suspected_crash(bench: Bench, is_parked: bool) -> None:
+def test_a_stalled_handler_is_not_suspected_of_having_crashed_the_consumer(
+    bench: Bench, is_parked: bool
+) -> None:
     """Liveness can fail before the time limit is reached, so the stall decides."""
     bench.run("INSERT INTO inbox_member (member, consumer) VALUES (gen_random_uuid(), 'billing')")
     counts = "SELECT FROM inbox_attempt UNION ALL SELECT FROM inbox_job WHERE suspect"

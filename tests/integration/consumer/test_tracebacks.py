@@ -54,7 +54,7 @@ def check_traceback(
     ("on_failure", "retry", "options"),
     [("dead_letter", TWICE, ()), ("park", TWICE, ()), ("park", QUICK, ("--parked",))],
 )
-def test_tracebacks_of_dead_letters_and_parked_events_are_logged_and_stored(
+def test_the_traceback_of_a_failed_handler_is_logged_and_stored_with_the_failed_event(
     bench: Bench,
     capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,

@@ -58,7 +58,7 @@ def test_a_database_error_swallowed_in_psycopg_pipeline_mode_causes_a_retry(benc
     assert app.counters.failures == 1
 
 
-def test_an_error_in_pipeline_mode_does_not_leave_stale_prepared_statements(bench: Bench) -> None:
+def test_a_handler_error_in_psycopg_pipeline_mode_leaves_no_stale_prepared_statements(bench: Bench) -> None:
     """Psycopg prepares what it has seen five times, here behind the error, where the server does nothing."""
     app = bench.app(batch_size=20)
 
@@ -171,7 +171,7 @@ def test_a_slow_handler_with_a_backlog_does_not_hit_the_idle_transaction_timeout
     assert app.counters.batches == 40
 
 
-def test_a_batch_that_always_loses_its_connection_is_split_into_smaller_batches(bench: Bench) -> None:
+def test_the_consumer_splits_a_batch_that_keeps_losing_its_database_connection(bench: Bench) -> None:
     app = bench.app()
 
     @app.batch_handler("Placed")
@@ -302,7 +302,7 @@ def test_the_idle_transaction_timeout_applies_after_the_first_handler_statement(
     bench.applied_once()
 
 
-def test_threads_that_race_for_the_first_statement_share_the_transaction(bench: Bench) -> None:
+def test_threads_started_by_a_handler_all_share_its_database_transaction(bench: Bench) -> None:
     app = bench.app()
     seen = []
 

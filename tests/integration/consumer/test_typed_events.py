@@ -115,7 +115,7 @@ def test_a_handler_with_an_invalid_event_type_annotation_is_rejected_at_registra
     consumer().handler(Local)(takes_local)
 
 
-def test_json_is_not_encoded_twice() -> None:
+def test_a_payload_that_is_already_a_json_string_is_rejected_to_avoid_double_encoding() -> None:
     with pytest.raises(outbox.EventError, match="would be encoded twice"):
         delivered(' {"total": 5}', event_type="OrderPlaced")
     with pytest.raises(UsageError, match="would be encoded twice"):

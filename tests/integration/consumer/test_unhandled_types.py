@@ -70,7 +70,7 @@ def test_many_unknown_event_types_do_not_flood_the_log_or_the_metrics(
     assert all(len(line) < 500 and line.isprintable() for line in warnings_in(caplog))
 
 
-def test_a_decorator_without_parentheses_is_refused() -> None:
+def test_a_handler_decorator_used_without_parentheses_is_rejected() -> None:
     app = Consumer("billing", kafka={"bootstrap.servers": "nowhere"}, topics=["orders"])
     app.ignore("Placed")
 

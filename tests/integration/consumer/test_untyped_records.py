@@ -251,7 +251,7 @@ def test_header_names_cannot_inject_lines_into_logs_or_error_messages(
         assert "and 1981 more" in text
 
 
-def test_invalid_settings_for_untyped_records_and_id_scope_are_rejected() -> None:
+def test_consumer_rejects_an_invalid_policy_for_typeless_records_and_an_empty_id_scope() -> None:
     wrong: Any = "ignore"
     with pytest.raises(UsageError, match="use stop, skip or dead_letter"):
         Policies(untyped=wrong)

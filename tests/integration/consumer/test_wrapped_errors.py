@@ -62,7 +62,7 @@ def outcome(app: Consumer) -> str:
 
 
 @pytest.mark.parametrize("name", [None, *ONE_OF_EACH])
-def test_wrapped_lock_timeouts_and_connection_errors_do_not_use_up_retries(
+def test_lock_and_connection_errors_wrapped_by_a_handler_do_not_use_up_retries(
     bench: Bench, name: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     calls = []
@@ -84,7 +84,7 @@ def test_wrapped_lock_timeouts_and_connection_errors_do_not_use_up_retries(
 
 @pytest.mark.parametrize("name", ["sync psycopg", "async asyncpg"])
 @pytest.mark.parametrize(("is_idle", "expected"), [(False, "done"), (True, "dead letter")])
-def test_a_lost_connection_or_idle_timeout_is_still_detected_after_a_session_rollback(
+def test_consumer_detects_a_lost_connection_even_if_the_handler_rolls_back_its_session(
     bench: Bench, name: str, is_idle: bool, expected: str
 ) -> None:
     calls = []
@@ -116,7 +116,7 @@ def test_a_lost_connection_or_idle_timeout_is_still_detected_after_a_session_rol
 
 
 @pytest.mark.slow
-def test_a_wrapped_error_from_a_long_lock_wait_does_not_use_up_a_retry(bench: Bench) -> None:
+def test_a_long_lock_wait_uses_up_no_retry_even_if_the_handler_wraps_the_error(bench: Bench) -> None:
     calls = []
 
     def work(execute: Execute, event: Event) -> None:
@@ -173,7 +173,7 @@ def raise_after_a_deadlock(verdict: Exception) -> Callable[[Execute, Event], Non
         pytest.param(raise_after_a_deadlock(Skip()), Timeouts(), "done", id="Skip"),
     ],
 )
-def test_wrapped_errors_that_are_not_transient_are_not_retried(
+def test_permanent_database_errors_wrapped_by_a_handler_are_not_treated_as_transient(
     bench: Bench, work: Callable[[Execute, Event], None], timeouts: Timeouts, expected: str
 ) -> None:
     assert outcome(consumer(bench, None, work, timeouts=timeouts)) == expected

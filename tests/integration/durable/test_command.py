@@ -97,7 +97,7 @@ def start(bench: Bench, folder: Path, *arguments: str) -> subprocess.Popen[str]:
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_consume_starts_a_receiver_and_workers_with_health_and_metrics_endpoints(
+def test_consume_command_runs_a_job_queue_with_health_and_metrics_endpoints_per_process(
     bench: Bench, jobs_db: JobDatabase
 ) -> None:
     port = free_port(3)

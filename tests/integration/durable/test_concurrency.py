@@ -130,7 +130,9 @@ def test_a_hung_handler_thread_loses_its_locks_and_fails_the_health_check(
         asyncio.run(main())
 
 
-def test_a_commit_that_waits_for_a_lock_stops_no_other_thread(jobs_db: JobDatabase) -> None:
+def test_a_job_commit_that_waits_for_a_database_lock_does_not_block_other_threads(
+    jobs_db: JobDatabase,
+) -> None:
     durable = new_inbox(jobs_db.dsn, timeouts=Timeouts(lock=5))
     with psycopg.connect(jobs_db.dsn) as other:
 
@@ -149,7 +151,9 @@ def test_a_commit_that_waits_for_a_lock_stops_no_other_thread(jobs_db: JobDataba
     assert durable.counters.transient == 0
 
 
-def test_a_stop_finishes_the_running_jobs_and_releases_the_others(jobs_db: JobDatabase) -> None:
+def test_a_stopping_job_worker_finishes_its_running_jobs_and_releases_the_others(
+    jobs_db: JobDatabase,
+) -> None:
     durable, begun = new_inbox(jobs_db.dsn, concurrency=5), list[Event]()
 
     @durable.handler("Work")

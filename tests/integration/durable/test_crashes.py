@@ -44,7 +44,9 @@ def test_jobs_that_write_nothing_still_complete_after_workers_are_killed(jobs_db
 
 @pytest.mark.parametrize("step", ["take", "effect", "finish"])
 @pytest.mark.slow
-def test_a_frozen_worker_commits_nothing_when_it_resumes(jobs_db: JobDatabase, step: str) -> None:
+def test_a_frozen_job_worker_commits_nothing_when_it_resumes_after_being_replaced(
+    jobs_db: JobDatabase, step: str
+) -> None:
     jobs_db.add_jobs(100)
     zombie = jobs_db.worker(step=step, times=2, signal="SIGSTOP", lease=SHORT_LEASE)
     try:
@@ -66,7 +68,9 @@ def test_a_frozen_worker_commits_nothing_when_it_resumes(jobs_db: JobDatabase, s
 
 
 @pytest.mark.slow
-def test_the_writes_of_a_job_are_rolled_back_if_its_lease_has_expired(jobs_db: JobDatabase) -> None:
+def test_the_writes_of_a_job_are_rolled_back_if_another_worker_has_taken_it_over(
+    jobs_db: JobDatabase,
+) -> None:
     """The lease expires during the handler call; another worker does the job, this effect is rolled back."""
     jobs_db.add_jobs(20)
     without_renewal = jobs_db.worker(without_renewal=True, seconds=2 * SHORT_LEASE, lease=SHORT_LEASE)
@@ -77,7 +81,9 @@ def test_the_writes_of_a_job_are_rolled_back_if_its_lease_has_expired(jobs_db: J
     jobs_db.assert_applied_once_in_order()
 
 
-def test_sigterm_finishes_the_current_job_and_gives_back_the_others(jobs_db: JobDatabase) -> None:
+def test_on_sigterm_a_worker_finishes_its_current_job_and_releases_the_unstarted_ones(
+    jobs_db: JobDatabase,
+) -> None:
     jobs_db.add_jobs(50, keys=50)
     worker = jobs_db.worker(seconds=0.3)
     until(lambda: len(jobs_db.effects()) >= 2)
@@ -110,7 +116,7 @@ def test_a_killed_worker_process_is_replaced_immediately(jobs_db: JobDatabase) -
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_workers_stop_when_their_parent_is_killed(jobs_db: JobDatabase) -> None:
+def test_job_workers_stop_when_their_parent_process_is_killed(jobs_db: JobDatabase) -> None:
     jobs_db.add_jobs(300, keys=50)
     fleet = jobs_db.worker(fleet=2, seconds=0.05)
     until(lambda: len(jobs_db.effects()) > 5)

@@ -21,7 +21,7 @@ JOBS: Final = sized(1_500, 10_000)
 INSERT: Final = b"INSERT INTO public.effect (event_id, key, n) VALUES (%s, %s, %s)"
 
 
-def test_a_fault_affects_only_its_own_job(jobs_db: JobDatabase) -> None:
+def test_a_misbehaving_job_handler_does_not_affect_other_jobs(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn)
 
     def work(conn: Connection, event: Event) -> None:
@@ -48,7 +48,9 @@ def test_a_fault_affects_only_its_own_job(jobs_db: JobDatabase) -> None:
 
 
 @pytest.mark.parametrize("setting", ["SET LOCAL search_path TO pg_catalog", "SET search_path TO pg_catalog"])
-def test_a_handler_may_work_in_another_schema(jobs_db: JobDatabase, setting: str) -> None:
+def test_jobs_are_applied_once_even_if_their_handler_switches_to_another_schema(
+    jobs_db: JobDatabase, setting: str
+) -> None:
     durable = new_inbox(jobs_db.dsn, retention=timedelta(minutes=1))
 
     @durable.handler("Work", max_attempts=1)

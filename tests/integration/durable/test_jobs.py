@@ -62,7 +62,9 @@ def test_a_second_job_with_the_same_id_is_ignored(jobs_db: JobDatabase) -> None:
     assert sorted(jobs_db.effects()) == [1, 2]
 
 
-def test_an_invalid_job_is_refused_when_it_is_added(jobs_db: JobDatabase) -> None:
+def test_enqueuing_a_job_with_an_invalid_type_payload_time_or_priority_is_rejected(
+    jobs_db: JobDatabase,
+) -> None:
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn) as conn:
         with pytest.raises(UsageError, match="needs a type"):
@@ -84,7 +86,9 @@ def test_jobs_with_very_long_keys_are_handled_in_order(jobs_db: JobDatabase) -> 
 
 
 @pytest.mark.core
-def test_the_handler_gets_the_job_as_it_was_added(jobs_db: JobDatabase) -> None:
+def test_a_job_handler_receives_the_payload_key_id_and_headers_that_were_enqueued(
+    jobs_db: JobDatabase,
+) -> None:
     durable, seen = new_inbox(jobs_db.dsn), []
 
     @durable.handler("Look")
@@ -107,7 +111,7 @@ def test_the_handler_gets_the_job_as_it_was_added(jobs_db: JobDatabase) -> None:
 # -- Order ---------------------------------------------------------------------------------------------
 
 
-def test_higher_priority_goes_first_then_the_older_job(jobs_db: JobDatabase) -> None:
+def test_jobs_run_in_order_of_priority_and_then_oldest_first(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     with psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         durable.put_many(
@@ -117,7 +121,7 @@ def test_higher_priority_goes_first_then_the_older_job(jobs_db: JobDatabase) -> 
     assert jobs_db.effects() == [2, 5, 8, 1, 4, 7, 0, 3, 6]
 
 
-def test_a_job_is_not_run_before_its_time(jobs_db: JobDatabase) -> None:
+def test_a_scheduled_job_does_not_run_before_its_scheduled_time(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     now = datetime.now(UTC)
     soon, much_later = now + timedelta(seconds=1.5), now + timedelta(days=1)
@@ -137,7 +141,7 @@ def test_a_job_is_not_run_before_its_time(jobs_db: JobDatabase) -> None:
     assert jobs_db.effects("k") == [2, 3]
 
 
-def test_a_failing_job_delays_only_its_own_key(jobs_db: JobDatabase) -> None:
+def test_a_failing_job_delays_only_later_jobs_with_the_same_key(jobs_db: JobDatabase) -> None:
     durable, tries = new_inbox(jobs_db.dsn), []
 
     @durable.handler("Work", max_attempts=100_000)
@@ -241,7 +245,7 @@ def test_a_job_that_is_rejected_or_fails_too_often_is_kept_with_its_error(
         assert durable.status(conn) == {}
 
 
-def test_a_swallowed_database_error_is_a_failure(jobs_db: JobDatabase) -> None:
+def test_a_job_fails_if_its_handler_swallows_a_database_error(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn)
 
     @durable.handler("Work", max_attempts=2)
@@ -258,7 +262,7 @@ def test_a_swallowed_database_error_is_a_failure(jobs_db: JobDatabase) -> None:
     assert jobs_db.effects() == []
 
 
-def test_transient_database_errors_do_not_count_as_attempts(jobs_db: JobDatabase) -> None:
+def test_transient_database_errors_do_not_use_up_the_retries_of_a_job(jobs_db: JobDatabase) -> None:
     durable, calls = new_inbox(jobs_db.dsn), []
 
     @durable.handler("Work", max_attempts=1)
@@ -335,7 +339,7 @@ def test_a_handler_that_runs_on_after_its_timeout_commits_nothing(jobs_db: JobDa
     assert "took longer than 0.3 s" in str(job.error)
 
 
-def test_old_payloads_are_upcast_to_the_version_of_the_handler(jobs_db: JobDatabase) -> None:
+def test_old_job_payloads_are_converted_to_the_version_that_the_handler_expects(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn)
     durable.handler("Work", version=2, max_attempts=2)(write_effect)
     durable.upcast("Work", from_version=1)(lambda data: {"n": data["number"]})
@@ -368,7 +372,9 @@ def test_the_error_for_a_missing_job_table_suggests_inbox_init(
         durable.put(conn, "Work", {"n": 1}, allow_autocommit=True)
 
 
-def test_an_unreachable_server_is_reported_in_one_line(jobs_db: JobDatabase) -> None:
+def test_a_job_worker_reports_an_unreachable_database_in_one_line_without_the_password(
+    jobs_db: JobDatabase,
+) -> None:
     nowhere = DurableInbox("billing", dsn=make_conninfo(jobs_db.dsn, port="1", password="secret"))
     nowhere.handler("Work")(write_effect)
     with pytest.raises(Unreachable) as caught:

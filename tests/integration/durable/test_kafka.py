@@ -69,7 +69,9 @@ def committed(bench: Bench) -> int:
         client.close()
 
 
-def test_offsets_are_committed_while_handlers_are_running(bench: Bench, jobs_db: JobDatabase) -> None:
+def test_a_job_queue_commits_kafka_offsets_without_waiting_for_slow_handlers(
+    bench: Bench, jobs_db: JobDatabase
+) -> None:
     """A slow handler delays neither the receiver nor its offsets."""
     durable, released = new_inbox(jobs_db.dsn, **settings(bench)), threading.Event()
 
@@ -87,7 +89,9 @@ def test_offsets_are_committed_while_handlers_are_running(bench: Bench, jobs_db:
     jobs_db.assert_applied_once_in_order()
 
 
-def test_events_that_are_delivered_again_are_stored_once(bench: Bench, jobs_db: JobDatabase) -> None:
+def test_events_that_kafka_delivers_again_are_stored_as_jobs_only_once(
+    bench: Bench, jobs_db: JobDatabase
+) -> None:
     """Each event three times, in random order, of three types that one statement stores."""
     durable = new_inbox(jobs_db.dsn, batch_size=333, **settings(bench))
     for kind in ("Placed", "Paid", "Shipped"):

@@ -28,7 +28,7 @@ SESSIONS = sized(20, 300)
 # -- Leases --------------------------------------------------------------------------------------------
 
 
-def test_a_worker_with_a_stale_lease_token_cannot_update_the_job(jobs_db: JobDatabase) -> None:
+def test_a_worker_cannot_update_a_job_that_another_worker_has_taken_over(jobs_db: JobDatabase) -> None:
     """Even if the session of the dead worker cannot be terminated: its statements match no row."""
     jobs_db.add_jobs(1)
     queue = JobQueue("billing", "inbox", 0)
@@ -71,7 +71,7 @@ def test_a_job_that_repeatedly_crashes_its_worker_is_marked_dead(jobs_db: JobDat
     assert sorted(jobs_db.effects()) == [n for n in range(20) if n != 5]
 
 
-def test_jobs_behind_a_slow_one_are_given_to_other_workers(jobs_db: JobDatabase) -> None:
+def test_jobs_waiting_behind_a_slow_job_are_handed_to_other_workers(jobs_db: JobDatabase) -> None:
     durable, slow = new_inbox(jobs_db.dsn), threading.Event()
 
     @durable.handler("Work")
@@ -105,7 +105,7 @@ def test_a_job_is_retried_if_its_handler_swallows_a_connection_error(jobs_db: Jo
     jobs_db.assert_applied_once_in_order()
 
 
-def test_a_handler_that_only_waits_holds_no_transaction(jobs_db: JobDatabase) -> None:
+def test_a_job_handler_holds_no_open_transaction_until_it_uses_the_database(jobs_db: JobDatabase) -> None:
     durable, states = new_inbox(jobs_db.dsn), []
 
     @durable.handler("Work")
@@ -178,7 +178,7 @@ def done(jobs_db: JobDatabase, count: int) -> bool:
     return len(jobs_db.effects()) == count
 
 
-def test_polling_finds_jobs_added_without_a_notification(jobs_db: JobDatabase) -> None:
+def test_a_job_worker_finds_jobs_by_polling_if_no_postgres_notification_is_sent(jobs_db: JobDatabase) -> None:
     with running_workers(jobs_db.inbox()), psycopg.connect(jobs_db.dsn, autocommit=True) as conn:
         until(lambda: jobs_db.query("SELECT count(*) FROM inbox_worker") == [(1,)])
         jobs_db.inbox(notify=False).put(conn, "Work", {"n": 1}, allow_autocommit=True)
@@ -196,7 +196,9 @@ def test_done_jobs_are_kept_for_the_configured_time(jobs_db: JobDatabase) -> Non
     jobs_db.assert_applied_once_in_order()
 
 
-def test_the_lease_is_renewed_during_a_purge(jobs_db: JobDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_worker_keeps_reporting_that_it_is_alive_while_it_deletes_old_jobs(
+    jobs_db: JobDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("outbox_consumers.durable.queue.PURGE_AT_ONCE", 1)
     monkeypatch.setattr(lease, "PURGE_AT_ONCE", 1)
     jobs_db.add_jobs(10)
@@ -224,7 +226,7 @@ def test_only_one_worker_at_a_time_sorts_new_jobs_into_their_queues(jobs_db: Job
         assert queue.sort_new(sorting) == 6
 
 
-def test_repair_unblocks_job_queues_after_their_first_job_was_deleted(jobs_db: JobDatabase) -> None:
+def test_job_queue_repair_unblocks_jobs_whose_predecessor_was_deleted_by_hand(jobs_db: JobDatabase) -> None:
     durable = jobs_db.inbox()
     jobs_db.add_jobs(40, keys=4)
     with psycopg.connect(jobs_db.dsn) as conn:

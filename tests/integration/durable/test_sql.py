@@ -33,7 +33,7 @@ NAMES = sorted(
 
 
 @pytest.mark.matrix
-def test_every_statement_can_be_prepared(site: Site) -> None:
+def test_postgres_can_prepare_every_sql_statement_of_the_job_queue(site: Site) -> None:
     with site.admin() as conn:
         schema.apply(conn, schema.steps())
         schema.apply(conn, job_tables.steps())
@@ -68,7 +68,9 @@ def test_the_migration_adds_a_missing_sql_function_to_an_older_inbox(jobs_db: Jo
     jobs_db.assert_applied_once_in_order()
 
 
-def test_the_inbox_sql_function_must_be_executable_and_belong_to_the_table_owner(database: Database) -> None:
+def test_the_sql_function_that_finishes_jobs_is_rejected_with_a_wrong_owner_or_grant(
+    database: Database,
+) -> None:
     with database.connect() as conn, conn.transaction(force_rollback=True):
         conn.execute("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
         schema.apply(conn, schema.steps() + job_tables.steps(roles=["pg_monitor"]))
@@ -104,7 +106,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
 
 
 @pytest.mark.slow
-def test_outboxctl_creates_the_tables(database: Database) -> None:
+def test_inbox_init_with_the_durable_flag_creates_the_job_queue_tables(database: Database) -> None:
     """Dry run, run, run again; `--sql` prints the statements."""
     init = [str(PROGRAM), "--json", "inbox", "init", "--durable", "--dsn", from_file(database.conninfo)]
 

@@ -148,7 +148,7 @@ def test_the_documented_reverse_migration_does_not_recreate_dropped_tables(proje
         assert project.one(ours) == (0,)
 
 
-def test_tables_are_created_while_migrations_are_turned_off(project: Project) -> None:
+def test_django_creates_the_outbox_and_inbox_tables_even_with_migrations_turned_off(project: Project) -> None:
     with (project.folder / "settings.py").open("a") as settings:
         settings.write("MIGRATION_MODULES = {'outbox_pipeline': None}\n")
     project.manage("migrate", "--run-syncdb")

@@ -150,7 +150,7 @@ def make_out_of_date(site: Site) -> set[str]:
 
 @pytest.mark.parametrize("way", ["migration", "printed SQL", "commands"])
 @pytest.mark.core
-def test_tables_of_an_earlier_release_are_upgraded(
+def test_outbox_and_inbox_tables_of_an_earlier_release_are_upgraded_to_the_current_schema(
     new_site: NewSite, postgres: Stack, tmp_path: Path, way: str
 ) -> None:
     site = new_site(postgres)
@@ -199,7 +199,9 @@ def test_generated_ddl_needs_no_server_and_contains_no_hardcoded_dates(
         assert conn.execute("SELECT count(*) FROM events.outbox_default").fetchone() == (0,)
 
 
-def test_the_default_tables_have_no_partitions(new_site: NewSite, postgres: Stack) -> None:
+def test_the_outbox_and_inbox_tables_are_not_partitioned_by_default(
+    new_site: NewSite, postgres: Stack
+) -> None:
     """`pg_restore --clean` cannot drop a partition's primary key. tests/upgrades has the restore itself."""
     site = new_site(postgres)
     with site.database.connect() as conn:
@@ -267,13 +269,13 @@ def test_alembic_autogenerate_ignores_the_outbox_and_inbox_tables(
     assert [(action, table.name) for action, table in changes] == [("remove_table", "inbox_message")]
 
 
-def test_alembic_refuses_another_kind_of_database() -> None:
+def test_the_alembic_migration_helper_rejects_a_mysql_database() -> None:
     context = MigrationContext.configure(dialect_name="mysql", opts={"as_sql": True})
     with Operations.context(context), pytest.raises(UsageError, match="need PostgreSQL, not mysql"):
         alembic.create_inbox()
 
 
-def test_alembic_creates_nothing_on_sqlite() -> None:
+def test_the_alembic_migration_helper_creates_no_tables_on_sqlite() -> None:
     options = {"as_sql": True, "output_buffer": (printed := StringIO())}
     with Operations.context(MigrationContext.configure(dialect_name="sqlite", opts=options)):
         alembic.create_inbox()

@@ -81,7 +81,7 @@ def reject(conn: Any, event: Event) -> None:
 
 
 @pytest.mark.core
-def test_dead_letters_are_reported_until_they_are_retried(shop: Shop) -> None:
+def test_audit_and_status_report_dead_letters_until_they_are_retried(shop: Shop) -> None:
     shop.write(*["Placed"] * 7)
     faulty = shop.bench.app()
     faulty.handler("Placed")(reject)
@@ -153,7 +153,7 @@ def test_audit_does_not_report_events_as_missing_if_they_predate_their_handler(s
 
 
 @pytest.mark.slow
-def test_audit_expects_a_new_handler_to_apply_events_only_after_partition_handover(shop: Shop) -> None:
+def test_audit_expects_a_new_handler_to_apply_events_only_once_the_old_consumer_has_left(shop: Shop) -> None:
     # The range assignor gives the only partition to the member with the lowest id.
     kafka = {"partition.assignment.strategy": "range"}
     new = handling(shop, "billing", "Placed", "Paid", kafka=kafka | {"client.id": "b"})
@@ -310,7 +310,7 @@ def test_audit_passes_when_a_handled_event_type_also_occurs_in_an_unsubscribed_t
     shop.on_app(app, f"-f {shop.definition_file} check billing:app")
 
 
-def test_the_offset_is_not_committed_until_an_unknown_event_type_is_recorded(shop: Shop) -> None:
+def test_consumer_commits_no_offset_until_it_has_recorded_an_unknown_event_type(shop: Shop) -> None:
     with running(shop.bench.applying()) as app:
         until(lambda: gauge(app, "outbox_consumer_unknown_types"))
         shop.bench.run(
@@ -481,7 +481,7 @@ def test_the_inbox_visibility_check_detects_a_role_limited_by_row_level_security
 
 
 @pytest.mark.slow
-def test_an_event_is_applied_only_when_all_its_webhooks_are_delivered(
+def test_audit_counts_an_event_as_applied_only_when_all_its_webhooks_are_delivered(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bench, inbox = shop.bench, from_file(shop.bench.dsn)

@@ -85,7 +85,7 @@ def test_audit_reports_only_events_that_the_consumer_handles_as_waiting(
         assert (found["code"], found["account"]["ids"]["waiting"]) == (ExitCode.WARNING, [shop.id(5)])
 
 
-def test_audit_honors_the_id_scope_option_and_rejects_invalid_options(shop: Shop) -> None:
+def test_audit_looks_up_event_ids_in_the_given_inbox_scope_and_rejects_invalid_options(shop: Shop) -> None:
     shop.write(1, "order")
     inbox = ("--inbox", from_file(shop.bench.dsn))
     for scope in "shop", "":
@@ -105,7 +105,7 @@ def test_audit_honors_the_id_scope_option_and_rejects_invalid_options(shop: Shop
 
 
 @pytest.mark.parametrize("config", [{}, ONE_MORE_TRANSFORMATION], ids=["plain", "transformed"])
-def test_the_same_id_in_an_unrelated_topic_does_not_hide_a_lost_event(
+def test_audit_reports_a_lost_event_even_if_an_unrelated_topic_has_the_same_id(
     shop: Shop, config: dict[str, str]
 ) -> None:
     shop.pipeline = shop.pipeline.changed(connect={"config": config})

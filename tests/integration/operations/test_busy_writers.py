@@ -118,7 +118,7 @@ def check_that_giving_up_changes_nothing(pipeline: Pipeline, command: tuple[str,
 
 
 @pytest.mark.parametrize("command", [("recover",), TO_CDC, RESHARD], ids=lambda command: command[0])
-def test_commands_tolerate_busy_writers_but_time_out_on_a_stuck_one(
+def test_recover_switch_and_reshard_tolerate_busy_writers_but_time_out_on_a_stuck_one(
     own_pipeline: Pipeline, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepare(own_pipeline, command)

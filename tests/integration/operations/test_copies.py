@@ -244,7 +244,9 @@ def test_commands_reject_a_physical_database_copy_until_it_is_marked_as_moved(pr
 
 
 @pytest.mark.slow
-def test_recover_with_the_moved_flag_handles_a_new_database_name_and_address(production: Pipeline) -> None:
+def test_recover_with_the_moved_flag_resumes_delivery_from_a_renamed_relocated_database(
+    production: Pipeline,
+) -> None:
     delivered, name = deliver(production), production.site.database.name
     with (
         physical_copy(production.site.database) as server,

@@ -177,7 +177,7 @@ def dropped(pipeline: Pipeline) -> bool:
     return False
 
 
-def test_only_a_complete_audit_closes_a_recorded_delivery_gap(pipeline: Pipeline) -> None:
+def test_only_a_complete_audit_clears_a_recorded_period_of_possible_event_loss(pipeline: Pipeline) -> None:
     """Not while a transaction is open that may have written in it, and no gap that asks for a repair."""
     definition = pipeline.site.definition
     with pipeline.site.admin() as conn:
@@ -199,7 +199,7 @@ def test_only_a_complete_audit_closes_a_recorded_delivery_gap(pipeline: Pipeline
     assert gaps(pipeline) == ()
 
 
-def test_possible_event_loss_from_a_dropped_slot_is_reported_until_it_is_written_off(
+def test_possible_event_loss_from_a_dropped_slot_is_reported_until_an_operator_accepts_it(
     pipeline: Pipeline,
 ) -> None:
     pipeline = with_deleted_rows(pipeline)
@@ -234,7 +234,7 @@ def lose_slot(pipeline: Pipeline) -> None:
 
 
 @pytest.mark.parametrize("made_anew", [False, True])
-def test_one_lost_event_without_an_outbox_row_is_reported_until_it_is_written_off(
+def test_a_lost_event_without_an_outbox_row_is_reported_until_an_operator_accepts_it(
     pipeline: Pipeline, made_anew: bool
 ) -> None:
     pipeline = with_deleted_rows(pipeline)

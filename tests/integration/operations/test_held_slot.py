@@ -49,7 +49,7 @@ def is_not_read(shard: Pipeline) -> bool:
 
 @pytest.mark.parametrize("is_broken", [is_undecodable, is_not_read])
 @pytest.mark.parametrize("has_unpublished_change", [True, False])
-def test_a_slot_that_is_held_briefly_is_broken_only_if_it_cannot_be_decoded(
+def test_recover_treats_a_briefly_busy_slot_as_broken_only_if_it_cannot_be_decoded(
     shard: Pipeline, is_broken: Callable[[Pipeline], bool], has_unpublished_change: bool
 ) -> None:
     meanwhile = [INSERT] if has_unpublished_change else []
@@ -61,7 +61,7 @@ def test_a_slot_that_is_held_briefly_is_broken_only_if_it_cannot_be_decoded(
         assert result.result() is has_unpublished_change
 
 
-def test_a_slot_that_is_streaming_is_accepted_without_a_wait(shard: Pipeline) -> None:
+def test_recover_treats_a_streaming_replication_slot_as_intact_without_waiting(shard: Pipeline) -> None:
     def is_streaming() -> bool:
         slot = catalog.read_slot(shard.conn, shard.slot)
         return slot is not None and slot.sender is not None and slot.sender.state == "streaming"
@@ -74,7 +74,7 @@ def test_a_slot_that_is_streaming_is_accepted_without_a_wait(shard: Pipeline) ->
         assert time.monotonic() - began < time_limits.PEEK_FIRST
 
 
-def test_a_slot_that_stays_in_use_while_its_client_catches_up_is_accepted(
+def test_recover_treats_a_slot_as_intact_while_its_client_is_still_catching_up(
     shard: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time_limits, "PEEK_FIRST", 0.5)

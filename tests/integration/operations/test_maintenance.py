@@ -23,7 +23,9 @@ NOW = datetime.now(UTC)
 
 
 @pytest.mark.slow
-def test_maintenance_creates_daily_partitions_as_time_advances(server: Stack, new_site: NewSite) -> None:
+def test_outbox_maintenance_creates_daily_table_partitions_as_time_advances(
+    server: Stack, new_site: NewSite
+) -> None:
     site = new_site(server, outbox={"partition": "daily"})
     outbox = site.definition.outbox
     with site.admin() as conn:
@@ -53,7 +55,7 @@ def test_creating_partitions_does_not_reenable_a_disabled_trigger(postgres: Stac
         assert live.row_triggers[tables.TRIGGER] is False
 
 
-def test_partitions_are_created_while_a_new_header_column_is_not_yet_applied(
+def test_daily_outbox_partitions_are_created_even_if_a_configured_column_is_not_added_yet(
     postgres: Stack, new_site: NewSite
 ) -> None:
     site = new_site(postgres, outbox={"partition": "daily"})
@@ -70,7 +72,9 @@ def test_partitions_are_created_while_a_new_header_column_is_not_yet_applied(
     assert "tenant" not in [column["name"] for column in live.columns]
 
 
-def test_a_maintenance_run_reports_the_partitions_that_it_created(postgres: Stack, new_site: NewSite) -> None:
+def test_outbox_maintenance_reports_the_table_partitions_that_it_created(
+    postgres: Stack, new_site: NewSite
+) -> None:
     site = new_site(postgres, outbox={"partition": "daily"})
     with site.admin() as conn:
         yesterday = datetime.now(UTC).date() - timedelta(days=1)

@@ -203,7 +203,7 @@ def test_recover_refills_a_recreated_topic_but_does_not_republish_expired_record
 
 
 @pytest.mark.slow
-def test_missing_events_can_be_written_off_by_id_or_all_at_once(relayed: Relayed) -> None:
+def test_write_off_command_accepts_the_loss_of_missing_events_by_id_or_all_at_once(relayed: Relayed) -> None:
     relayed.write(4)
     relayed.carry()
     first, *others = relayed.written

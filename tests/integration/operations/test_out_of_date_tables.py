@@ -11,7 +11,9 @@ from support.lost_slot import lose_slot
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_apply")]
 
 
-def test_an_outdated_gap_table_is_reported_and_does_not_block_recover(own_pipeline: Pipeline) -> None:
+def test_recover_works_even_if_the_table_that_records_possible_event_loss_is_outdated(
+    own_pipeline: Pipeline,
+) -> None:
     pipeline, site = own_pipeline, own_pipeline.site
     follow(pipeline, "outboxctl apply")
     pipeline.sql("ALTER TABLE outbox_gap DROP COLUMN event_ids")

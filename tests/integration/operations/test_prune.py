@@ -149,7 +149,7 @@ def test_prune_drops_old_daily_partitions_that_are_fully_delivered(
 
 
 @pytest.mark.parametrize("kind", ["snapshot", "writer", "prepared", "young"])
-def test_an_old_transaction_causes_one_warning_and_rows_are_still_deleted(
+def test_prune_warns_once_about_an_old_open_transaction_and_still_deletes_rows(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """It keeps the deleted rows as dead ones, whatever it has done so far."""
@@ -182,7 +182,7 @@ def open_transaction(conn: psycopg.Connection, kind: str) -> None:
             pytest.skip("the server has no prepared transactions")
 
 
-def test_relay_history_is_pruned_by_publish_time_not_event_time(relayed: Relayed) -> None:
+def test_prune_deletes_rows_published_by_the_relay_by_publish_time_not_event_time(relayed: Relayed) -> None:
     relayed.write(100)
     relayed.carry()
     relayed.write(5)

@@ -105,7 +105,9 @@ def test_prune_cost_does_not_grow_with_the_number_of_recent_rows(
     assert idle.records < 1000
 
 
-def test_a_row_that_was_missing_is_pruned_once_it_is_published(new_relayed: NewRelayed) -> None:
+def test_prune_deletes_a_row_that_was_missing_from_kafka_once_it_is_published(
+    new_relayed: NewRelayed,
+) -> None:
     by_hand = new_outbox(new_relayed)
     write(by_hand, 3, 9, lost={1})
     write(by_hand, 3, 1)

@@ -65,7 +65,9 @@ def test_the_relay_does_not_start_if_outbox_rows_are_already_in_kafka(relayed: R
 
 
 @pytest.mark.slow
-def test_the_relay_still_requires_a_switch_after_the_slot_is_dropped_manually(relayed: Relayed) -> None:
+def test_the_relay_refuses_to_replace_a_connector_whose_slot_was_just_dropped_by_hand(
+    relayed: Relayed,
+) -> None:
     start(relayed)
     with_slot(relayed)
     relayed.write(5)
@@ -126,7 +128,7 @@ def test_apply_rejects_a_connector_while_the_relay_has_rows_left_to_publish(rela
 
 
 @pytest.mark.usefixtures("stack")  # `recover` asks Kafka Connect for its version
-def test_recover_is_rejected_for_a_relay_outbox_or_after_an_interrupted_switch(
+def test_recover_of_a_connector_is_rejected_if_the_relay_publishes_or_is_half_switched(
     new_relayed: NewRelayed,
 ) -> None:
     relayed = new_relayed(outbox={"rows": "deleted"})
@@ -165,7 +167,7 @@ def test_unrelated_records_in_the_topics_do_not_block_the_first_relay_start(rela
         assert destination_of(relayed.definition).count_published(conn) == 0
 
 
-def test_a_missing_batch_table_is_the_first_error_reported_when_the_relay_starts(relayed: Relayed) -> None:
+def test_relay_startup_reports_its_missing_bookkeeping_table_before_any_other_error(relayed: Relayed) -> None:
     with relayed.connect() as conn:
         conn.execute(sql.SQL("DROP TABLE outbox_relay_batch"))
         with pytest.raises(Exception, match="table of batches is missing"):

@@ -134,7 +134,9 @@ def test_recover_moves_a_row_that_crashes_the_connector_to_the_dead_letters(pipe
     assert (report.written, report.missing) == (37, 0)
 
 
-def test_the_events_of_a_slot_in_use_cannot_be_listed(pipeline: Pipeline) -> None:
+def test_listing_the_events_in_a_replication_slot_fails_while_another_client_reads_it(
+    pipeline: Pipeline,
+) -> None:
     """`recover` and `switch` list them after the cutover, when another client may have taken the slot."""
     until(lambda: pipeline.sql("SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = {slot}"))
     with pipeline.site.admin() as conn, pytest.raises(Refused, match="another client reads the slot"):
@@ -146,7 +148,9 @@ def with_deleted_rows(pipeline: Pipeline) -> Pipeline:
     return pipeline.changed(outbox={"rows": "deleted"})
 
 
-def test_recover_does_not_skip_a_slot_that_holds_an_event_without_an_outbox_row(pipeline: Pipeline) -> None:
+def test_recover_refuses_to_skip_an_event_that_is_in_the_slot_but_has_no_outbox_row(
+    pipeline: Pipeline,
+) -> None:
     pipeline = with_deleted_rows(pipeline)
     bad = fail_on_a_colliding_type(pipeline, keep=False)
     refused = pipeline.run("recover")
@@ -159,7 +163,7 @@ def test_recover_does_not_skip_a_slot_that_holds_an_event_without_an_outbox_row(
         assert cutover.why_slot_has_more(conn, custom)
 
 
-def test_recover_does_not_skip_a_late_event_that_exists_only_in_the_slot(
+def test_recover_refuses_to_skip_an_event_written_meanwhile_that_is_only_in_the_slot(
     pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Once the cause is removed, the connector delivers that event."""

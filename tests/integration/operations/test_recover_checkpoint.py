@@ -90,7 +90,7 @@ def recovered(pipeline: Pipeline, published: int) -> Answer:
     return done
 
 
-def test_recover_works_with_a_current_stale_or_missing_checkpoint(
+def test_recover_works_whether_saved_verification_progress_is_current_stale_or_missing(
     own_pipeline: Pipeline, ledger: Relayed
 ) -> None:
     lose_slot(own_pipeline)
@@ -119,7 +119,7 @@ def test_recover_works_with_a_current_stale_or_missing_checkpoint(
     assert arrived(ledger).clean
 
 
-def test_recover_finds_all_missing_events_despite_a_forged_checkpoint(
+def test_recover_finds_all_missing_events_even_if_saved_verification_progress_is_forged(
     own_pipeline: Pipeline, ledger: Relayed
 ) -> None:
     """It calls four lost events delivered, and five delivered ones missing."""
@@ -138,7 +138,7 @@ def test_recover_finds_all_missing_events_despite_a_forged_checkpoint(
     assert (counts.missing, counts.duplicated) == (0, 0)
 
 
-def test_recover_ignores_a_checkpoint_that_is_ahead_of_a_restored_database(
+def test_recover_ignores_saved_verification_progress_that_is_ahead_of_a_restored_database(
     own_pipeline: Pipeline, ledger: Relayed
 ) -> None:
     """The last ten rows are undone, and new rows take their positions and further ones."""
@@ -155,7 +155,7 @@ def test_recover_ignores_a_checkpoint_that_is_ahead_of_a_restored_database(
     assert arrived(ledger).clean
 
 
-def test_recover_ignores_the_checkpoint_when_a_topic_is_compacted(
+def test_recover_ignores_saved_verification_progress_when_a_topic_is_compacted(
     own_pipeline: Pipeline, ledger: Relayed
 ) -> None:
     pipeline = own_pipeline.changed(

@@ -47,7 +47,7 @@ def write(pipeline: Pipeline, aggregate_type: str = "order", key: str = "1", *, 
 
 
 @pytest.mark.slow
-def test_the_slot_is_held_while_rows_are_published(
+def test_recover_keeps_other_clients_off_the_slot_while_it_republishes_rows(
     external: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     definition, publish = external.site.definition, missing_rows.publish
@@ -74,7 +74,7 @@ def test_the_slot_is_held_while_rows_are_published(
     assert external.run("recover", "--json").document()["published"] == 1
 
 
-def test_recover_does_not_skip_an_external_connector_past_an_event_that_has_no_row(
+def test_recover_refuses_to_move_an_external_connector_past_an_event_with_no_outbox_row(
     external: Pipeline,
 ) -> None:
     external.sql(DISABLE_TRIGGER)

@@ -69,7 +69,7 @@ def test_replay_reads_the_outbox_table_when_the_relay_is_not_yet_the_publisher(r
     assert json.loads(done.out)["events"] == 5, done.err
 
 
-def test_one_unknown_id_fails_the_whole_replay(relayed: Relayed) -> None:
+def test_replay_command_fails_if_one_of_the_event_ids_is_unknown(relayed: Relayed) -> None:
     relayed.write(1)
     relayed.carry()
     relayed.write(1)

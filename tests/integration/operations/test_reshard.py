@@ -139,7 +139,7 @@ def test_reshard_loses_no_events_when_interrupted_after_every_step(own_pipeline:
 
 
 @pytest.mark.soak
-def test_reshard_rejects_unsafe_requests_and_survives_a_slot_lost_after_the_cutover(
+def test_reshard_command_rejects_unsafe_requests_and_survives_losing_the_old_slot(
     own_pipeline: Pipeline,
 ) -> None:
     one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})
@@ -167,7 +167,7 @@ def test_reshard_rejects_unsafe_requests_and_survives_a_slot_lost_after_the_cuto
     assert one.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
 
 
-def test_recorded_delivery_gaps_persist_across_a_reshard_until_recover_completes(
+def test_recorded_event_loss_survives_a_change_of_the_shard_count_until_recover_completes(
     own_pipeline: Pipeline,
 ) -> None:
     one, two = own_pipeline, own_pipeline.changed(postgres={"shards": 2})

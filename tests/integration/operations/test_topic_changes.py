@@ -128,7 +128,9 @@ def test_delivery_of_pruned_events_is_reported_as_unknown_after_a_topic_is_mirro
     assert (status.missing, status.unknown) == (0, 10)
 
 
-def test_a_topic_mirrored_without_transaction_markers_causes_only_a_warning(relayed: Relayed) -> None:
+def test_a_topic_mirrored_without_kafka_transaction_markers_is_not_reported_as_event_loss(
+    relayed: Relayed,
+) -> None:
     relayed.write(10)
     relayed.publish_in_transaction()
     age_history(relayed)

@@ -73,7 +73,7 @@ def test_trace_finds_events_by_id_or_key_after_their_rows_are_deleted(new_relaye
         assert run(relayed, "trace", *wrong).code == 2
 
 
-def test_a_missing_event_is_critical(relayed: Relayed) -> None:
+def test_trace_command_exits_as_critical_for_an_event_that_is_missing_from_kafka(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     lost = by_hand.write(3)[1]
     by_hand.publish(without=[lost])
@@ -84,7 +84,7 @@ def test_a_missing_event_is_critical(relayed: Relayed) -> None:
     assert (done.code, "missing: run outboxctl recover" in done.out) == (5, True)
 
 
-def test_a_record_outside_the_partition_of_its_key_is_found(relayed: Relayed) -> None:
+def test_trace_command_finds_a_kafka_record_outside_the_partition_of_its_key(relayed: Relayed) -> None:
     relayed.write(1)
     [event], spec = relayed.written, relayed.definition.kafka.aggregates["order"]
     other = (partition_of(b"k0", spec.partitions) + 1) % spec.partitions
@@ -122,7 +122,7 @@ def test_trace_shows_the_inbox_state_of_each_event(new_relayed: NewRelayed) -> N
 
 
 @pytest.mark.slow
-def test_the_row_is_shown_while_kafka_is_down(relayed: Relayed) -> None:
+def test_trace_command_shows_the_outbox_row_even_while_kafka_is_down(relayed: Relayed) -> None:
     relayed.write(1)
     document = overlaid(relayed.site.document, {"kafka": {"client": {"bootstrap.servers": "127.0.0.1:1"}}})
     relayed.path.write_text(json.dumps(document))

@@ -52,7 +52,9 @@ def test_a_dedup_key_still_blocks_duplicates_after_its_outbox_row_is_deleted(
         conn.execute("SELECT FROM outbox_dedup")
 
 
-def test_a_concurrent_retry_waits_for_the_first_attempt(new_site: NewSite, server: Stack) -> None:
+def test_a_concurrent_write_with_the_same_dedup_key_waits_for_the_first_transaction(
+    new_site: NewSite, server: Stack
+) -> None:
     site = applied(new_site, server)
     waiting = (
         "SELECT FROM pg_stat_activity WHERE wait_event = 'transactionid' AND datname = current_database()"

@@ -177,7 +177,7 @@ def refused(app: Application, why: str) -> None:
             app.call(owner, name, *arguments)
 
 
-def test_autocommit_is_refused_unless_it_is_allowed(shop: Database) -> None:
+def test_outbox_and_inbox_writes_in_autocommit_mode_are_rejected_unless_allowed(shop: Database) -> None:
     for kind in KINDS:
         with application(kind, shop.conninfo, autocommit=True) as app:
             if kind in SESSIONS:
@@ -228,7 +228,7 @@ def test_writes_reject_anything_that_is_not_a_postgres_connection_or_session() -
     engine.dispose()
 
 
-def test_a_session_is_flushed_before_the_event_is_written(shop: Database) -> None:
+def test_outbox_add_flushes_the_sqlalchemy_session_before_it_writes_the_event(shop: Database) -> None:
     with shop.connect() as conn:
         conn.execute("ALTER TABLE outbox ADD FOREIGN KEY (event_version) REFERENCES orders")
     for number, kind in enumerate(SESSIONS):
@@ -346,7 +346,7 @@ def test_a_session_closed_by_an_exception_logs_no_missing_commit_warning(
     assert caplog.text == ""
 
 
-def test_a_session_does_not_commit_after_a_forgotten_await(shop: Database) -> None:
+def test_a_sqlalchemy_session_refuses_to_commit_if_an_outbox_write_was_not_awaited(shop: Database) -> None:
     with application("AsyncSession on asyncpg", shop.conninfo) as app:
         for forgotten in (
             lambda: outbox.add_async(app.held, {}, **FIELDS),
@@ -369,7 +369,7 @@ def test_a_session_does_not_commit_after_a_forgotten_await(shop: Database) -> No
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "AsyncSession on asyncpg"])
-def test_a_handler_fails_after_a_forgotten_await(shop: Database, kind: str) -> None:
+def test_a_handler_fails_if_it_forgets_to_await_an_outbox_write(shop: Database, kind: str) -> None:
     kept, events = [], [Event("Placed", awaits, id=uuid4()) for awaits in (False, True)]
 
     async def placed(conn: Any, event: Event) -> None:
@@ -396,7 +396,7 @@ def pooled(shop: Database, tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.needs("pgbouncer")
-def test_nothing_is_prepared_behind_pgbouncer(pooled: str) -> None:
+def test_outbox_and_inbox_writes_leave_no_prepared_statements_behind_pgbouncer(pooled: str) -> None:
     for kind in ("psycopg", "psycopg2", "asyncpg", "AsyncSession on asyncpg", DJANGO[0]):
         with application(kind, pooled) as app:
             for _ in range(7):  # psycopg would prepare at the fifth

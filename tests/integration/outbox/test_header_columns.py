@@ -45,12 +45,14 @@ def migrate(database: Database, section: str) -> None:
         ("{header_columns: [a], columns: {id: Id}}", "record.headers"),
     ],
 )
-def test_an_invalid_header_column_declaration_is_rejected(section: str, complaint: str) -> None:
+def test_an_invalid_header_column_in_the_pipeline_definition_is_rejected(
+    section: str, complaint: str
+) -> None:
     with pytest.raises(DefinitionError, match=complaint):
         definition(section)
 
 
-def test_every_write_function_fills_the_header_columns(database: Database) -> None:
+def test_every_outbox_write_function_stores_custom_headers_in_their_own_columns(database: Database) -> None:
     migrate(database, DECLARED)
     user = UUID(int=7)
     with psycopg.connect(database.conninfo) as conn:

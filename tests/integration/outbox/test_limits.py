@@ -83,7 +83,7 @@ def insert(conn: psycopg.Connection, **changed: Any) -> None:
         ("payload", f'"{"x" * (record.MAX_PAYLOAD_BYTES - 1)}"', "payload_fits_a_record"),
     ],
 )
-def test_a_row_that_kafka_could_not_take_is_refused(
+def test_the_outbox_table_rejects_a_row_that_could_not_be_published_to_kafka(
     session: psycopg.Connection, column: str, value: str, constraint: str
 ) -> None:
     with pytest.raises(psycopg.errors.CheckViolation) as refusal:

@@ -58,7 +58,7 @@ def placed(number: int, payload: Any = None) -> outbox.OutboxEvent:
 
 
 @pytest.mark.core
-def test_every_field_reaches_its_column(conn: psycopg.Connection) -> None:
+def test_outbox_add_stores_every_event_field_in_its_column(conn: psycopg.Connection) -> None:
     when = datetime(2026, 11, 29, 12, 0, 0, 123456, tzinfo=timezone(timedelta(hours=2)))
     given = outbox.new_id()
     returned = outbox.add(
@@ -194,7 +194,7 @@ def test_mixing_up_json_and_binary_payloads_raises_a_clear_error(conn: psycopg.C
     assert len(rows(conn, BINARY.table)) == 1
 
 
-def test_psycopg_errors_pass_through(conn: psycopg.Connection) -> None:
+def test_outbox_writes_raise_psycopg_errors_unchanged(conn: psycopg.Connection) -> None:
     event = placed(1, {})
     outbox.add_many(conn, [event])
     with pytest.raises(psycopg.errors.UniqueViolation):
@@ -204,7 +204,9 @@ def test_psycopg_errors_pass_through(conn: psycopg.Connection) -> None:
         outbox.add_many(conn, [event], table="nowhere")
 
 
-def test_autocommit_needs_an_open_transaction(conn: psycopg.Connection, database: Database) -> None:
+def test_outbox_writes_on_an_autocommit_connection_require_an_open_transaction(
+    conn: psycopg.Connection, database: Database
+) -> None:
     with database.connect() as single:
         fields: dict[str, Any] = {
             "aggregate_type": "order",
@@ -252,7 +254,9 @@ def test_a_custom_psycopg_json_serializer_does_not_affect_payloads(conn: psycopg
     assert [row["payload"] for row in rows(conn)] == [{"n": 1}, {"n": 2}]
 
 
-def test_the_generated_outbox_insert_supports_dollar_placeholders(conn: psycopg.Connection) -> None:
+def test_the_generated_outbox_insert_supports_dollar_numbered_sql_parameters(
+    conn: psycopg.Connection,
+) -> None:
     event = placed(1, {"n": 1})
     psycopg.RawCursor(conn).execute(*outbox.statement(event, "numeric_dollar"))
     assert [(row["id"], row["payload"]) for row in rows(conn)] == [(event.id, {"n": 1})]
@@ -372,7 +376,9 @@ def test_async_writes_with_keep_false_leave_no_outbox_row(
     assert rows(conn) == []
 
 
-def test_a_table_name_may_contain_a_percent_sign(conn: psycopg.Connection) -> None:
+def test_events_can_be_written_to_an_outbox_table_with_a_percent_sign_in_its_name(
+    conn: psycopg.Connection,
+) -> None:
     table = TableName("public", "100% outbox")
     conn.execute(DISABLE_TRIGGER)
     conn.execute('ALTER TABLE outbox RENAME TO "100% outbox"')

@@ -69,7 +69,9 @@ def test_event_fields_are_stored_in_the_mapped_columns_of_a_custom_outbox_table(
     assert found[6] == "2026-11-29 12:00:00.123456"
 
 
-def test_constants_and_defaults_fill_the_other_columns(conn: psycopg.Connection[Any]) -> None:
+def test_extra_columns_of_a_custom_outbox_table_are_filled_with_constants_and_defaults(
+    conn: psycopg.Connection[Any],
+) -> None:
     """An id from a sequence, binary payloads, a tombstone, and columns that no event has."""
     events = [
         outbox.event(**fields(aggregate_id=key, payload=body)) for key, body in (("a", b"\0x"), ("b", None))

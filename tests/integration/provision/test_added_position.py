@@ -120,7 +120,7 @@ def test_adding_a_position_column_keeps_write_order_despite_savepoints_and_updat
         assert_numbered_as_written(conn, 3)
 
 
-def test_a_position_column_added_to_an_empty_table_starts_at_one(site: Site) -> None:
+def test_a_row_order_column_added_to_an_empty_outbox_table_starts_at_one(site: Site) -> None:
     with site.admin() as conn:
         create(conn, "timestamptz")
         add_position(conn, site)

@@ -154,7 +154,7 @@ def test_the_plan_for_a_relay_to_rabbitmq_shows_every_change(
     assert run("plan").code == ExitCode.OK
 
 
-def test_apply_only_warns_if_it_may_not_create_the_gap_table(
+def test_apply_only_warns_if_it_may_not_create_the_table_that_records_possible_event_loss(
     own_roles: Callable[[Stack, str], None], own_pipeline: Pipeline, pipeline_name: str
 ) -> None:
     database, role = own_pipeline.site.database, f"{pipeline_name}_admin"

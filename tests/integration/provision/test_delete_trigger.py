@@ -75,7 +75,9 @@ def test_a_migration_enables_or_disables_the_delete_trigger_as_configured(conn: 
     assert (delete_trigger.is_enabled(conn, TABLE), has_always_kept_rows(conn)) == (True, False)
 
 
-def test_the_catalog_shows_whether_the_delete_trigger_was_ever_disabled_or_replaced(conn: Connection) -> None:
+def test_disabling_or_replacing_the_outbox_delete_protection_is_detectable_afterwards(
+    conn: Connection,
+) -> None:
     before = delete_trigger.read(conn, TABLE)
     harmless: tuple[LiteralString, ...] = (
         "CREATE TABLE outbox_old PARTITION OF outbox FOR VALUES FROM ('2001-01-01') TO ('2001-01-02')",

@@ -110,7 +110,7 @@ def test_commands_work_with_a_running_external_connector(
 
 
 @pytest.mark.slow
-def test_a_connector_is_adopted_from_its_file(
+def test_adopt_command_takes_over_an_external_connector_from_its_json_config_file(
     existing: ExistingOutbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     existing.start(DEBEZIUM_DEFAULT)

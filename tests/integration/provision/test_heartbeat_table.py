@@ -68,7 +68,7 @@ def test_a_writer_role_can_send_heartbeats_without_growing_the_heartbeat_table(s
         assert sum(transaction.rows for transaction in held) == 1, "a heartbeat is no event"
 
 
-def test_a_shard_receives_only_its_own_heartbeats(place: Site) -> None:
+def test_the_slot_of_each_outbox_shard_receives_only_its_own_heartbeats(place: Site) -> None:
     definition = place.definition.with_shards(2)
     with place.admin() as conn:
         provision.apply_postgres(handle.Pipeline(conn, definition))
@@ -101,7 +101,7 @@ def test_an_unrelated_table_with_the_heartbeat_table_name_blocks_the_plan(place:
         assert planned(conn, place.definition).state is State.BLOCKED
 
 
-def test_a_name_that_postgresql_would_shorten_is_refused(place: Site) -> None:
+def test_plan_rejects_a_heartbeat_table_name_that_postgres_would_truncate(place: Site) -> None:
     section = place.definition.outbox
     long = replace(place.definition, captured=replace(section, table=replace(section.table, name="o" * 54)))
     with place.admin() as conn:
@@ -156,7 +156,9 @@ def test_the_connector_writes_heartbeats_itself_when_watch_heartbeats_are_off(ow
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_apply_repairs_a_connector_that_was_changed_to_logical_messages(own_pipeline: Pipeline) -> None:
+def test_apply_repairs_a_connector_changed_to_use_wal_messages_instead_of_heartbeat_rows(
+    own_pipeline: Pipeline,
+) -> None:
     pipeline = own_pipeline.changed(outbox={"payload": "bytea"})
     definition, name = pipeline.site.definition, pipeline.site.definition.connect.connector
     message_topic = f"{definition.connect.topic_prefix}.message"

@@ -22,7 +22,7 @@ WAITS = "SELECT FROM pg_stat_activity WHERE pid = %s AND wait_event = 'transacti
         ("pg_cancel_backend", "canceling statement due to user request", ExitCode.FAILED),
     ],
 )
-def test_an_interrupted_step_reports_its_object_and_the_reason_of_the_server(
+def test_apply_interrupted_by_postgres_reports_the_affected_object_and_the_reason(
     site: Site, function: str, reason: str, exit_code: ExitCode
 ) -> None:
     with site.admin() as conn, site.database.connect() as other, ThreadPoolExecutor() as pool:

@@ -128,7 +128,9 @@ def test_apply_does_not_block_outbox_writers(relayed: Relayed) -> None:
     )
 
 
-def test_the_cutover_uses_the_highest_row_position_regardless_of_the_sequence_value(relayed: Relayed) -> None:
+def test_a_publisher_handover_happens_at_the_last_outbox_row_not_at_the_sequence_value(
+    relayed: Relayed,
+) -> None:
     relayed.write(5)
     with relayed.site.admin() as conn:
         provision.apply_postgres(Pipeline(conn, relayed.definition))

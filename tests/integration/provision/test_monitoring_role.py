@@ -63,7 +63,7 @@ def test_the_planned_sql_creates_a_monitoring_role_that_cannot_modify_events(sit
     assert destroyed(site)
 
 
-def test_a_role_that_exists_gets_the_grants_and_keeps_its_password(site: Site) -> None:
+def test_apply_grants_access_to_an_existing_monitoring_role_and_keeps_its_password(site: Site) -> None:
     name = site.definition.watch.roles[0]
     with site.admin() as conn:
         conn.execute(sql.SQL("CREATE ROLE {} LOGIN PASSWORD 'its own'").format(sql.Identifier(name)))

@@ -191,7 +191,9 @@ def test_plan_reports_a_failed_connector_task_and_apply_restarts_it(pipeline: Pi
 
 
 @pytest.mark.slow
-def test_a_connector_that_was_stopped_stays_stopped(pipeline: Pipeline) -> None:
+def test_apply_does_not_resume_a_stopped_connector_and_suggests_the_resume_command(
+    pipeline: Pipeline,
+) -> None:
     assert pipeline.run("apply", "--no-wait").code == 0
     name = pipeline.site.definition.connect.connector
     with pipeline.client() as client:
@@ -390,7 +392,9 @@ def test_plan_json_output_contains_the_expected_fields(untouched: Pipeline) -> N
     assert untouched.run("apply", "--dry-run", "--json").document() == document
 
 
-def test_render_explains_each_property(untouched: Pipeline) -> None:
+def test_render_command_prints_the_connector_config_and_can_explain_its_properties(
+    untouched: Pipeline,
+) -> None:
     config = untouched.run("render").document()["config"]
     assert config["slot.name"] == untouched.site.definition.postgres.slot
     given = untouched.run("render", "--debezium", "3.6.3.Final", "--postgres", "16", "--explain")

@@ -103,13 +103,13 @@ def test_the_connector_role_can_read_the_outbox_but_cannot_write_or_create_roles
 
 
 @by_default_on(18)
-def test_no_password_reaches_the_server_log(applied: Site) -> None:
+def test_apply_leaks_no_password_into_the_postgres_server_log(applied: Site) -> None:
     log = applied.database.server.log("postgres").read_text("utf-8", "replace")
     assert PASSWORD not in log
 
 
 @by_default_on(14)
-def test_a_writer_may_insert_and_no_more(applied: Site) -> None:
+def test_the_writer_role_can_insert_outbox_rows_but_not_read_update_or_delete_them(applied: Site) -> None:
     with applied.connect(applied.writer) as conn:
         insert(conn)
         for refused in ("SELECT * FROM outbox", "UPDATE outbox SET event_version = 2", "DELETE FROM outbox"):
@@ -117,7 +117,7 @@ def test_a_writer_may_insert_and_no_more(applied: Site) -> None:
                 conn.execute(refused)
 
 
-def test_a_committed_row_comes_out_of_the_slot(applied: Site) -> None:
+def test_a_committed_outbox_row_appears_in_the_replication_slot_created_by_apply(applied: Site) -> None:
     before = peeked(applied)
     with applied.connect(applied.writer) as conn:
         insert(conn)
@@ -190,7 +190,9 @@ def test_apply_creates_a_daily_partitioned_outbox_published_via_its_root(
 
 
 @by_default_on(19)
-def test_daily_partitions_are_added_as_time_goes_by(server: Stack, new_site: NewSite) -> None:
+def test_apply_adds_the_missing_daily_partitions_to_an_old_outbox_table(
+    server: Stack, new_site: NewSite
+) -> None:
     site = new_site(server, outbox={"partition": "daily"})
     with site.admin() as conn:
         for statement in tables.ddl(site.definition.outbox, date(2020, 1, 1)):
@@ -262,7 +264,9 @@ def test_running_the_planned_sql_creates_the_same_objects_as_apply(site: Site) -
 
 
 @by_default_on(18)
-def test_a_comment_on_the_publication_is_kept(new_site: NewSite, server: Stack) -> None:
+def test_apply_keeps_the_comment_on_an_existing_postgres_publication(
+    new_site: NewSite, server: Stack
+) -> None:
     site = new_site(server, postgres={"publication": "events"})
     with site.admin() as conn:
         conn.execute("CREATE PUBLICATION events; COMMENT ON PUBLICATION events IS 'ask Kim'")

@@ -229,7 +229,7 @@ def test_apply_accepts_a_publication_for_all_tables_with_a_warning(place: Site) 
     assert "all tables" in planned(place, "publication").warnings[0]
 
 
-def test_the_outbox_is_not_published_if_its_deletes_would_then_fail(place: Site) -> None:
+def test_apply_refuses_to_add_the_outbox_to_a_publication_that_would_break_its_deletes(place: Site) -> None:
     apply(place)
     run(place, "ALTER PUBLICATION {publication} DROP TABLE outbox")
     run(place, "ALTER PUBLICATION {publication} SET (publish = 'insert, delete')")
@@ -376,7 +376,7 @@ def limited(place: Site, own_roles: Callable[[Stack, str], None]) -> Callable[..
 
 
 @pytest.mark.parametrize("major", on_each([16, 17, 18]))
-def test_an_owner_with_createrole_and_replication_needs_no_superuser(
+def test_a_database_owner_with_createrole_and_replication_can_run_apply_without_superuser(
     limited: Callable[..., Site],
     new_site: NewSite,
     postgres_server: Callable[[int], Stack],

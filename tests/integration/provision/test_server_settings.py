@@ -191,7 +191,7 @@ def test_apply_reports_the_transaction_that_blocks_slot_creation(
         provision.apply_postgres(Pipeline(conn, place.definition))
 
 
-def test_waiting_for_the_pipeline_lock_reports_the_holder_and_times_out(
+def test_a_command_blocked_by_another_on_the_same_pipeline_names_it_and_times_out(
     place: Site,
 ) -> None:
     said: list[str] = []
@@ -214,7 +214,9 @@ def test_waiting_for_the_pipeline_lock_reports_the_holder_and_times_out(
 
 
 @pytest.mark.slow
-def test_the_pipeline_lock_is_released_when_its_session_closes(place: Site) -> None:
+def test_the_lock_against_concurrent_pipeline_changes_is_released_when_its_session_closes(
+    place: Site,
+) -> None:
     with place.admin() as second:
         first = place.database.connect()
         held = Pipeline(first, place.definition).hold_lock()

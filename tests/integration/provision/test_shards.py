@@ -138,7 +138,7 @@ def test_sharding_is_rejected_on_postgres_14(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("partition", ["none", "daily"])
-def test_a_reshard_cutover_assigns_each_row_to_exactly_one_slot(
+def test_changing_the_shard_count_sends_each_outbox_row_to_exactly_one_slot(
     new_site: NewSite, filtering: Stack, stack: Stack, partition: str
 ) -> None:
     kafka = {"client": {"bootstrap.servers": stack.environ["OUTBOX_KAFKA_BOOTSTRAP"]}}

@@ -159,7 +159,7 @@ def test_commands_reject_an_outbox_with_code_attached_by_an_untrusted_role(
 
 
 @pytest.mark.slow
-def test_functions_that_shadow_postgresqls_own_are_not_called(attacked: Pipeline) -> None:
+def test_commands_do_not_call_planted_sql_functions_that_shadow_postgres_builtins(attacked: Pipeline) -> None:
     provisioned(attacked)
     squat(
         attacked,
@@ -191,7 +191,9 @@ def test_outbox_triggers_of_trusted_owners_are_allowed(attacked: Pipeline) -> No
     assert attacked.sql("SELECT who FROM public.proof") == [("mine",)]
 
 
-def test_a_table_owned_by_a_less_privileged_role_is_not_trusted(attacked: Pipeline) -> None:
+def test_an_admin_role_does_not_trust_a_pipeline_table_owned_by_a_less_privileged_role(
+    attacked: Pipeline,
+) -> None:
     """As a service's own role, which owns its tables and runs outboxctl itself."""
     definition = attacked.site.definition
     with attacked.site.database.connect() as conn:

@@ -28,7 +28,7 @@ def test_the_support_bundle_of_a_live_pipeline_is_complete_and_hides_secrets(own
     assert SECRET not in answer.out + answer.err
 
 
-def test_every_secret_of_a_definition_is_masked(tmp_path: Path) -> None:
+def test_the_support_bundle_masks_every_secret_in_the_pipeline_definition(tmp_path: Path) -> None:
     login = {"host": "db", "database": "shop", "user": "cdc", "password": "${env:X}", "role_password": SECRET}
     client = {"bootstrap.servers": "127.0.0.1:1", "security.protocol": "SASL_SSL", "sasl.mechanism": "PLAIN"}
     client |= {"sasl.username": "u", "sasl.password": SECRET, "ssl.key.pem": SECRET}

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.needs("rabbitmq")
 
 
 @pytest.mark.slow
-def test_the_server_listens_on_loopback_only(rabbitmq: Stack) -> None:
+def test_the_rabbitmq_test_server_listens_only_on_loopback_addresses(rabbitmq: Stack) -> None:
     sockets = []
     for process in processes_of(rabbitmq):
         with suppress(psutil.NoSuchProcess):  # the broker starts programs that end at once
@@ -41,7 +41,9 @@ def test_the_server_listens_on_loopback_only(rabbitmq: Stack) -> None:
     assert all(ip_address(address.ip).is_loopback for address in listening)
 
 
-def test_plan_and_apply_create_outbox_and_exchange(unapplied: ToRabbitMQ) -> None:
+def test_plan_lists_and_apply_creates_the_outbox_table_and_the_rabbitmq_exchange(
+    unapplied: ToRabbitMQ,
+) -> None:
     site = unapplied
     assert site.await_verdict("table_missing")["next_step"]["commands"][0].endswith(" apply")
     assert [site.run(command).code for command in ("relay", "audit")] == [1, 1]
@@ -333,7 +335,7 @@ def test_the_rabbitmq_relay_does_not_publish_an_outbox_that_is_used_for_kafka(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_apply")
-def test_a_switch_lets_the_rabbitmq_relay_take_over_from_a_former_connector(
+def test_switch_command_lets_the_rabbitmq_relay_take_over_from_a_former_connector(
     own_pipeline: Pipeline, to_rabbitmq: ToRabbitMQ
 ) -> None:
     connector, database = own_pipeline, own_pipeline.site.database

@@ -65,7 +65,9 @@ def test_unroutable_rabbitmq_events_are_dead_letters_until_a_queue_is_bound(to_r
 
 
 @pytest.mark.slow
-def test_a_backlog_of_large_events_needs_little_memory(to_rabbitmq: ToRabbitMQ) -> None:
+def test_the_rabbitmq_relay_publishes_a_backlog_of_large_events_with_little_memory(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     write_backlog(to_rabbitmq, 5000, 38_000)
     write_backlog(to_rabbitmq, 50, LARGEST)
     assert peak_megabytes(to_rabbitmq) < 250
@@ -82,7 +84,9 @@ def test_unroutable_rabbitmq_rows_are_kept_under_the_stop_and_skip_policies(to_r
     assert (counters["published"], len(causes(site)), site.left()) == (0, 6, 0)
 
 
-def test_rows_that_cannot_be_sent_do_not_stop_the_others(to_rabbitmq: ToRabbitMQ) -> None:
+def test_rows_too_large_for_rabbitmq_do_not_stop_the_relay_from_publishing_the_others(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     site = to_rabbitmq
     site.write(50)
     with site.connect() as conn:
@@ -102,7 +106,9 @@ def test_rows_that_cannot_be_sent_do_not_stop_the_others(to_rabbitmq: ToRabbitMQ
 
 
 @pytest.mark.slow
-def test_a_full_queue_loses_nothing_and_keeps_the_order(to_rabbitmq: ToRabbitMQ) -> None:
+def test_the_relay_neither_loses_nor_reorders_events_when_a_rabbitmq_queue_is_full(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     site = to_rabbitmq
     site.bind("payment", "short", {"x-max-length": 40, "x-overflow": "reject-publish"})
     site.write(600, keys=12, aggregate_type="payment")
@@ -185,7 +191,9 @@ def test_the_relay_waits_while_the_rabbitmq_permission_or_exchange_is_missing(
     assert site.ledger().clean
 
 
-def test_rows_wait_while_an_alarm_blocks_publishers(to_rabbitmq: ToRabbitMQ) -> None:
+def test_the_relay_keeps_rows_in_the_outbox_until_a_rabbitmq_memory_alarm_ends(
+    to_rabbitmq: ToRabbitMQ,
+) -> None:
     site = to_rabbitmq
     with site.relaying() as lines:
         site.tool("rabbitmqctl", "set_vm_memory_high_watermark", "0")
@@ -202,7 +210,7 @@ def test_rows_wait_while_an_alarm_blocks_publishers(to_rabbitmq: ToRabbitMQ) -> 
 
 
 @pytest.mark.slow
-def test_messages_without_a_confirm_are_sent_again(
+def test_the_relay_resends_messages_that_rabbitmq_did_not_confirm(
     to_rabbitmq: ToRabbitMQ, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site = to_rabbitmq

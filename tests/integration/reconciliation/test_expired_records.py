@@ -85,7 +85,7 @@ def test_delivery_of_a_row_is_unknown_only_if_its_kafka_record_may_have_expired(
 
 
 @pytest.mark.slow
-def test_writing_off_unverifiable_events_covers_only_those_that_were_reported(
+def test_accepting_the_loss_of_unverifiable_events_covers_only_those_that_were_reported(
     by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(delivery, "heartbeat_sender", lambda *_: by_hand.confirm)
@@ -113,7 +113,7 @@ def test_writing_off_unverifiable_events_covers_only_those_that_were_reported(
         by_hand.write_off("twice", scope=shown)
 
 
-def test_writing_off_lost_events_does_not_cover_a_later_loss(by_hand: HandPublished) -> None:
+def test_accepting_the_loss_of_reported_events_does_not_cover_a_later_loss(by_hand: HandPublished) -> None:
     write(by_hand, KEYS[0])
     shown = scope.parse(by_hand.decided().missing_scope)
     with pytest.raises(Refused, match="losses have changed"):  # as if the rows had been restored
@@ -162,7 +162,7 @@ def test_a_consumer_audit_includes_events_with_expired_kafka_records(by_hand: Ha
     ["jsonb_set(state, '{groups}', '[]')", """jsonb_set(state, '{groups,0,outcome}', '"written_off"')"""],
     ids=["delivered", "written off"],
 )
-def test_a_forged_checkpoint_cannot_make_prune_delete_undelivered_rows(
+def test_forged_verification_progress_cannot_make_prune_delete_undelivered_rows(
     by_hand: HandPublished, forgery: LiteralString
 ) -> None:
     lost = write(by_hand, KEYS[0], "30 days")
@@ -175,7 +175,7 @@ def test_a_forged_checkpoint_cannot_make_prune_delete_undelivered_rows(
 
 
 @pytest.mark.slow
-def test_a_malformed_checkpoint_is_reported_and_rebuilt_without_losing_write_offs(
+def test_malformed_verification_progress_is_rebuilt_without_forgetting_accepted_losses(
     by_hand: HandPublished,
 ) -> None:
     write(by_hand, KEYS[0], "30 days")
@@ -189,7 +189,9 @@ def test_a_malformed_checkpoint_is_reported_and_rebuilt_without_losing_write_off
     assert pruned(by_hand).rows == 2
 
 
-def test_a_checkpoint_of_another_format_is_refused_until_it_is_deleted(by_hand: HandPublished) -> None:
+def test_saved_verification_progress_in_an_unknown_format_is_rejected_until_it_is_deleted(
+    by_hand: HandPublished,
+) -> None:
     write(by_hand, KEYS[0], "30 days")
     by_hand.publish()
     by_hand.decided()
@@ -210,7 +212,7 @@ def test_a_checkpoint_of_another_format_is_refused_until_it_is_deleted(by_hand: 
         assert not source.await_result(PATIENCE_SECONDS).fault
 
 
-def test_reconciliation_restarts_when_a_previously_read_kafka_record_has_changed(
+def test_delivery_verification_starts_over_when_a_kafka_record_it_has_read_has_changed(
     by_hand: HandPublished,
 ) -> None:
     """No broker is crashed here: the checkpoint is made to remember a record that Kafka does not have."""
@@ -262,7 +264,7 @@ def test_republishing_does_not_resurrect_a_deleted_key_in_a_compacted_topic(by_h
     assert published() == []
 
 
-def test_without_timestamps_a_row_is_missing_if_an_earlier_row_is_still_in_kafka(
+def test_an_unfound_row_without_a_timestamp_is_missing_if_kafka_still_has_an_earlier_row(
     by_hand: HandPublished,
 ) -> None:
     definition = adopted(by_hand, "bigserial PRIMARY KEY")
@@ -288,7 +290,9 @@ def test_without_timestamps_a_row_is_missing_if_an_earlier_row_is_still_in_kafka
 
 
 @pytest.mark.slow
-def test_a_locked_checkpoint_table_does_not_block_audit(by_hand: HandPublished) -> None:
+def test_audit_is_not_blocked_by_a_lock_on_the_table_of_saved_verification_progress(
+    by_hand: HandPublished,
+) -> None:
     lost = write(by_hand, KEYS[0])
     by_hand.decided()
     with by_hand.relayed.connect() as conn, conn.transaction(), by_hand.relayed.site.admin() as own:

@@ -54,7 +54,7 @@ RESTARTS = [
 
 
 @pytest.mark.parametrize(("id_type", "restart"), RESTARTS if LONG else RESTARTS[:2])
-def test_records_from_before_a_sequence_restart_do_not_prove_delivery_of_new_rows(
+def test_kafka_records_from_before_an_id_sequence_restart_do_not_verify_new_outbox_rows(
     relayed: Relayed, id_type: LiteralString, restart: LiteralString
 ) -> None:
     by_hand = HandPublished(relayed)
@@ -77,7 +77,7 @@ def test_records_from_before_a_sequence_restart_do_not_prove_delivery_of_new_row
     [("timestamptz", "10 s", []), ("timestamptz", "1 h", ["1", "2"]), ("timestamp", "9 h", [])],
     ids=["a clock that is ahead", "an earlier life", "a local time"],
 )
-def test_a_record_much_older_than_its_row_does_not_prove_delivery(
+def test_a_kafka_record_much_older_than_its_outbox_row_does_not_prove_delivery(
     relayed: Relayed, column: LiteralString, ahead: str, unknown: list[str]
 ) -> None:
     by_hand = HandPublished(relayed)
@@ -89,7 +89,9 @@ def test_a_record_much_older_than_its_row_does_not_prove_delivery(
     assert pruned(by_hand, definition) == 3 - len(unknown)
 
 
-def test_without_timestamps_only_records_after_a_sequence_restart_prove_delivery(relayed: Relayed) -> None:
+def test_rows_without_timestamps_are_verified_only_by_records_sent_after_an_id_restart(
+    relayed: Relayed,
+) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, IDENTITY)
     assert definition.outbox.columns is not None
@@ -129,7 +131,7 @@ DELETES = [
 
 
 @pytest.mark.parametrize(("deleted", "trimmed"), DELETES if LONG else DELETES[:3])
-def test_deleted_rows_do_not_hide_an_undelivered_row_behind_the_checkpoint(
+def test_prune_keeps_an_undelivered_row_inserted_among_verified_rows_that_were_deleted(
     new_relayed: NewRelayed, deleted: list[int], trimmed: bool
 ) -> None:
     kafka = {"defaults": {"partitions": 1}, "aggregates": {"order": {}}}
@@ -165,7 +167,7 @@ RECORDS = [
 
 
 @pytest.mark.parametrize(("sent", "watched"), RECORDS if LONG else RECORDS[:3])
-def test_rows_that_share_an_id_each_need_a_separate_kafka_record(
+def test_outbox_rows_that_share_an_id_each_need_a_kafka_record_to_count_as_delivered(
     new_relayed: NewRelayed, sent: tuple[int, ...], watched: bool
 ) -> None:
     by_hand = HandPublished(new_relayed(outbox={"partition": "daily"}))
@@ -196,7 +198,7 @@ def test_prune_keeps_an_undelivered_row_that_shares_its_id_with_a_delivered_one(
 
 
 @pytest.mark.parametrize("id_type", [SERIAL, IDENTITY], ids=["serial", "identity"])
-def test_updated_outbox_rows_are_reconciled_again_and_pruned(
+def test_updated_outbox_rows_are_verified_against_kafka_again_and_pruned(
     relayed: Relayed, id_type: LiteralString
 ) -> None:
     by_hand = HandPublished(relayed)
@@ -230,7 +232,7 @@ def test_prune_keeps_an_undelivered_row_that_reuses_the_position_of_a_dead_lette
 
 
 @pytest.mark.parametrize("others", [0, 1], ids=["rows beyond the sequence", "shared positions"])
-def test_an_older_row_does_not_supersede_a_newer_one_after_a_sequence_restart(
+def test_recover_keeps_the_newest_row_of_a_compacted_key_after_a_sequence_restart(
     relayed: Relayed, others: int
 ) -> None:
     by_hand = HandPublished(relayed)

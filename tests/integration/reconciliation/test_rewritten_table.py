@@ -92,7 +92,7 @@ def test_a_waiting_audit_neither_blocks_a_table_rewrite_nor_misses_rows(
     assert (report["written"], report["missing"], report["duplicated"]) == (20, ids[:5], 0)
 
 
-def test_outbox_reads_that_wait_for_a_repack_see_every_row(by_hand: HandPublished) -> None:
+def test_outbox_reads_that_wait_for_a_postgres_table_repack_see_every_row(by_hand: HandPublished) -> None:
     ids, site = by_hand.write(20), by_hand.relayed.site
     with site.admin() as conn:
         strict = sql.SQL("ALTER DATABASE {} SET default_transaction_isolation = 'repeatable read'")
@@ -115,7 +115,9 @@ def test_outbox_reads_that_wait_for_a_repack_see_every_row(by_hand: HandPublishe
             assert [str(row.id) for row in missing_rows.find(Pipeline(conn, site.definition))] == ids
 
 
-def test_reading_rows_by_physical_location_fails_after_a_table_rewrite(by_hand: HandPublished) -> None:
+def test_listing_missing_events_fails_with_a_retry_hint_if_the_outbox_table_is_rewritten(
+    by_hand: HandPublished,
+) -> None:
     definition = adopted(by_hand, "uuid DEFAULT gen_random_uuid()")
     write(by_hand, 3)
 

@@ -34,7 +34,7 @@ def deletable(by_hand: HandPublished) -> set[str]:
         return {str(row.id) for batch in found.rows(*DELETABLE) for row in batch}
 
 
-def test_an_unpublished_row_is_first_in_flight_and_then_missing_until_it_is_resolved(
+def test_verification_reports_an_unpublished_row_first_as_in_flight_and_then_as_missing(
     by_hand: HandPublished,
 ) -> None:
     ids = by_hand.write(200)
@@ -96,7 +96,7 @@ def test_reconciliation_waits_for_open_transactions_and_ignores_rolled_back_rows
 
 
 @pytest.mark.slow
-def test_two_concurrent_reconcilers_count_each_row_once(
+def test_two_concurrent_delivery_verifiers_count_each_outbox_row_once(
     by_hand: HandPublished, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "WINDOW", 64)
@@ -154,7 +154,9 @@ def test_reconciliation_distinguishes_expired_from_missing_records_per_topic(by_
 
 
 @pytest.mark.slow
-def test_a_later_record_in_a_compacted_topic_supersedes_a_row(by_hand: HandPublished) -> None:
+def test_a_row_is_not_reported_missing_if_a_compacted_topic_has_a_later_record_of_its_key(
+    by_hand: HandPublished,
+) -> None:
     by_hand.create_topic("state", {"cleanup.policy": "compact"})
     ids = by_hand.write(4, keys=2, aggregate_type="state")
     by_hand.publish(without=[ids[0], ids[3]])
@@ -192,7 +194,9 @@ def test_deleting_a_topic_marks_only_its_events_as_missing(by_hand: HandPublishe
 
 
 @pytest.mark.slow
-def test_records_of_aborted_and_open_kafka_transactions_do_not_count(by_hand: HandPublished) -> None:
+def test_records_of_aborted_or_open_kafka_transactions_do_not_count_as_delivered(
+    by_hand: HandPublished,
+) -> None:
     by_hand.create_topic("once")
     aborted, committed = by_hand.write(2, keys=1, aggregate_type="once")
     producer = Producer({**by_hand.definition.kafka.client, "transactional.id": by_hand.topic("once")})
@@ -241,7 +245,7 @@ def test_new_rows_are_not_treated_as_delivered_after_a_restore_or_sequence_reset
 
 @pytest.mark.slow
 @pytest.mark.parametrize("position", [3, 6], ids=["of another row", "of a rollback"])
-def test_a_row_inserted_behind_the_checkpoint_is_not_treated_as_delivered(
+def test_a_row_inserted_among_already_verified_rows_is_not_treated_as_delivered(
     by_hand: HandPublished, position: int
 ) -> None:
     by_hand.write(5)
@@ -268,7 +272,9 @@ def _missing(by_hand: HandPublished, reconciler: Reconciler) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_reconciliation_with_a_read_only_role_stores_no_checkpoint(by_hand: HandPublished) -> None:
+def test_delivery_verification_with_a_read_only_role_works_but_saves_no_progress(
+    by_hand: HandPublished,
+) -> None:
     lost = by_hand.write(3)
     admin = by_hand.definition.postgres.admin.value
 

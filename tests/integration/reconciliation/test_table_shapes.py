@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
     ["uuid PRIMARY KEY DEFAULT gen_random_uuid()", """text DEFAULT 'é,"{' || gen_random_uuid()"""],
     ids=["uuid", "text without an index"],
 )
-def test_a_table_without_a_position_column_supports_only_full_reconciliation(
+def test_an_outbox_without_a_sequence_column_can_be_verified_fully_but_not_incrementally(
     relayed: Relayed, id_type: LiteralString
 ) -> None:
     by_hand = HandPublished(relayed)
@@ -60,7 +60,7 @@ def test_an_old_record_with_a_reused_serial_id_does_not_prove_delivery(relayed: 
     assert missing(definition) == ["1", "2", "3", "4", "5"]
 
 
-def test_a_record_with_a_serial_id_must_have_the_payload_of_its_row(relayed: Relayed) -> None:
+def test_an_outbox_row_with_a_serial_id_is_missing_if_the_payload_in_kafka_differs(relayed: Relayed) -> None:
     by_hand = HandPublished(relayed)
     definition = adopted(by_hand, "bigserial PRIMARY KEY")
     by_hand.produce(write(by_hand, 3))
@@ -78,7 +78,9 @@ def test_rows_published_earlier_without_an_id_header_are_not_reported_as_missing
     assert (missing(definition, Outcome.UNKNOWN), missing(definition)) == (["1", "2"], ["4"])
 
 
-def test_with_a_custom_transform_delivery_is_unknown_until_one_record_is_found(relayed: Relayed) -> None:
+def test_with_a_custom_connector_transform_no_row_is_reported_missing_until_one_is_found(
+    relayed: Relayed,
+) -> None:
     by_hand = HandPublished(relayed)
     connect = replace(
         by_hand.definition.connect, config={"transforms": "outbox,r", "transforms.r.type": "a.Router"}

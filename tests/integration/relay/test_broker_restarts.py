@@ -22,7 +22,7 @@ OUTAGE_SECONDS = 12  # longer than the time limit of a batch
 
 @pytest.mark.slow
 @pytest.mark.timeout(sized(900, 3600))
-def test_every_event_takes_effect_once(
+def test_relayed_events_are_applied_exactly_once_across_kafka_broker_restarts(
     relay_servers: Stack, new_database: Callable[[Stack], Database], tmp_path: Path
 ) -> None:
     with ExitStack() as started:

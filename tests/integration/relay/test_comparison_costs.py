@@ -45,7 +45,7 @@ def blocks_of_step(relayed: Relayed, definition: Definition) -> int:
     return reads.blocks
 
 
-def test_unpublished_rows_do_not_make_reconciliation_rescan_the_relay_history(relayed: Relayed) -> None:
+def test_unpublished_rows_do_not_make_delivery_verification_rescan_published_rows(relayed: Relayed) -> None:
     relayed.write(1)
     relayed.carry()
     with relayed.connect() as conn:
@@ -68,7 +68,7 @@ def test_unpublished_rows_do_not_make_reconciliation_rescan_the_relay_history(re
     assert (status.delivered, status.in_flight, status.missing) == (10, 0, 0)
 
 
-def test_unpublished_rows_do_not_hide_a_later_lost_event(
+def test_delivery_verification_finds_a_lost_event_behind_rows_still_waiting_for_the_relay(
     relayed: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "WINDOW", 4096)
@@ -84,7 +84,7 @@ def test_unpublished_rows_do_not_hide_a_later_lost_event(
 
 
 @pytest.mark.parametrize("id_column", ["n", "uuid"])
-def test_reconciliation_does_not_scan_the_history_of_a_table_with_integer_positions(
+def test_relay_verification_avoids_a_full_scan_when_the_sequence_column_is_an_integer(
     relayed: Relayed, id_column: LiteralString
 ) -> None:
     columns = OutboxColumns(

@@ -50,7 +50,9 @@ def test_the_relay_warns_about_a_compacted_topic_and_uses_no_kafka_transactions(
 
 
 @pytest.mark.slow
-def test_status_reports_unverified_when_the_relay_keeps_no_history(new_relayed: NewRelayed) -> None:
+def test_status_reports_unverified_when_the_relay_does_not_keep_published_rows(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(1, outbox=DELETED)
     relayed.write(3)
     relayed.start()

@@ -45,7 +45,7 @@ def test_a_relay_continues_after_a_failover_that_lost_commits(new_relayed: NewRe
 
 
 @pytest.mark.slow
-def test_the_relay_exits_with_an_error_when_its_batch_table_is_missing(relayed: Relayed) -> None:
+def test_the_relay_exits_with_an_error_when_its_bookkeeping_table_disappears(relayed: Relayed) -> None:
     relayed.write(10)
     process = relayed.start("--workers", "2")
     relayed.await_left(0)
@@ -79,7 +79,9 @@ def test_the_relay_exits_on_sigterm_while_it_waits_for_a_publisher_switch(relaye
 
 
 @pytest.mark.slow
-def test_the_relay_republishes_a_backup_taken_before_its_first_start(new_relayed: NewRelayed) -> None:
+def test_the_relay_republishes_rows_restored_from_a_backup_taken_before_its_first_start(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(stripes=1)
     relayed.write(20)
     relayed.copied()

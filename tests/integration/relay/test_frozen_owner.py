@@ -16,7 +16,9 @@ from support.waiting import until
 
 
 @pytest.mark.slow
-def test_postgres_terminates_an_idle_session_unless_its_last_message_was_a_flush(relayed: Relayed) -> None:
+def test_postgres_idle_timeout_ends_a_silent_relay_session_but_not_one_that_sent_a_flush(
+    relayed: Relayed,
+) -> None:
     """A Flush stops the clock of idle_session_timeout; a pipeline of psycopg ends with one now and then."""
     session = RelaySession.open(relayed.definition, 4)
     flushed, plain = relayed.connect(), relayed.connect()

@@ -34,7 +34,7 @@ INSERT: Final = """
     ("count", "size", "stripe_count", "codec"),
     [(6000, 38_000, 8, "none"), (250, LARGEST, 64, "none"), (10_000, 38_000, 8, "gzip")],
 )
-def test_a_backlog_of_large_events_needs_little_memory(
+def test_the_relay_publishes_a_backlog_of_large_events_to_kafka_with_little_memory(
     new_relayed: NewRelayed, count: int, size: int, stripe_count: int, codec: str
 ) -> None:
     relayed = new_relayed(stripe_count, kafka={"client": {"compression.type": codec}})
@@ -75,7 +75,9 @@ def test_a_relay_batch_is_limited_by_its_uncompressed_size(
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("partition", ["none", "daily"])
-def test_the_rows_after_a_batch_are_not_decompressed(new_relayed: NewRelayed, partition: str) -> None:
+def test_the_relay_query_does_not_decompress_rows_beyond_the_batch_that_it_fetches(
+    new_relayed: NewRelayed, partition: str
+) -> None:
     relayed = new_relayed(1, outbox={"partition": partition})
     write_backlog(relayed, 40, LARGEST)
     values_read = "SELECT sum(idx_scan) FROM pg_stat_xact_all_tables WHERE schemaname = 'pg_toast'"
@@ -88,7 +90,9 @@ def test_the_rows_after_a_batch_are_not_decompressed(new_relayed: NewRelayed, pa
             assert len(rows) == 2 <= after - before < 15
 
 
-def test_rejected_rows_are_freed_without_the_garbage_collector(new_relayed: NewRelayed) -> None:
+def test_the_relay_frees_the_memory_of_rejected_rows_without_the_garbage_collector(
+    new_relayed: NewRelayed,
+) -> None:
     """It runs after a number of allocations, which is too rarely if the events are large."""
     relayed = new_relayed(8)
     relayed.site.document["kafka"]["defaults"] = {"replication_factor": 5}

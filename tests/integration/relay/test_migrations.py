@@ -62,7 +62,7 @@ def adopted(
         process.communicate()
 
 
-def test_a_batch_that_does_not_fit_the_history_table_is_not_republished(
+def test_the_relay_does_not_keep_resending_rows_that_it_fails_to_archive_after_publishing(
     adopted: Relayed, tmp_path: Path
 ) -> None:
     execute(adopted, "ALTER TABLE outbox ALTER event_type TYPE varchar(200)")
@@ -101,7 +101,9 @@ def test_relay_init_updates_history_column_types_and_keeps_existing_rows(adopted
     assert adopted.until_empty()["published"] == 1
 
 
-def test_old_values_are_never_truncated(adopted: Relayed) -> None:
+def test_relay_init_fails_rather_than_truncate_values_in_the_archive_of_published_rows(
+    adopted: Relayed,
+) -> None:
     execute(adopted, "ALTER TABLE outbox ALTER note TYPE varchar(3)")
     assert adopted.run("relay", "--init", "--dry-run").code == ExitCode.OK
 

@@ -19,7 +19,7 @@ from support.waiting import PATIENCE_SECONDS
 
 
 @pytest.mark.slow
-def test_everything_arrives_once_and_the_outbox_is_empty(relayed: Relayed) -> None:
+def test_the_relay_publishes_every_event_once_and_leaves_the_outbox_empty(relayed: Relayed) -> None:
     relayed.write(1000)
     counters = relayed.until_empty("--batch", "100")
     assert counters["published"] == 1000
@@ -70,7 +70,9 @@ def test_two_relay_workers_publish_every_event_once_and_in_order(relayed: Relaye
 
 
 @pytest.mark.slow
-def test_late_commits_are_neither_skipped_nor_overtaken(relayed: Relayed) -> None:
+def test_the_relay_neither_skips_nor_reorders_events_of_transactions_that_commit_late(
+    relayed: Relayed,
+) -> None:
     """Writers that take turns on an aggregate, long transactions, rollbacks: positions have gaps."""
     with relayed.connect() as conn:
         conn.execute("CREATE TABLE turn (aggregate text PRIMARY KEY, version int NOT NULL)")

@@ -98,7 +98,7 @@ def test_the_relay_delivers_every_event_with_a_tiny_producer_queue(new_relayed: 
     assert relayed.ledger().clean
 
 
-def test_a_row_with_a_null_aggregate_id_becomes_a_dead_letter(relayed: Relayed) -> None:
+def test_the_relay_turns_a_row_with_a_null_aggregate_id_into_a_dead_letter(relayed: Relayed) -> None:
     relayed.write(50)
     with relayed.connect() as conn:
         conn.execute("ALTER TABLE outbox ALTER aggregate_id DROP NOT NULL")
@@ -114,7 +114,9 @@ def test_a_row_with_a_null_aggregate_id_becomes_a_dead_letter(relayed: Relayed) 
 
 
 @pytest.mark.slow
-def test_a_topic_that_cannot_be_created_does_not_block_other_topics(new_relayed: NewRelayed) -> None:
+def test_the_relay_keeps_publishing_to_other_topics_when_one_topic_cannot_be_created(
+    new_relayed: NewRelayed,
+) -> None:
     relayed = new_relayed(kafka={"defaults": {"replication_factor": 1}})
     other = relayed.site.document
     assert other

@@ -24,7 +24,9 @@ from support.kafka_proxy import FORGETFUL_CLIENT, kafka_proxy
 from support.waiting import PATIENCE_SECONDS, until
 
 
-def test_only_the_last_ten_records_per_partition_of_the_progress_topic_are_read(relayed: Relayed) -> None:
+def test_the_relay_reads_only_the_last_ten_records_per_partition_of_its_bookkeeping_topic(
+    relayed: Relayed,
+) -> None:
     producer = Producer(dict(relayed.definition.kafka.client))
     for stripe, values in {0: ["7 shop"] * 100, 1: ["-8 a copy"], 2: ["9 shop", "foreign", "9"]}.items():
         for value in values:
@@ -40,7 +42,9 @@ def test_only_the_last_ten_records_per_partition_of_the_progress_topic_are_read(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("operation", [AclOperation.READ, AclOperation.WRITE], ids=["read", "write"])
-def test_a_missing_acl_is_only_a_warning(relayed: Relayed, operation: AclOperation) -> None:
+def test_the_relay_warns_and_keeps_publishing_without_access_to_its_bookkeeping_topic(
+    relayed: Relayed, operation: AclOperation
+) -> None:
     topic, log = relay_names(relayed.definition).progress_topic, relayed.path.with_suffix(".log")
     relayed.write(20)
     with denied(relayed, ResourceType.TOPIC, topic, operation):
@@ -51,7 +55,7 @@ def test_a_missing_acl_is_only_a_warning(relayed: Relayed, operation: AclOperati
 
 
 @pytest.mark.slow
-def test_the_relay_keeps_working_after_its_progress_topic_is_deleted(relayed: Relayed) -> None:
+def test_the_relay_keeps_publishing_after_its_bookkeeping_topic_is_deleted(relayed: Relayed) -> None:
     admin, topic = (
         administrator(relayed.definition.kafka.client),
         relay_names(relayed.definition).progress_topic,
@@ -99,7 +103,7 @@ def test_the_relay_refuses_to_start_only_if_a_relay_on_another_database_is_activ
 
 
 @pytest.mark.slow
-def test_relay_progress_writes_resume_after_kafka_returns_an_empty_broker_list(relayed: Relayed) -> None:
+def test_the_relay_resumes_recording_its_progress_after_kafka_returns_no_brokers(relayed: Relayed) -> None:
     """A broker does that while it shuts down, and a client may then never reconnect (librdkafka#5301)."""
     definition = relayed.definition
 

@@ -101,7 +101,9 @@ def test_topics_are_derived_from_outbox_rows_when_the_topic_template_has_no_pref
     assert found.intersection(names) == set(names[:2])
 
 
-def test_a_row_with_an_expired_record_is_pruned_only_if_the_record_was_found(relayed: Relayed) -> None:
+def test_prune_deletes_a_row_whose_kafka_record_expired_only_if_delivery_was_verified(
+    relayed: Relayed,
+) -> None:
     lost = run(relayed, INSERT, LONG_AGO)
     run(relayed, LOSE)
     run(relayed, INSERT, LONG_AGO)
@@ -159,7 +161,7 @@ def partitions(relayed: Relayed) -> set[str]:
     return set(run(relayed, "SELECT relid::text FROM pg_partition_tree('outbox')"))
 
 
-def test_only_old_empty_partitions_are_dropped(daily: Relayed) -> None:
+def test_prune_drops_only_daily_outbox_partitions_that_are_old_and_empty(daily: Relayed) -> None:
     add_partitions(daily, 1, datetime.now(UTC) - timedelta(days=4))
     young = partitions(daily)
     in_use, *empty = add_partitions(daily, prune.BATCH_PARTITIONS + 3)
@@ -248,7 +250,7 @@ def test_partition_maintenance_does_not_block_writers_during_a_dump(
         assert create()
 
 
-def test_the_history_is_pruned_even_if_partitions_cannot_be_dropped(
+def test_prune_deletes_published_rows_even_if_it_cannot_drop_old_outbox_partitions(
     daily: Relayed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table_locks, "PATIENCE_SECONDS", 0.0)
@@ -275,7 +277,9 @@ def test_the_history_is_pruned_even_if_partitions_cannot_be_dropped(
     assert pruned(daily).partitions == [old]
 
 
-def test_no_unpublished_row_is_pruned_while_no_publisher_is_stored(relayed: Relayed) -> None:
+def test_prune_keeps_unpublished_rows_before_the_relay_has_started_for_the_first_time(
+    relayed: Relayed,
+) -> None:
     run(relayed, INSERT, LONG_AGO)
     assert run(relayed, "SELECT publisher FROM outbox_publisher") == []
     status = compare(relayed)

@@ -49,7 +49,9 @@ def test_the_relay_rejects_an_outbox_that_belongs_to_another_pipeline(relayed: R
     assert "use a separate outbox" in line
 
 
-def test_the_relay_rejects_a_change_of_the_configured_stripe_count(relayed: Relayed) -> None:
+def test_the_relay_rejects_a_change_in_the_number_of_parts_that_its_work_is_split_into(
+    relayed: Relayed,
+) -> None:
     code, line = refusal(relayed, "--init", "--stripes", "16")
     assert code == ExitCode.FAILED
     assert "set up with 4 stripes" in line
@@ -77,7 +79,7 @@ def refusal_in_new_process(relayed: Relayed) -> tuple[int, str]:
 
 
 @pytest.mark.slow
-def test_a_topic_without_write_access_does_not_block_other_topics(relayed: Relayed) -> None:
+def test_the_relay_keeps_publishing_to_other_topics_when_it_may_not_write_to_one(relayed: Relayed) -> None:
     relayed.write(20)
     relayed.write(20, aggregate_type="payment")
     with denied(relayed, ResourceType.TOPIC, relayed.definition.kafka.topic_of("order"), AclOperation.WRITE):

@@ -89,7 +89,9 @@ def test_the_relay_fails_when_the_advertised_broker_address_is_unreachable(
     )
 
 
-def test_a_slow_broker_causes_no_repeats(relayed: Relayed, proxy: NetworkProxy) -> None:
+def test_the_relay_publishes_no_duplicates_when_the_kafka_broker_is_slow(
+    relayed: Relayed, proxy: NetworkProxy
+) -> None:
     behind(proxy, relayed).start()
     deliver(relayed)
     for proxy.delay_seconds in (2, FIRST_LIMIT_SECONDS + 2):
@@ -97,7 +99,7 @@ def test_a_slow_broker_causes_no_repeats(relayed: Relayed, proxy: NetworkProxy) 
     assert relayed.ledger().clean
 
 
-def test_a_slow_broker_ack_does_not_delay_later_recovery_from_a_dead_connection(
+def test_a_slow_kafka_ack_does_not_delay_later_relay_recovery_from_a_dead_connection(
     new_relayed: NewRelayed, proxy: NetworkProxy
 ) -> None:
     relayed = new_relayed(1)
@@ -137,7 +139,7 @@ def test_the_relay_replaces_an_unresponsive_kafka_connection(relayed: Relayed, p
     assert relayed.ledger().at_least_once
 
 
-def test_a_relay_handover_during_a_long_batch_repeats_only_the_last_request(
+def test_a_second_relay_taking_over_mid_batch_duplicates_at_most_one_kafka_request(
     new_relayed: NewRelayed, proxy: NetworkProxy
 ) -> None:
     relayed = new_relayed(2, kafka={"client": {"batch.size": "1"}})  # one record in each request
@@ -154,7 +156,7 @@ def test_a_relay_handover_during_a_long_batch_repeats_only_the_last_request(
     assert (ledger.at_least_once, ledger.duplicated <= 1) == (True, True)
 
 
-def test_types_that_share_a_topic_do_not_overtake_each_other(
+def test_the_relay_keeps_the_order_of_events_of_different_types_that_share_a_topic(
     new_relayed: NewRelayed, proxy: NetworkProxy
 ) -> None:
     """An adopted table may have one topic, and use the event's type as its aggregate type."""
@@ -210,7 +212,7 @@ def test_the_relay_recreates_a_deleted_topic_without_delaying_other_topics(relay
     assert relayed.ledger().at_least_once
 
 
-def test_retrying_an_unauthorized_topic_does_not_keep_duplicating_other_events(
+def test_relay_retries_of_a_forbidden_topic_do_not_keep_duplicating_other_events(
     relayed: Relayed, tmp_path: Path
 ) -> None:
     log = tmp_path / "relay.log"

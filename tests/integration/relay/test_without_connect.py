@@ -141,7 +141,7 @@ def test_apply_is_not_suggested_to_relay_users_when_it_would_create_a_connector(
     assert [command.split()[-1] for command in commands] == ["relay"]
 
 
-def test_apply_changes_a_topic_and_creates_no_slot(shop: Relayed) -> None:
+def test_apply_for_a_relay_pipeline_updates_a_topic_and_creates_no_replication_slot(shop: Relayed) -> None:
     shop.carry()
     changed = with_orders(shop, config={"min.insync.replicas": 2})
     assert changed.run("apply", "--dry-run").code == ExitCode.DIFFERENT

@@ -49,7 +49,7 @@ def test_the_connect_worker_has_exactly_the_documented_acls(secured_shop: Secure
     assert acls.granted(secured_shop.admin, credentials.WORKER) == page.RIGHTS["Connect worker"].acls
 
 
-def test_the_worker_creates_the_topic_of_a_new_aggregate_type(secured_shop: SecuredShop) -> None:
+def test_secured_kafka_connect_creates_the_topic_of_a_new_aggregate_type(secured_shop: SecuredShop) -> None:
     secured_shop.run("send payment 1 Paid {}")
     await_delivery(secured_shop)
 
@@ -70,7 +70,7 @@ def test_commands_that_read_kafka_work_with_each_authentication_method(
     shop.run(command)
 
 
-def test_trace_finds_an_event(secured_shop: SecuredShop) -> None:
+def test_trace_command_finds_an_event_by_its_key_on_secured_servers(secured_shop: SecuredShop) -> None:
     command = f"--json trace --key {secured_shop.send()} --limit 1"
     until(lambda: secured_shop.attempt(command).document()["events"][0]["groups"], "the event's record")
 
@@ -104,7 +104,9 @@ def test_doctor_reports_a_role_that_can_always_delete_outbox_rows(secured_shop: 
     assert "always on for role shop_app" in causes["delete_always_allowed"]
 
 
-def test_status_with_a_url_option_uses_the_credentials_from_the_definition(secured_shop: SecuredShop) -> None:
+def test_status_with_a_connect_url_option_uses_the_credentials_from_outbox_yaml(
+    secured_shop: SecuredShop,
+) -> None:
     url = variables(secured_shop.instance)["OUTBOX_CONNECT_URL"]
     command = f"--json status --url {url} --connector shop-outbox --interval 0.2 --wait 0 --no-history"
     document = secured_shop.attempt(command).document()
@@ -162,7 +164,9 @@ def test_audit_counts_applied_consumer_events_on_secured_servers(secured_shop: S
     assert account["states"]["applied"] > 0
 
 
-def test_a_durable_inbox_runs_its_jobs(secured_shop: SecuredShop) -> None:
+def test_a_consumer_that_queues_events_in_postgres_handles_them_on_secured_servers(
+    secured_shop: SecuredShop,
+) -> None:
     consume_one(replace(secured_shop, login="oauth_cb"), "durable", "TABLE archived_order")
 
 
@@ -185,7 +189,7 @@ kafka |= {"oauth_cb": oauth_cb, "group.instance.id": "one", "session.timeout.ms"
 app = Consumer("""
 
 
-def test_a_static_member_keeps_running_while_the_token_service_is_down(
+def test_a_static_kafka_consumer_keeps_running_while_the_oauth_token_service_is_down(
     secured_shop: SecuredShop, tmp_path: Path
 ) -> None:
     """Its check for partitions without an owner needs a new client, and therefore a new token."""

@@ -224,7 +224,9 @@ def test_apply_reports_a_missing_acl_for_a_planned_topic_change(
     assert f"grant this user {operation} on it" in refusal(shop, "apply --add-partitions")
 
 
-def test_a_reshard_dry_run_reports_a_missing_acl_for_its_new_topics(secured_shop: SecuredShop) -> None:
+def test_reshard_command_dry_run_reports_a_missing_kafka_acl_for_its_new_topics(
+    secured_shop: SecuredShop,
+) -> None:
     without = page.acls_in("CREATE on topic `shop-2of2.public.outbox_heartbeat`")
     shop = replace(secured_shop, without=without)
     assert "grant this user CREATE on it" in refusal(shop, "reshard 2 --dry-run")

@@ -51,7 +51,7 @@ def proxy(stack: Stack, monkeypatch: pytest.MonkeyPatch) -> Iterator[NetworkProx
 
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("host", ["k.invalid", "localhost"])
-def test_an_advertised_address_that_cannot_be_reached_is_reported(
+def test_kafka_clients_report_an_advertised_broker_address_that_is_unreachable(
     proxy: NetworkProxy, client: str, host: str
 ) -> None:
     proxy.advertised_host, proxy.advertised = host, 1
@@ -61,7 +61,7 @@ def test_an_advertised_address_that_cannot_be_reached_is_reported(
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_an_advertised_address_may_differ_from_the_bootstrap_address(
+def test_kafka_clients_connect_if_advertised_and_bootstrap_addresses_differ(
     proxy: NetworkProxy, client: str
 ) -> None:
     proxy.advertised = proxy.target
@@ -70,13 +70,15 @@ def test_an_advertised_address_may_differ_from_the_bootstrap_address(
 
 @pytest.mark.parametrize("client", ["consumer", "administrator"])
 @pytest.mark.parametrize("address", ["k.invalid:1", "localhost:1"])
-def test_a_wrong_bootstrap_address_is_not_blamed_on_the_broker(client: str, address: str) -> None:
+def test_error_for_a_wrong_kafka_bootstrap_address_does_not_blame_advertised_listeners(
+    client: str, address: str
+) -> None:
     with pytest.raises(Unreachable, match=r"check bootstrap\.servers") as raised:
         CLIENTS[client](reached_at(address))
     assert "advertis" not in str(raised.value)
 
 
-def test_a_broker_that_stops_is_not_blamed_for_its_address(proxy: NetworkProxy) -> None:
+def test_error_for_a_stopped_kafka_broker_does_not_blame_its_advertised_address(proxy: NetworkProxy) -> None:
     with network_proxy(proxy.target) as broker:
         reader = OffsetReader(reached_at(f"localhost:{broker.port}"), "unused")
         reader.read_partitions()

@@ -127,7 +127,7 @@ def clients(relayed: Relayed, bench: Bench) -> Iterator[Clients]:
                 yield clients
 
 
-def test_an_idle_topic_and_a_short_outage_replace_no_client(clients: Clients) -> None:
+def test_kafka_clients_are_not_recreated_for_an_idle_topic_or_a_short_outage(clients: Clients) -> None:
     clients.refuse_connections(5)
     time.sleep(REPLACED_WITHIN)
 
@@ -135,7 +135,7 @@ def test_an_idle_topic_and_a_short_outage_replace_no_client(clients: Clients) ->
     clients.await_new_event()
 
 
-def test_a_slow_broker_replaces_no_client(clients: Clients) -> None:
+def test_kafka_clients_are_not_recreated_when_the_broker_is_slow(clients: Clients) -> None:
     clients.proxy.delay_seconds = 1.5  # longer than some of the clients wait for a response
     time.sleep(REPLACED_WITHIN + CHECK_SECONDS)
     clients.proxy.delay_seconds = 0
@@ -144,14 +144,16 @@ def test_a_slow_broker_replaces_no_client(clients: Clients) -> None:
     clients.await_new_event()
 
 
-def test_a_missing_acl_replaces_no_client(clients: Clients, relayed: Relayed) -> None:
+def test_kafka_clients_are_not_recreated_when_an_acl_denies_access(
+    clients: Clients, relayed: Relayed
+) -> None:
     with denied(relayed, ResourceType.TOPIC, clients.topic, AclOperation.ALL):
         threads = client_threads()
         time.sleep(REPLACED_WITHIN)
         assert client_threads() <= threads
 
 
-def test_a_deleted_topic_replaces_no_client(clients: Clients) -> None:
+def test_kafka_clients_are_not_recreated_when_their_topic_is_deleted(clients: Clients) -> None:
     admin = administrator({"bootstrap.servers": clients.bench.server.kafka})
     admin.delete_topics([clients.topic])[clients.topic].result(PATIENCE_SECONDS)
     threads = client_threads()
@@ -160,7 +162,7 @@ def test_a_deleted_topic_replaces_no_client(clients: Clients) -> None:
     assert client_threads() <= threads
 
 
-def test_clients_that_are_replaced_during_a_long_outage_leave_no_threads_or_files(
+def test_recreating_kafka_clients_during_a_long_outage_leaks_no_threads_or_files(
     clients: Clients, caplog: pytest.LogCaptureFixture
 ) -> None:
     files = open_files() + 10  # the number of connections varies; the replaced clients had many more files

@@ -120,7 +120,9 @@ def test_connector_checks_report_a_missing_heartbeat_table_and_missing_ownership
     assert "missing_privilege" not in findings(conn, role, autoset)
 
 
-def test_row_security_is_critical_if_it_hides_every_row(conn: psycopg.Connection, role: str) -> None:
+def test_row_level_security_that_hides_all_rows_from_the_connector_is_critical(
+    conn: psycopg.Connection, role: str
+) -> None:
     conn.execute("ALTER TABLE orders ENABLE ROW LEVEL SECURITY; ANALYZE orders")
     for policies in POLICIES:
         with conn.transaction(force_rollback=True):

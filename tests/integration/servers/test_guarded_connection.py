@@ -81,7 +81,7 @@ def shared(database: Database) -> Iterator[SharedDatabase]:
     shared.as_superuser("DROP OWNED BY {role} CASCADE; DROP ROLE {role}")
 
 
-def test_an_untrusted_view_created_after_connecting_is_rejected_by_every_query_method(
+def test_admin_connection_refuses_to_query_a_view_that_an_untrusted_role_created_later(
     shared: SharedDatabase,
 ) -> None:
     with shared.session() as conn:
@@ -107,7 +107,7 @@ def test_reading_a_table_from_a_connector_config_runs_no_code_of_the_schema_owne
         conn.execute(READ)
 
 
-def test_a_table_of_an_untrusted_owner_is_readable_unless_reading_would_run_its_code(
+def test_admin_connection_reads_an_untrusted_roles_table_unless_that_runs_its_code(
     shared: SharedDatabase,
 ) -> None:
     shared.as_superuser("ALTER SCHEMA app OWNER TO {role}")
@@ -124,7 +124,7 @@ def test_a_table_of_an_untrusted_owner_is_readable_unless_reading_would_run_its_
             conn.execute(READ)
 
 
-def test_a_repeated_trust_check_detects_newly_added_untrusted_code(
+def test_admin_connection_refuses_a_table_once_an_untrusted_function_is_added_to_it(
     shared: SharedDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(guarded_connection, "RECHECK_SECONDS", -1.0)
@@ -138,7 +138,9 @@ def test_a_repeated_trust_check_detects_newly_added_untrusted_code(
             conn.execute(read)
 
 
-def test_untrusted_code_behind_nested_views_is_detected(shared: SharedDatabase) -> None:
+def test_admin_connection_refuses_nested_views_that_call_an_untrusted_function(
+    shared: SharedDatabase,
+) -> None:
     shared.as_superuser(
         "CREATE VIEW app.inner_view AS SELECT 1 AS n WHERE app.trap();"
         "CREATE VIEW app.events AS TABLE app.inner_view"
@@ -159,7 +161,9 @@ def test_a_pooled_connection_is_rejected_if_an_untrusted_role_has_overloaded_an_
     shared.session().close()
 
 
-def test_the_trust_check_handles_percent_signs_in_table_names(shared: SharedDatabase) -> None:
+def test_percent_signs_in_table_names_do_not_bypass_the_check_for_untrusted_sql_code(
+    shared: SharedDatabase,
+) -> None:
     shared.as_superuser('CREATE TABLE app."a%%" (n int); CREATE TABLE app."a%s" (n int)')
     shared.as_stranger('CREATE VIEW app."a%" AS SELECT app.trap(); CREATE VIEW app."a$1" AS TABLE app."a%"')
     with shared.session() as conn:
@@ -178,7 +182,9 @@ def test_an_admin_connection_is_closed_when_a_query_times_out(database: Database
 
 
 @pytest.mark.parametrize("pooler", [False, True])
-def test_the_trust_check_query_runs_with_jit_disabled(database: Database, pooler: bool) -> None:
+def test_the_query_that_finds_untrusted_database_code_runs_with_postgres_jit_disabled(
+    database: Database, pooler: bool
+) -> None:
     """Its estimated cost is above every threshold of JIT, which most builds of PostgreSQL have."""
     plans: list[str] = []
     with_jit = Secret(f"{database.conninfo} options='-c jit=on'")

@@ -23,7 +23,7 @@ HARMLESS = (
 
 
 @pytest.mark.parametrize("major", [pytest.param(17, marks=pytest.mark.slow), 18])
-def test_a_slot_is_reported_as_older_than_its_publication_only_if_rows_were_affected(
+def test_a_slot_older_than_its_publication_is_reported_only_if_rows_changed_in_between(
     postgres_server: Callable[[int], Stack],
     new_database: Callable[[Stack], Database],
     pipeline_name: str,

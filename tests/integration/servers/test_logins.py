@@ -81,16 +81,16 @@ def test_a_host_from_a_connector_config_never_receives_the_admin_credentials(hos
 
 
 @pytest.mark.parametrize("hostname", ["/var/run/postgresql", "@abstract", "db,/tmp", "", "${env:HOST}"])
-def test_a_connector_cannot_choose_a_unix_socket_or_the_default_host(hostname: str) -> None:
+def test_no_postgres_login_is_tried_on_a_unix_socket_or_default_host_from_a_connector(hostname: str) -> None:
     assert logins.candidates(view(hostname=hostname), {}, "connect", one_server=True) == []
 
 
-def test_a_nul_is_never_given_to_libpq() -> None:
+def test_a_postgres_connection_string_with_a_nul_character_is_rejected() -> None:
     with pytest.raises(DefinitionError, match="NUL"):
         postgres.open_admin_session(Secret("user=cdc\0 password=own"), "shop")
 
 
-def test_per_server_credentials_are_the_only_ones_tried_for_that_server() -> None:
+def test_postgres_credentials_set_for_a_specific_server_are_the_only_ones_tried_on_it() -> None:
     environ = {"PGHOST": "other", "OUTBOX_PG_ADMIN_DB_EU_5432": "host=localhost port=15432"}
     (login,) = logins.candidates(view(hostname="db.eu"), environ, "connect", one_server=False)
     assert (login.source, login.conninfo.value) == (LoginSource.FOR_SERVER, "host=localhost port=15432")
@@ -106,7 +106,9 @@ def test_per_server_credentials_must_specify_a_host(value: str) -> None:
 @pytest.mark.parametrize(
     ("hostname", "connect_host"), [("127.0.0.2", "127.0.0.1"), ("127.0.0.1", "connect.invalid")]
 )
-def test_a_guessed_host_is_never_sent_a_cleartext_or_md5_password(hostname: str, connect_host: str) -> None:
+def test_a_guessed_postgres_host_is_never_sent_a_cleartext_or_md5_password(
+    hostname: str, connect_host: str
+) -> None:
     for request in (ASK_FOR_CLEAR_PASSWORD, ASK_FOR_MD5):
         with StrangersHost(("127.0.0.1", 1), request=request).listening() as host:
             connector = view(hostname=hostname, port=str(host.port))
@@ -133,7 +135,7 @@ def test_a_guessed_host_is_never_sent_a_cleartext_or_md5_password(hostname: str,
         ("require_auth=md5,scram-sha-256", "require_auth=!md5", "require_auth=scram-sha-256"),
     ],
 )
-def test_a_fallback_connection_inherits_tls_settings_but_no_credentials(
+def test_other_postgres_logins_inherit_the_admin_tls_settings_but_no_credentials(
     login: str, minimum: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "services").write_text("[strict]\nsslmode=verify-full\npassword=secret\n")

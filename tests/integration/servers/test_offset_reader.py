@@ -35,7 +35,7 @@ def test_offsets_can_be_read_right_after_a_topic_is_created(stack: Stack, pipeli
 
 
 @pytest.mark.slow
-def test_a_connection_that_goes_silent_is_soon_replaced(stack: Stack) -> None:
+def test_kafka_offset_reader_reconnects_within_45_seconds_if_its_connection_goes_silent(stack: Stack) -> None:
     with network_proxy(int(stack.kafka.rpartition(":")[2])) as proxy:
         spec = TopicSpec("unused", 1, 1, {})
         reader = OffsetReader(Kafka({"bootstrap.servers": proxy.address}, spec.name, spec, {}), "unused")

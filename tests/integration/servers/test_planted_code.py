@@ -145,7 +145,9 @@ def plant(server: Stack, steps: list[str]) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_suggested_sql_never_runs_code_planted_by_another_role(private_server: Stack) -> None:
+def test_sql_suggested_by_outboxctl_never_runs_code_planted_by_another_postgres_role(
+    private_server: Stack,
+) -> None:
     harmful: list[str] = []
     for steps in print_steps(private_server):
         plant(private_server, steps)
@@ -159,7 +161,9 @@ def test_suggested_sql_never_runs_code_planted_by_another_role(private_server: S
 
 
 @pytest.mark.parametrize("private_server", [max(MAJORS)], indirect=True)
-def test_only_commands_that_a_read_only_server_rejects_go_to_the_primary(private_server: Stack) -> None:
+def test_fixes_suggested_for_a_standby_target_the_primary_only_if_they_need_to_write(
+    private_server: Stack,
+) -> None:
     read_only = ENVIRON | {"PGOPTIONS": "-c default_transaction_read_only=on"}
     conninfo = private_server.conninfo("printed")
     for steps in print_steps(private_server):

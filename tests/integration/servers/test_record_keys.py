@@ -47,7 +47,7 @@ WITHOUT_ID = {"column.exclude.list": "public.orders.id"}
         ("", {"column.include.list": "${env:COLUMNS}"}, None),
     ],
 )
-def test_a_key_column_is_reported_only_if_debezium_would_omit_its_value(
+def test_connector_check_reports_a_key_column_only_if_debezium_would_omit_its_value(
     database: Database, statement: str, properties: dict[str, str], expected: str | None
 ) -> None:
     with database.connect() as conn:

@@ -55,7 +55,7 @@ def spoil(conn: psycopg.Connection[Any]) -> None:
         conn.execute(statement.format(name, sql.Identifier(setting), sql.Literal(value)))
 
 
-def test_a_cutover_includes_rows_committed_while_it_waited(relayed: Relayed) -> None:
+def test_recover_and_switch_account_for_rows_committed_while_they_wait_for_a_writer(relayed: Relayed) -> None:
     """With a snapshot from before, rows would be behind the fence and before the slot: nobody's."""
     definition = relayed.definition
     with relayed.connect() as writer, relayed.connect() as eye:
@@ -85,7 +85,9 @@ def test_the_relay_works_with_unusual_database_session_defaults(relayed: Relayed
     assert relayed.ledger().clean
 
 
-def test_an_inactive_slot_can_be_read(relayed: Relayed) -> None:
+def test_an_inactive_slot_can_be_inspected_despite_unusual_postgres_session_defaults(
+    relayed: Relayed,
+) -> None:
     """PostgreSQL 17 and later say since when: a date, which psycopg reads in ISO style only."""
     name = relayed.definition.postgres.slot
     with relayed.connect() as conn:
@@ -130,7 +132,7 @@ def test_a_consumer_works_with_unusual_database_session_defaults(bench: Bench) -
     bench.applied_in_order()
 
 
-def test_a_job_may_take_longer_than_a_session_may_be_idle(jobs_db: JobDatabase) -> None:
+def test_a_slow_inbox_job_runs_only_once_despite_a_short_postgres_idle_timeout(jobs_db: JobDatabase) -> None:
     durable = new_inbox(jobs_db.dsn)
     begun: list[uuid.UUID] = []
 

@@ -83,7 +83,7 @@ def is_waiting(conn: psycopg.Connection) -> bool:
     return bool(conn.execute(waiting).fetchall())
 
 
-def test_suggested_sql_does_not_abort_a_writer_that_locks_in_the_opposite_order(
+def test_a_suggested_sql_fix_does_not_abort_a_writer_that_locks_in_the_opposite_order(
     database: Database, step: PrintedStep, writers: list[psycopg.Connection]
 ) -> None:
     """Each wait of the step is short, but together they are longer than deadlock_timeout."""
@@ -102,7 +102,7 @@ def test_suggested_sql_does_not_abort_a_writer_that_locks_in_the_opposite_order(
     assert step.run(), "it succeeds when it is run again"
 
 
-def test_suggested_sql_does_not_abort_a_writer_that_was_already_waiting_for_a_lock(
+def test_a_suggested_sql_fix_does_not_abort_a_writer_already_waiting_for_a_lock(
     database: Database, step: PrintedStep, writers: list[psycopg.Connection]
 ) -> None:
     """One writer waits for another, which then queues behind the step. The step closes the cycle."""
@@ -127,7 +127,9 @@ def test_suggested_sql_does_not_abort_a_writer_that_was_already_waiting_for_a_lo
         pasted.result()
 
 
-def test_suggested_sql_waits_for_short_transactions(database: Database, step: PrintedStep) -> None:
+def test_a_suggested_sql_fix_waits_for_locks_of_short_transactions_and_succeeds(
+    database: Database, step: PrintedStep
+) -> None:
     with (
         database.connect() as conn,
         psycopg.connect(database.conninfo) as writer,
@@ -167,7 +169,7 @@ CREATE FUNCTION own(text) RETURNS text IMMUTABLE RETURN $1; ALTER TABLE orders A
         ("CREATE UNLOGGED TABLE child () INHERITS (orders); CREATE INDEX ON child (own(name))", False),
     ],
 )
-def test_suggested_sql_on_a_table_with_custom_code_must_be_run_by_its_owner(
+def test_a_suggested_sql_fix_must_run_as_the_table_owner_if_it_may_call_their_functions(
     database: Database, change: str, is_safe: bool
 ) -> None:
     owner = database.name
@@ -188,7 +190,9 @@ def test_suggested_sql_on_a_table_with_custom_code_must_be_run_by_its_owner(
         ]
 
 
-def test_suggested_sql_fails_if_untrusted_code_is_added_while_it_waits(database: Database) -> None:
+def test_a_suggested_sql_fix_fails_if_the_table_gains_untrusted_code_during_a_lock_wait(
+    database: Database,
+) -> None:
     transaction = step_sql.altering("public.orders", "ALTER TABLE public.orders SET LOGGED").encode()
     with database.connect() as conn, database.connect() as operator, ThreadPoolExecutor() as aside:
         conn.execute(f"{ORDINARY}; ALTER FUNCTION own OWNER TO pg_monitor".encode())

@@ -16,7 +16,9 @@ from support.kafka_proxy import FORGETFUL_CLIENT, kafka_proxy
 from support.waiting import PATIENCE_SECONDS
 
 
-def test_deleted_records_do_not_count_as_unread(stack: Stack, pipeline_name: str) -> None:
+def test_kafka_topic_reader_does_not_count_deleted_records_as_unread(
+    stack: Stack, pipeline_name: str
+) -> None:
     client, spec = {"bootstrap.servers": stack.kafka}, TopicSpec(pipeline_name, 1, 1, {})
     kafka = Kafka(client, spec.name, spec, {})
     topics.create(kafka, [spec])

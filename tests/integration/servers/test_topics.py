@@ -43,7 +43,7 @@ def test_a_topic_is_created_with_the_requested_partitions_and_config(
     assert state.config["cleanup.policy"] == "delete"
 
 
-def test_asking_for_a_topic_does_not_create_it(stack: Stack, pipeline_name: str) -> None:
+def test_inspecting_a_missing_kafka_topic_does_not_create_it(stack: Stack, pipeline_name: str) -> None:
     broker = kafka(stack.kafka)
     assert topics.inspect(broker, [pipeline_name]) == {pipeline_name: None}
     assert topics.inspect(broker, [pipeline_name]) == {pipeline_name: None}
@@ -60,7 +60,9 @@ def test_creating_an_existing_topic_leaves_it_unchanged(stack: Stack, pipeline_n
     assert state.partitions == 2
 
 
-def test_partitions_are_added_and_never_taken_away(stack: Stack, pipeline_name: str) -> None:
+def test_the_partition_count_of_a_kafka_topic_can_be_increased_but_not_decreased(
+    stack: Stack, pipeline_name: str
+) -> None:
     broker = kafka(stack.kafka)
     topics.create(broker, [spec(pipeline_name, 2)])
     topics.add_partitions(broker, {pipeline_name: 6})
@@ -101,7 +103,9 @@ def test_a_topic_creation_error_includes_the_topic_and_the_reason(
     assert "\n" not in str(caught.value)
 
 
-def test_a_missing_topic_cannot_be_changed(stack: Stack, pipeline_name: str) -> None:
+def test_altering_a_missing_kafka_topic_fails_with_an_error_that_names_it(
+    stack: Stack, pipeline_name: str
+) -> None:
     with pytest.raises(Failed, match=pipeline_name):
         topics.alter_config(kafka(stack.kafka), {pipeline_name: {"retention.ms": "1"}})
     with pytest.raises(Failed, match=pipeline_name):

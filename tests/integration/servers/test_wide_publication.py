@@ -54,7 +54,7 @@ def succeeds(database: Database, psql: str) -> bool:
 
 @pytest.mark.parametrize("source", ["doctor", "guide"])
 @pytest.mark.parametrize("major", on_each((min(MAJORS), max(MAJORS))))
-def test_no_change_of_an_open_transaction_is_lost(
+def test_narrowing_an_all_tables_publication_loses_no_row_of_an_open_transaction(
     postgres_server: Callable[[int], Stack],
     new_database: Callable[[Stack], Database],
     major: int,
@@ -87,7 +87,9 @@ def test_no_change_of_an_open_transaction_is_lost(
     assert not succeeds(database, step.command_line), "it would remove the tables that were added since"
 
 
-def test_a_publication_is_not_narrowed_if_its_tables_may_still_be_needed(database: Database) -> None:
+def test_no_command_to_narrow_a_publication_is_suggested_if_its_tables_may_be_needed(
+    database: Database,
+) -> None:
     set_up(database)
     assert printed_step(database, "public.orders,public.log") is None
     by_pattern, earlier = printed_step(database, "public.order.*"), printed_step(database)

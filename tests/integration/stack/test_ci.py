@@ -34,7 +34,7 @@ def both_tiers() -> dict[str, float]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_jobs_of_the_workflow_run_every_test_exactly_once(both_tiers: dict[str, float]) -> None:
+def test_the_ci_workflow_runs_every_test_exactly_once_across_its_jobs(both_tiers: dict[str, float]) -> None:
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text("utf-8"))["jobs"]["test"]
     commands = [step["run"] for step in job["steps"] if "run" in step]
     assert commands == [".ci/run ${{ matrix.target }} PART=${{ matrix.part }}"]
@@ -52,7 +52,9 @@ def test_the_jobs_of_the_workflow_run_every_test_exactly_once(both_tiers: dict[s
 
 
 @pytest.mark.slow
-def test_no_test_may_hang_for_long(both_tiers: dict[str, float]) -> None:
+def test_every_test_except_the_docker_compose_build_has_a_timeout_within_the_limit(
+    both_tiers: dict[str, float],
+) -> None:
     """If the long form of a test needs more time, use `soak_timeout` or `sized` from support.run_length."""
     too_long = [name for name, seconds in both_tiers.items() if not 0 < seconds <= LONGEST_TIMEOUT_SECONDS]
     builds_images = (

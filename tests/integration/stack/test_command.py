@@ -243,7 +243,7 @@ def test_stack_up_rejects_a_change_of_kafka_version(own: Instance) -> None:
     assert load(Layout(), NAME).kafka == "4.3"
 
 
-def test_settings_are_kept_until_they_are_removed(own: Instance) -> None:
+def test_postgres_settings_given_to_stack_up_persist_across_restarts_until_removed(own: Instance) -> None:
     works("up", "postgres", "--set", "work_mem=3MB")
     works("down")
     works("up", "postgres")
@@ -388,7 +388,9 @@ def test_a_process_that_survives_sigkill_is_reported_with_its_pid(monkeypatch: p
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signals_are_deferred_during_an_uninterruptible_block(number: signal.Signals) -> None:
+def test_stack_script_defers_sigint_and_sigterm_during_an_uninterruptible_step(
+    number: signal.Signals,
+) -> None:
     received: list[int] = []
     before = signal.signal(number, lambda number, _frame: received.append(number))
     try:
@@ -423,7 +425,7 @@ def test_the_local_stack_avoids_a_port_used_by_another_checkout(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", ["lib", "pythons", "", "../x", "A", "-x"])
-def test_invalid_names_are_refused(name: str) -> None:
+def test_stack_script_rejects_invalid_stack_names(name: str) -> None:
     with pytest.raises(StackError, match="not a valid name of a stack"):
         checked_name(name)
 

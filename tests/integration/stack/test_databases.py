@@ -34,7 +34,7 @@ def test_every_supported_postgres_version_is_available_with_logical_decoding(
         conn.execute("SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", (database.name,))
 
 
-def test_the_applications_connect_with_their_password(postgres: Stack) -> None:
+def test_example_application_roles_can_log_in_to_their_databases_on_the_local_stack(postgres: Stack) -> None:
     password = postgres.environ["OUTBOX_APP_PASSWORD"]
     for role, dbname in (("shop_app", "shop"), ("billing_app", "billing")):
         with psycopg.connect(postgres.conninfo(dbname, user=role, password=password)) as conn:

@@ -36,7 +36,9 @@ def test_a_connector_can_read_only_its_own_password(stack: Stack) -> None:
     assert revealed == {"cdc"}
 
 
-def test_the_worker_does_not_inherit_the_administrators_login(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_kafka_connect_does_not_inherit_the_postgres_admin_login_variable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("OUTBOX_PG_ADMIN", "user=postgres password=secret")
     assert "OUTBOX_PG_ADMIN" not in list(java.environment())
 

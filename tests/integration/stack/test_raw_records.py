@@ -25,7 +25,7 @@ def read(bench: Bench, partition: int, offset: int) -> Iterator[Message]:
             yield message
 
 
-def test_a_record_is_written_byte_for_byte(bench: Bench) -> None:
+def test_raw_kafka_writer_test_helper_writes_a_record_byte_for_byte(bench: Bench) -> None:
     record = RawRecord(b"\0value", b"k\xff", [(b"id", b"1"), (b"id", None), (b"", b"")], 1_700_000_000_123)
     bare = RawRecord()
     assert write_raw(bench.server.kafka, bench.topic, [record, bare], partition=2) == 0
@@ -38,7 +38,7 @@ def test_a_record_is_written_byte_for_byte(bench: Bench) -> None:
     assert (found.value(), found.key(), read_headers(found), found.offset()) == (None, None, [], 1)
 
 
-def test_header_names_that_are_not_utf_8_are_found_among_many_records(bench: Bench) -> None:
+def test_non_utf8_kafka_header_names_are_still_detected_after_many_valid_records(bench: Bench) -> None:
     """A call that is made often is made without the check that turns the client's failure into an error."""
     good = RawRecord(b"{}", b"k", [(b"id", b"1")])
     bad = RawRecord(b"{}", b"k", [(b"id", b"1"), (NOT_UTF8, b"x")])
@@ -51,11 +51,11 @@ def test_header_names_that_are_not_utf_8_are_found_among_many_records(bench: Ben
         assert (found.value(), found.key()) == (b"{}", b"k")
 
 
-def test_the_raw_record_writer_fails_on_a_missing_topic(bench: Bench) -> None:
+def test_raw_kafka_writer_test_helper_fails_on_a_missing_topic(bench: Bench) -> None:
     with pytest.raises(RuntimeError, match=r"error code 3$"):
         write_raw(bench.server.kafka, f"{bench.topic}.missing", [RawRecord(b"{}")])
 
 
-def test_the_raw_record_writer_waits_for_a_partition_that_is_being_created(bench: Bench) -> None:
+def test_raw_kafka_writer_test_helper_waits_for_a_partition_that_is_being_created(bench: Bench) -> None:
     topic = create_topic(bench.server, f"{bench.topic}.wide", partitions=100)
     assert write_raw(bench.server.kafka, topic, [RawRecord(b"{}")], partition=99) == 0

@@ -101,7 +101,9 @@ def test_tests_do_not_inherit_the_shell_environment() -> None:
 
 
 @pytest.mark.slow
-def test_a_sample_of_tests_passes_with_hostile_environment_variables(stack: Stack, tmp_path: Path) -> None:
+def test_selected_tests_of_this_suite_pass_despite_misleading_environment_variables(
+    stack: Stack, tmp_path: Path
+) -> None:
     (tmp_path / ".pgpass").write_text("*:*:*:*:hostile\n")
     with socket.create_server(("127.0.0.1", 0)) as decoy:
         port = decoy.getsockname()[1]

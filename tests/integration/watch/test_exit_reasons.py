@@ -60,7 +60,9 @@ def test_watch_logs_the_signal_that_stopped_it(file: Path, stack: Stack, number:
 
 @pytest.mark.parametrize("form", ["several", "one", "heartbeats"])
 @pytest.mark.linux
-def test_a_signal_that_another_thread_receives_is_not_lost(file: Path, stack: Stack, form: str) -> None:
+def test_watch_exits_on_sigterm_even_if_a_background_thread_receives_it(
+    file: Path, stack: Stack, form: str
+) -> None:
     """On a busy machine, 2 of 145 signals went to another thread than the main one."""
     options = ["--heartbeat-only"] if form == "heartbeats" else [*OPTIONS, "--interval", "3600"]
     if form == "several":

@@ -76,7 +76,7 @@ def watched(new_relayed: NewRelayed, pipeline_name: str) -> Watched:
     return watched_by(new_relayed, pipeline_name)
 
 
-def test_markers_and_aborted_records_are_not_lag(watched: Watched) -> None:
+def test_consumer_lag_excludes_kafka_transaction_markers_and_aborted_records(watched: Watched) -> None:
     source = KafkaSource(watched.kafka, [watched.group])
 
     def unread() -> tuple[int, int] | None:
@@ -107,7 +107,7 @@ def member_of(watched: Watched, topic: str) -> Iterator[None]:
         yield
 
 
-def test_status_warns_of_an_unconsumed_topic_until_a_member_joins_or_offsets_are_deleted(
+def test_status_warns_of_an_unread_topic_until_a_consumer_joins_or_offsets_are_deleted(
     watched: Watched, tmp_path: Path
 ) -> None:
     server = watched.relayed.site.database.server
@@ -132,7 +132,9 @@ def test_status_warns_of_an_unconsumed_topic_until_a_member_joins_or_offsets_are
 
 
 @pytest.mark.slow
-def test_records_that_expired_before_being_read_are_critical_until_written_off(watched: Watched) -> None:
+def test_status_is_critical_for_kafka_records_expired_unread_until_the_loss_is_accepted(
+    watched: Watched,
+) -> None:
     watched.status(lag=0)
     watched.publish(20)
     expire(watched.kafka, watched.topic)
@@ -168,7 +170,7 @@ def words_of(command: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_only_real_records_count_as_expired_and_a_write_off_does_not_cover_later_ones(
+def test_accepting_the_loss_of_expired_kafka_records_does_not_hide_later_losses(
     watched: Watched,
 ) -> None:
     expire(watched.kafka, watched.topic)
@@ -189,7 +191,7 @@ def test_only_real_records_count_as_expired_and_a_write_off_does_not_cover_later
 
 
 @pytest.mark.slow
-def test_accepted_loss_of_expired_records_is_remembered_without_the_gap_table(
+def test_an_accepted_loss_of_expired_records_is_remembered_if_the_loss_table_is_dropped(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -211,7 +213,7 @@ def files_of(watched: Watched) -> GapFiles:
     return GapFiles.of(os.environ, loading.load(watched.relayed.path, os.environ))
 
 
-def test_writing_off_an_old_loss_is_rejected_when_a_newer_loss_was_recorded_locally(
+def test_write_off_command_refuses_to_accept_a_data_loss_if_a_newer_one_was_recorded(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -228,7 +230,7 @@ def test_writing_off_an_old_loss_is_rejected_when_a_newer_loss_was_recorded_loca
     assert watched.run("write-off", "--scope", str(shown.scope), "--reason", "late").code == ExitCode.REFUSED
 
 
-def test_a_write_off_warns_about_losses_that_recurred_while_it_ran(
+def test_write_off_command_warns_about_data_losses_that_recurred_while_it_ran(
     watched: Watched, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -250,7 +252,7 @@ def test_a_write_off_warns_about_losses_that_recurred_while_it_ran(
 
 
 @pytest.mark.slow
-def test_relay_init_recreates_a_dropped_gap_table(watched: Watched) -> None:
+def test_relay_init_recreates_the_dropped_table_that_records_data_losses(watched: Watched) -> None:
     with watched.relayed.connect() as conn:
         conn.execute("DROP TABLE outbox_gap, outbox_write_off")
         done = watched.run("relay", "--init")

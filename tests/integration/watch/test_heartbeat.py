@@ -171,13 +171,13 @@ def test_watch_in_heartbeat_only_mode_sends_one_heartbeat_when_run_once(register
     assert done.out.startswith("heartbeats sent: 1, failed: 0, last at ")
 
 
-def test_no_heartbeat_is_sent_where_there_is_no_connector(untouched: Pipeline) -> None:
+def test_watch_refuses_to_send_a_heartbeat_if_the_connector_does_not_exist(untouched: Pipeline) -> None:
     done = untouched.run("watch", "--heartbeat-only", "--once")
     assert done.code == 7
     assert "no heartbeat is sent: there is no connector" in done.err
 
 
-def test_heartbeat_sender_exits_when_a_table_has_an_untrusted_owner(untouched: Pipeline) -> None:
+def test_heartbeat_only_watch_exits_if_an_untrusted_role_owns_a_pipeline_table(untouched: Pipeline) -> None:
     untouched.sql("CREATE TABLE outbox_replay (); ALTER TABLE outbox_replay OWNER TO pg_monitor")
     done = untouched.run("watch", "--heartbeat-only")
     assert (done.code, "not trusted" in done.err) == (7, True), done.err

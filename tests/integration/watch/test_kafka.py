@@ -104,7 +104,7 @@ def reading(broker: Kafka, manner: str, *groups: str) -> Iterator[subprocess.Pop
     assert int(out) > 0
 
 
-def test_kafka_sample_includes_start_end_and_committed_offsets(stack: Stack, pipeline_name: str) -> None:
+def test_watch_reads_start_end_and_committed_offsets_from_kafka(stack: Stack, pipeline_name: str) -> None:
     broker, topic, group = kafka(stack.kafka, pipeline_name), f"{pipeline_name}.order", f"{pipeline_name}.g"
     make_topic(broker, topic, 2)
     produce(stack.kafka, topic, 0, 5)
@@ -122,7 +122,7 @@ def test_kafka_sample_includes_start_end_and_committed_offsets(stack: Stack, pip
 
 
 @pytest.mark.slow
-def test_kafka_sampling_resumes_after_a_broker_returns_an_empty_broker_list(
+def test_watch_resumes_reading_kafka_after_a_broker_returns_an_empty_broker_list(
     stack: Stack, pipeline_name: str
 ) -> None:
     """A broker does that while it shuts down, and a client may then never reconnect (librdkafka#5301)."""
@@ -151,7 +151,7 @@ def test_kafka_sampling_resumes_after_a_broker_returns_an_empty_broker_list(
         source.close()
 
 
-def test_sampling_kafka_does_not_join_or_create_a_consumer_group(stack: Stack, pipeline_name: str) -> None:
+def test_monitoring_kafka_does_not_join_or_create_a_consumer_group(stack: Stack, pipeline_name: str) -> None:
     broker, group = kafka(stack.kafka, pipeline_name), f"{pipeline_name}.g"
     make_topic(broker, f"{pipeline_name}.order", 1)
     source = KafkaSource(broker, (group,))
@@ -162,7 +162,7 @@ def test_sampling_kafka_does_not_join_or_create_a_consumer_group(stack: Stack, p
     assert group not in {found.group_id for found in listed.valid}
 
 
-def test_a_deleted_topic_disappears_from_later_kafka_samples(stack: Stack, pipeline_name: str) -> None:
+def test_watch_stops_reporting_the_offsets_of_a_deleted_kafka_topic(stack: Stack, pipeline_name: str) -> None:
     broker = kafka(stack.kafka, pipeline_name)
     kept, deleted = f"{pipeline_name}.kept", f"{pipeline_name}.deleted"
     for name in (kept, deleted):
@@ -184,7 +184,7 @@ def test_error_for_an_unreachable_broker_includes_the_reason() -> None:
 
 
 @pytest.mark.slow
-def test_a_metadata_update_during_kafka_sampling_does_not_crash_the_process(
+def test_a_kafka_metadata_update_while_reading_offsets_does_not_crash_the_watch(
     stack: Stack, pipeline_name: str
 ) -> None:
     """AdminClient.list_offsets goes on using a request that another thread has finished and freed."""
@@ -199,7 +199,7 @@ def test_a_metadata_update_during_kafka_sampling_does_not_crash_the_process(
 
 @pytest.mark.slow
 @pytest.mark.kafka
-def test_a_group_coordinator_restart_does_not_crash_the_sampling_process() -> None:
+def test_a_restart_of_the_kafka_group_coordinator_does_not_crash_the_watch() -> None:
     """AdminClient.list_consumer_group_offsets crashes when the broker is no coordinator (yet)."""
     with in_use(BROKER):
         run(BROKER, "up", "kafka")
@@ -215,7 +215,7 @@ def test_a_group_coordinator_restart_does_not_crash_the_sampling_process() -> No
                     break
 
 
-def test_pipelines_share_a_recent_list_of_topics(stack: Stack, pipeline_name: str) -> None:
+def test_pipelines_in_one_watch_share_a_cached_list_of_kafka_topics(stack: Stack, pipeline_name: str) -> None:
     broker, now = kafka(stack.kafka, pipeline_name), time.monotonic()
     older, newer = f"{pipeline_name}.older", f"{pipeline_name}.newer"
     first, second = (KafkaSource(broker, (), clock=lambda: now) for _ in range(2))

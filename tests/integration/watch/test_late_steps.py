@@ -27,7 +27,7 @@ def paste(database: Database, step: NextStep) -> subprocess.CompletedProcess[str
     )
 
 
-def test_printed_sql_does_not_terminate_a_newer_session_with_the_same_pid(database: Database) -> None:
+def test_suggested_sql_to_end_a_session_spares_a_newer_session_with_the_same_pid(database: Database) -> None:
     with database.connect() as conn, closing(database.connect()) as other:
         other.execute(HOLD_A_SLOT, (database.name,))
         holder = read_slots(conn)[database.name].sender
@@ -40,7 +40,7 @@ def test_printed_sql_does_not_terminate_a_newer_session_with_the_same_pid(databa
 
 
 @pytest.mark.parametrize(("limit", "is_set"), [("1MB", False), ("900GB", True)])
-def test_printed_sql_does_not_set_a_wal_limit_that_a_slot_already_exceeds(
+def test_a_suggested_sql_fix_does_not_set_a_wal_limit_that_a_slot_already_exceeds(
     database: Database, limit: str, is_set: bool
 ) -> None:
     written = "SELECT FROM pg_file_settings WHERE name = 'max_slot_wal_keep_size' AND setting = %s"

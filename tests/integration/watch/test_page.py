@@ -43,7 +43,7 @@ def served(state: AssessmentLog) -> StatusServer:
 
 
 @pytest.mark.parametrize("path", ["", "recent"])
-def test_every_text_is_readable_at_every_width(tab: BrowserTab, path: str) -> None:
+def test_status_page_text_is_readable_at_phone_and_desktop_widths(tab: BrowserTab, path: str) -> None:
     with served(watched(stopped_for(4200, 300, crowded()))) as server:
         tab.open(server.url + path)
         for width in (360, 400, 930, 1280):

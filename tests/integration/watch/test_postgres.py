@@ -122,7 +122,7 @@ def test_a_row_with_an_infinite_timestamp_is_reported_with_a_finite_age(place: P
     assert 1e9 < (sample.outbox.oldest_seconds or 0) < 1e12
 
 
-def test_postgres_sample_includes_server_outbox_publication_and_slot_details(place: Place) -> None:
+def test_watch_reads_server_outbox_publication_and_slot_details_from_postgres(place: Place) -> None:
     place.write("INSERT INTO outbox (payload) VALUES ('{}')")
     source = place.source()
     sample = counted(source, 1)
@@ -151,7 +151,7 @@ def test_postgres_sample_includes_server_outbox_publication_and_slot_details(pla
     assert (slot.inactive_seconds is not None) is (place.major >= 17)
 
 
-def test_the_sample_takes_no_lock_above_access_share(place: Place) -> None:
+def test_the_postgres_monitoring_query_takes_only_access_share_locks(place: Place) -> None:
     with place.database.connect() as conn:
         conn.execute("BEGIN")
         parameters = {
@@ -180,7 +180,7 @@ def test_the_postgres_monitoring_session_is_read_only(place: Place) -> None:
     source.close()
 
 
-def test_a_role_without_privileges_gets_a_partial_postgres_sample_instead_of_an_error(place: Place) -> None:
+def test_monitoring_postgres_without_privileges_gives_partial_data_instead_of_an_error(place: Place) -> None:
     source = place.source(**place.role("nobody"))
     sample = source.look()
     source.close()
@@ -222,7 +222,7 @@ def test_open_transactions_in_other_databases_are_detected_even_without_privileg
             assert (holder.state == "idle in transaction") is knows
 
 
-def test_sampling_postgres_tolerates_a_locked_table_and_dropped_objects(place: Place) -> None:
+def test_postgres_monitoring_tolerates_a_locked_outbox_and_dropped_objects(place: Place) -> None:
     source = place.source()
     source.look()
     with place.database.connect() as locker:
@@ -243,7 +243,7 @@ def test_sampling_postgres_tolerates_a_locked_table_and_dropped_objects(place: P
     assert place.names.slot not in [slot.name for slot in sample.slots]
 
 
-def test_a_lock_is_reported_only_if_it_lasts(place: Place) -> None:
+def test_watch_reports_an_exclusive_lock_on_the_outbox_only_if_it_persists(place: Place) -> None:
     login = place.role("reader", "GRANT SELECT ON outbox TO {}")
     with place.database.connect() as locker, closing(place.source(**login)) as source:
         source.look()
@@ -280,7 +280,7 @@ def test_recorded_data_losses_are_readable_while_the_outbox_is_locked(place: Pla
 
 
 @pytest.mark.parametrize("via_root", [True, False])
-def test_postgres_sample_sums_the_rows_of_all_outbox_partitions(place: Place, via_root: bool) -> None:
+def test_watch_sums_the_rows_of_all_outbox_partitions(place: Place, via_root: bool) -> None:
     place.admin.execute("DROP TABLE outbox")
     place.admin.execute(
         "CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), occurred_at timestamptz NOT NULL "
@@ -319,7 +319,7 @@ def test_postgres_sample_sums_the_rows_of_all_outbox_partitions(place: Place, vi
         ("", 14, False, False),
     ],
 )
-def test_table_coverage_and_row_filters_are_detected_for_each_kind_of_publication(
+def test_watch_detects_whether_a_publication_includes_the_outbox_and_filters_its_rows(
     place: Place, publication: LiteralString, first: int, covered: bool, filtered: bool
 ) -> None:
     if place.major < first:
@@ -334,7 +334,7 @@ def test_table_coverage_and_row_filters_are_detected_for_each_kind_of_publicatio
     assert (found.covers_table, found.row_filter) == (covered, filtered)
 
 
-def test_heartbeat_senders_are_counted(place: Place) -> None:
+def test_watch_counts_the_postgres_sessions_that_send_heartbeats(place: Place) -> None:
     source = place.source()
     assert source.look().heartbeat_senders == 0
     with psycopg.connect(place.database.conninfo, application_name=place.names.heartbeat_sender):
@@ -342,7 +342,7 @@ def test_heartbeat_senders_are_counted(place: Place) -> None:
     source.close()
 
 
-def test_a_broken_session_is_opened_again(place: Place) -> None:
+def test_watch_reconnects_to_postgres_after_its_session_is_terminated(place: Place) -> None:
     source = place.source()
     source.look()
     assert source._conn is not None
@@ -353,7 +353,7 @@ def test_a_broken_session_is_opened_again(place: Place) -> None:
     source.close()
 
 
-def test_a_session_that_cannot_be_set_up_is_closed(place: Place) -> None:
+def test_watch_closes_a_postgres_connection_if_setting_up_the_session_fails(place: Place) -> None:
     opened: list[psycopg.Connection[Any]] = []
 
     def connect() -> psycopg.Connection[Any]:

@@ -41,7 +41,9 @@ def test_known_missing_events_are_still_reported_while_kafka_is_unreachable(rela
     assert (blind.missing, blind.waiting_for.startswith("a server")) == (3, True)
 
 
-def test_reconciliation_with_a_read_only_role_works_without_storing_a_checkpoint(relayed: Relayed) -> None:
+def test_delivery_verification_works_with_a_read_only_role_without_saving_its_progress(
+    relayed: Relayed,
+) -> None:
     by_hand = HandPublished(relayed)
     by_hand.write(5)
     by_hand.publish()
@@ -78,7 +80,7 @@ def test_a_missing_publication_is_recorded_as_data_loss_when_rows_cannot_be_veri
     assert f"publication {definition.postgres.publication} was missing" in repaired["events_missing"]
 
 
-def test_data_loss_is_recorded_in_a_local_file_if_the_gap_table_was_dropped(relayed: Relayed) -> None:
+def test_data_loss_is_recorded_in_a_local_file_if_the_table_for_losses_was_dropped(relayed: Relayed) -> None:
     definition = HandPublished(relayed).definition
     with Sampler.of(definition, only_postgres=True) as sampler:
         sample = sampler.take(silence_seconds=PATIENCE_SECONDS)

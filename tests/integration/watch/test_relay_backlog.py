@@ -8,7 +8,9 @@ from fixtures.provision import Pipeline
 from outbox_pipeline.servers.state.relay_names import RelayNames
 
 
-def test_a_backlog_that_cannot_be_looked_up_is_unknown(untouched: Pipeline) -> None:
+def test_status_shows_the_relay_backlog_as_unknown_if_its_outbox_index_is_missing(
+    untouched: Pipeline,
+) -> None:
     def oldest_event_seconds() -> object:
         status = untouched.run("--json", "status", "--no-history", "--interval", "0.2", "--wait", "0")
         return status.document()["outbox"]["oldest_event_seconds"]

@@ -29,7 +29,9 @@ def define(folder: Path, like: Pipeline, name: str, **sections: Mapping[str, Any
 
 
 @pytest.mark.slow
-def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path) -> None:
+def test_plan_and_status_on_a_folder_report_a_separate_result_for_each_pipeline(
+    own_pipeline: Pipeline, tmp_path: Path
+) -> None:
     folder, good = tmp_path / "pipelines", own_pipeline.site.definition.pipeline
 
     def run(*arguments: str) -> Answer:
@@ -75,7 +77,7 @@ def test_each_pipeline_has_its_own_result(own_pipeline: Pipeline, tmp_path: Path
     assert (status.code, len(status.err.splitlines())) == (ExitCode.USAGE, 2)
 
 
-def test_a_process_with_many_open_files_can_connect(database: Database) -> None:
+def test_connecting_to_postgres_works_in_a_process_with_over_1024_open_files(database: Database) -> None:
     # In a process of its own: here, the clients of earlier tests may close a low descriptor at any time.
     program = (
         "import os, sys\n"

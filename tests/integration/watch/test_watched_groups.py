@@ -135,7 +135,9 @@ def test_status_checks_an_inbox_for_dead_letters_once_its_owner_is_trusted(relay
     assert finding["next_step"]["commands"] == []  # only the owner can run it
 
 
-def test_the_age_of_the_oldest_unread_record_comes_from_its_timestamp(relayed: Relayed) -> None:
+def test_status_computes_consumer_lag_from_the_timestamp_of_the_oldest_unread_record(
+    relayed: Relayed,
+) -> None:
     """The group is far behind and advances between the two samples, and `status` has never run before."""
     [group] = relayed.definition.watch.groups
     relayed.write(500, keys=1)

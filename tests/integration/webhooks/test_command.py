@@ -127,7 +127,7 @@ def test_webhooks_test_command_uses_the_delivery_policy_of_the_application(
     assert "outbox-pipeline[webhooks]" in outboxctl("webhooks test acme --app sender:app", 2)
 
 
-def test_a_restricted_role_delivers_and_reports_metrics(
+def test_webhook_worker_delivers_and_reports_metrics_with_a_restricted_postgres_role(
     hooks: Hooks, outboxctl: Run, pipeline_name: str
 ) -> None:
     role = pipeline_name

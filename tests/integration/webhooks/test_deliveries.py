@@ -74,7 +74,9 @@ def test_webhooks_are_sent_only_for_committed_events_and_have_valid_signatures(h
     assert verify(request.headers, request.body, SECRET) == str(event_id)
 
 
-def test_both_secrets_sign_during_a_rotation(hooks: Hooks, tmp_path: Path) -> None:
+def test_webhooks_are_signed_with_both_the_old_and_new_secret_during_a_rotation(
+    hooks: Hooks, tmp_path: Path
+) -> None:
     hooks.add()
     (tmp_path / "new").write_text(OTHER_SECRET + "\n")
     for days in (1, 1, 0):
@@ -122,7 +124,7 @@ def test_a_webhook_that_times_out_is_retried_with_the_same_id(hooks: Hooks) -> N
     assert len({request.id for request in hooks.receiver.requests}) == 1
 
 
-def test_a_hanging_endpoint_does_not_delay_others_and_shutdown_waits_for_it(hooks: Hooks) -> None:
+def test_a_hanging_webhook_endpoint_does_not_delay_deliveries_to_other_endpoints(hooks: Hooks) -> None:
     hooks.add("hanging")
     hooks.publish(*range(TOTAL_LIMIT + 1), key="")
     hooks.add()
@@ -153,7 +155,9 @@ def test_webhooks_are_delivered_in_order_after_an_hour_of_http_500_responses(hoo
 
 
 @pytest.mark.slow
-def test_an_endpoint_that_only_fails_is_suspended(hooks: Hooks, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_webhook_endpoint_that_keeps_failing_is_suspended(
+    hooks: Hooks, caplog: pytest.LogCaptureFixture
+) -> None:
     hooks.add()
     hooks.add("other")
     clock = SkippingClock(hooks)
@@ -172,7 +176,7 @@ def test_an_endpoint_that_only_fails_is_suspended(hooks: Hooks, caplog: pytest.L
     assert "endpoint acme is suspended" in caplog.text
 
 
-def test_retry_after_header_pauses_the_whole_endpoint_for_at_most_an_hour(hooks: Hooks) -> None:
+def test_retry_after_header_pauses_all_webhooks_to_an_endpoint_for_at_most_an_hour(hooks: Hooks) -> None:
     hooks.add()
     clock = SkippingClock(hooks)
     hooks.receiver.answer = lambda request: 200 if clock.skipped else response(429, "Retry-After: 999999")
@@ -195,7 +199,7 @@ def test_http_410_response_disables_the_webhook_endpoint(hooks: Hooks) -> None:
     assert (hooks.receiver.data(), hooks.status()["waiting"]) == ([1], 2)
 
 
-def test_a_new_url_reactivates_an_endpoint_disabled_by_http_410(hooks: Hooks) -> None:
+def test_a_new_url_reactivates_a_webhook_endpoint_disabled_by_http_410(hooks: Hooks) -> None:
     hooks.add()
     hooks.receiver.answer = lambda request: 410
     hooks.publish(1)
@@ -208,7 +212,7 @@ def test_a_new_url_reactivates_an_endpoint_disabled_by_http_410(hooks: Hooks) ->
     assert hooks.receiver.data("new") == [1, 2]
 
 
-def test_a_late_http_410_from_the_old_url_does_not_disable_the_endpoint(hooks: Hooks) -> None:
+def test_a_late_http_410_from_its_old_url_does_not_disable_a_webhook_endpoint(hooks: Hooks) -> None:
     hooks.add()
 
     def replace_and_refuse(_: object) -> int:
@@ -223,7 +227,7 @@ def test_a_late_http_410_from_the_old_url_does_not_disable_the_endpoint(hooks: H
     assert (hooks.status()["state"], hooks.receiver.data("new")) == ("active", [1])
 
 
-def test_the_previous_secret_may_be_deleted_during_a_rotation(
+def test_webhooks_are_still_delivered_if_the_old_secret_is_deleted_during_a_rotation(
     hooks: Hooks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A receiver that still expects it causes a retry, not a dead letter."""
@@ -240,7 +244,7 @@ def test_the_previous_secret_may_be_deleted_during_a_rotation(
     Webhook(OTHER_SECRET).verify(last.body, last.headers)
 
 
-def test_rejected_and_oversized_events_become_dead_letters(
+def test_oversized_webhooks_and_those_the_receiver_rejects_become_dead_letters(
     hooks: Hooks, caplog: pytest.LogCaptureFixture
 ) -> None:
     hooks.add()
@@ -258,7 +262,7 @@ def test_rejected_and_oversized_events_become_dead_letters(
     assert SECRET not in f"{caplog.text}{hooks.log('detail')}"
 
 
-def test_old_log_rows_and_delivered_jobs_are_pruned(hooks: Hooks) -> None:
+def test_webhook_worker_prunes_old_attempt_logs_and_delivered_webhooks(hooks: Hooks) -> None:
     hooks.add()
     hooks.publish(1, 2)
     hooks.deliver()
@@ -269,7 +273,7 @@ def test_old_log_rows_and_delivered_jobs_are_pruned(hooks: Hooks) -> None:
         until(lambda: hooks.conn.execute("SELECT position FROM inbox_job").fetchall() == [(2,)])
 
 
-def test_removing_an_endpoint_also_deletes_jobs_from_a_concurrent_transaction(hooks: Hooks) -> None:
+def test_removing_a_webhook_endpoint_also_deletes_webhooks_queued_concurrently(hooks: Hooks) -> None:
     """Such a job would go to whoever gets the endpoint's name next."""
     hooks.add()
     with psycopg.connect(hooks.dsn, autocommit=True) as other, ThreadPoolExecutor() as threads:
@@ -300,7 +304,7 @@ def test_publishing_a_webhook_is_not_blocked_by_an_endpoint_removal(hooks: Hooks
 
 
 @pytest.mark.slow
-def test_events_from_kafka_are_queued_once_for_each_subscriber(bench: Bench, hooks: Hooks) -> None:
+def test_a_kafka_event_is_sent_once_to_each_subscribed_webhook_endpoint(bench: Bench, hooks: Hooks) -> None:
     hooks.add()
     hooks.add("refunds", events=["Refunded"])
     first = bench.send(1)

@@ -52,7 +52,7 @@ def send(
 
 
 @pytest.mark.parametrize("host", [PRIVATE, "localhost", "[::1]", "[::ffff:127.0.0.1]", "0x7f000001"])
-def test_loopback_is_refused_by_default(private: Receiver, host: str) -> None:
+def test_webhooks_to_loopback_addresses_are_refused_by_default(private: Receiver, host: str) -> None:
     result = send(
         f"http://{host}:{private.server_port}/",
         replace(POLICY, allow_networks=DeliveryPolicy().allow_networks),
@@ -74,14 +74,14 @@ def test_webhook_client_connects_only_to_the_allowed_address_of_a_host(public: R
 
 
 @pytest.mark.parametrize("status", [301, 307])
-def test_a_redirect_to_a_private_address_is_not_followed(
+def test_webhook_client_does_not_follow_a_redirect_to_a_private_address(
     public: Receiver, private: Receiver, status: int
 ) -> None:
     public.answer = lambda request: response(status, f"Location: {private.url}/")
     assert send(public.url).status == status
 
 
-def test_a_proxy_in_the_environment_is_ignored(
+def test_webhook_client_ignores_the_http_proxy_environment_variable(
     public: Receiver, private: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", private.url)
@@ -90,7 +90,7 @@ def test_a_proxy_in_the_environment_is_ignored(
 
 
 @pytest.mark.usefixtures("private")
-def test_the_certificate_is_checked_against_the_name_in_the_url(tmp_path: Path) -> None:
+def test_webhook_client_checks_the_tls_certificate_against_the_host_in_the_url(tmp_path: Path) -> None:
     certificates.create_authority(tmp_path)
     certificates.issue_server(tmp_path, "unused")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -103,7 +103,7 @@ def test_the_certificate_is_checked_against_the_name_in_the_url(tmp_path: Path) 
         assert "mismatch" in send(f"https://localhost:{port}/", trusting).detail
 
 
-def test_a_hanging_dns_lookup_fails_with_a_connect_timeout(public: Receiver) -> None:
+def test_a_webhook_fails_with_a_connect_timeout_if_the_dns_lookup_hangs(public: Receiver) -> None:
     def resolve(host: str) -> list[str]:
         public.released.wait()
         return [ALLOWED]
@@ -112,7 +112,7 @@ def test_a_hanging_dns_lookup_fails_with_a_connect_timeout(public: Receiver) -> 
     assert result.detail == "no connection within 0.1 s"
 
 
-def test_an_endless_http_response_times_out_or_is_truncated(public: Receiver) -> None:
+def test_an_endless_http_response_to_a_webhook_times_out_or_is_truncated(public: Receiver) -> None:
     def trickle() -> Iterator[bytes]:
         while not public.released.wait(0.05):
             yield b"x"
@@ -130,7 +130,9 @@ def test_a_non_http_response_to_a_webhook_is_reported_as_an_error(public: Receiv
     assert send(public.url).detail.startswith("the response is not HTTP")
 
 
-def test_nothing_is_sent_without_the_secret(public: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_webhook_is_sent_if_its_signing_secret_is_missing(
+    public: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("WEBHOOK_SECRETS")
     assert send(public.url).detail.startswith(f"cannot sign: {REFERENCE}")
     assert public.connections == 0

@@ -29,7 +29,7 @@ def run(goal: Goal, ours: tuple[float, ...], peer: tuple[float, ...], *, warm: b
     return Run("make bench", "abcdef0", "2026-01-01", 2, 1.0, figures, (goal,))
 
 
-def test_benchmark_ratios_are_computed_per_round() -> None:
+def test_benchmark_compares_each_measurement_with_the_baseline_of_the_same_repetition() -> None:
     [outcome] = run(Goal(RATE, "peer", at_least=2), (200, 20, 200), (100, 10, 100)).outcomes()
     assert (outcome.ratios, outcome.verdict) == ((2, 2, 2), "met")
 
@@ -58,7 +58,7 @@ def test_a_benchmark_with_few_rounds_or_cold_servers_is_inconclusive() -> None:
     assert [one.verdict for each in runs for one in each.outcomes()] == ["undecided", "undecided (cold)"]
 
 
-def test_benchmark_range_excludes_more_outliers_with_more_rounds() -> None:
+def test_benchmark_result_range_excludes_more_outliers_with_more_repetitions() -> None:
     assert [spread(range(1, n + 1)) for n in (1, 3, 7, 8, 15)] == [(1, 1), (1, 3), (1, 7), (2, 7), (4, 12)]
 
 

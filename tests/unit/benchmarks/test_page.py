@@ -70,13 +70,13 @@ def test_a_full_benchmark_run_fills_the_performance_page_without_commit_hashes()
     assert [path for path, content in texts.items() if REVISION in content or "abcdef01" in content] == []
 
 
-def test_the_readme_has_three_rows_with_one_figure_and_one_baseline_each() -> None:
+def test_readme_benchmark_table_has_three_rows_with_one_figure_and_one_baseline_each() -> None:
     readme = page.generated(stored(DEFAULT))[page.README]
     rows = [line.split(" | ") for line in readme.split("\n") if "| **30 " in line]
     assert [re.findall(r"\d+", ours + baseline) for _, ours, baseline in rows] == [["30", "20"]] * 3
 
 
-def test_the_main_table_compares_handlers_with_a_local_and_a_distant_database() -> None:
+def test_performance_page_compares_handlers_with_a_local_and_a_distant_database() -> None:
     rows = [line for line in page.generated(stored(DEFAULT))[page.PAGE].split("\n") if "away and on" in line]
     assert len(rows) == 2
     assert all("| **30 and 30 events/s** | 20 and 20 events/s" in row for row in rows)
@@ -92,7 +92,7 @@ def test_performance_page_shows_the_results_of_the_table_growth_benchmark() -> N
     assert "| 1,000 | 302 | 130 |" in text  # 604.8 million rows of 500 bytes, 1,296 million ids of 100
 
 
-def test_a_run_replaces_only_the_figures_that_it_has_measured() -> None:
+def test_a_new_benchmark_run_replaces_only_the_stored_figures_that_it_has_measured() -> None:
     [default] = map(Run.of, json.loads(stored(DEFAULT)))
     both = page.with_run(stored(DEFAULT), growth_run())
     assert list(map(Run.of, json.loads(both))) == [default, growth_run()]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from outbox_connectors.shared.service import backoff
 
 
-def test_the_delay_doubles_up_to_its_limit() -> None:
+def test_backoff_delay_doubles_up_to_its_limit() -> None:
     assert [backoff.delay(n, 0.5, 5) for n in (1, 2, 3, 4, 5, 6)] == [0.5, 1, 2, 4, 5, 5]
 
 
@@ -30,7 +30,7 @@ def test_jitter_can_shorten_or_lengthen_the_backoff_delay() -> None:
 
 
 @given(st.integers(1, 3000), st.floats(0.001, 100), st.floats(0.001, 100), st.floats(0, 0.99))
-def test_the_delay_never_shrinks_and_stays_within_its_bounds(
+def test_backoff_delay_never_shrinks_and_stays_within_its_bounds(
     attempt: int, first: float, longest: float, random: float
 ) -> None:
     delay = backoff.delay(attempt, first, longest, jitter=0.3, random=random)

@@ -200,7 +200,7 @@ def test_heartbeats_without_an_action_query_are_critical_only_on_debezium_3_6() 
         assert found["bare_heartbeat"] is severity
 
 
-def test_the_default_of_publishing_all_tables_causes_a_warning() -> None:
+def test_connector_check_warns_about_the_debezium_default_of_publishing_all_tables() -> None:
     tables = {"connector.class": "PostgresConnector", "plugin.name": "pgoutput", "topic.prefix": "shop"}
     assert [(f.code, f.severity) for f in check(tables)] == [("all_tables", Severity.WARNING)]
     assert not check(tables | {"publication.autocreate.mode": "filtered"})
@@ -226,7 +226,7 @@ def test_a_predicate_that_sends_another_table_to_the_event_router_is_reported(
     assert ("no_predicate" in {finding.code for finding in check(changed(GOOD, change))}) is is_reported
 
 
-def test_failover_needs_postgresql_17() -> None:
+def test_connector_check_reports_slot_failover_enabled_before_postgres_17() -> None:
     assert "slot_failover" in {f.code for f in check(GOOD, postgres_major=16)}
     assert "slot_failover" not in {f.code for f in check(GOOD, postgres_major=17)}
 
@@ -307,7 +307,7 @@ def test_partitions_not_matched_by_the_table_include_list_are_reported(captured:
 
 
 @pytest.mark.parametrize(("debezium", "is_harmless"), [(None, False), (V370, False), (V371, True)])
-def test_a_custom_outbox_needs_no_row_trigger_from_debezium_3_7_1(
+def test_a_missing_trigger_on_a_custom_outbox_table_is_harmless_from_debezium_3_7_1(
     debezium: Version | None, is_harmless: bool
 ) -> None:
     table = replace(TABLE, columns=TABLE.columns[1:], has_row_trigger=False)
@@ -320,7 +320,9 @@ def test_a_custom_outbox_needs_no_row_trigger_from_debezium_3_7_1(
     ("query", "may_stay"),
     [("UPDATE hb SET t=1", True), ("SELECT pg_logical_emit_message(true, 'x', '')", False)],
 )
-def test_advice_never_suggests_keeping_a_heartbeat_query_that_loses_rows(query: str, may_stay: bool) -> None:
+def test_connector_check_never_advises_keeping_a_heartbeat_query_that_loses_rows(
+    query: str, may_stay: bool
+) -> None:
     config = GOOD | {"heartbeat.interval.ms": "10000", "heartbeat.action.query": query}
     (finding,) = [
         one for one in check(config, debezium=V370, own_format=True) if one.code == "heartbeat_query"
@@ -332,12 +334,12 @@ def test_the_standard_outbox_table_passes_all_checks() -> None:
     assert check(GOOD, debezium=V370, postgres_major=18, table=TABLE) == []
 
 
-def test_a_default_on_a_column_that_is_not_null_is_fine() -> None:
+def test_outbox_table_check_accepts_a_default_value_on_a_not_null_column() -> None:
     table = replace(TABLE, columns=with_column("event_version", default="1"))
     assert check(GOOD, debezium=V370, table=table) == []
 
 
-def test_a_missing_row_trigger_is_only_a_warning_from_debezium_3_7_1() -> None:
+def test_a_missing_outbox_trigger_is_a_warning_instead_of_critical_from_debezium_3_7_1() -> None:
     table = replace(TABLE, has_row_trigger=False)
     assert [f.severity for f in check(GOOD, debezium=V370, table=table)] == [Severity.CRITICAL]
     assert [f.severity for f in check(GOOD, debezium=V371, table=table)] == [Severity.WARNING]
@@ -372,7 +374,7 @@ def test_short_topic_retention_is_reported_for_a_relay_only_if_rows_are_kept() -
     assert retention(definition(topics + "outbox: {rows: deleted}\n"), relayed=True) == []
 
 
-def test_a_topic_with_unreadable_settings_is_reported_as_not_checked() -> None:
+def test_retention_check_reports_a_topic_with_unreadable_settings_as_not_checked() -> None:
     [found] = retention(definition(""), [TopicSpec("hidden", 1, 1, {})])
     assert (found.code, "hidden" in found.cause) == ("topics_not_checked", True)
 
@@ -469,7 +471,7 @@ def test_a_configured_column_missing_from_a_custom_outbox_is_critical() -> None:
     assert [(f.severity, "message_key" in str(f.next_step)) for f in found] == [(Severity.CRITICAL, True)]
 
 
-def test_config_provider_references_are_skipped_by_the_checks_with_a_note() -> None:
+def test_connector_check_skips_values_from_kafka_config_providers_and_says_so() -> None:
     keys = ("database.hostname", "topic.prefix", "slot.name", "table.include.list", "value.converter")
     config = {**FOREIGN, **dict.fromkeys(keys, "${file:/run/s.properties:x}")}
     found = check({**config, "database.password": "${env:P}"}, debezium=V370)
@@ -481,7 +483,7 @@ def test_config_provider_references_are_skipped_by_the_checks_with_a_note() -> N
     ]
 
 
-def test_a_negated_predicate_that_matches_the_outbox_is_accepted() -> None:
+def test_connector_check_accepts_a_negated_transform_predicate_that_matches_the_outbox() -> None:
     change: Change = {"predicates.isOutbox.pattern": "__debezium-heartbeat.*", ROUTER + "negate": "true"}
     assert "predicate_pattern" not in {f.code for f in check(changed(GOOD, change))}
 
@@ -507,16 +509,16 @@ def test_every_connector_finding_code_has_a_test_case() -> None:
 
 
 @pytest.mark.parametrize("key", sorted(GOOD))
-def test_replacing_a_valid_value_with_a_provider_reference_causes_no_warning(key: str) -> None:
+def test_connector_check_does_not_warn_about_a_value_from_a_kafka_config_provider(key: str) -> None:
     found = check({**GOOD, key: "${env:VALUE}"}, debezium=V370, postgres_major=18)
     assert {f.code for f in found} <= {"references"}
 
 
-def test_a_literal_password_next_to_a_provider_reference_is_still_reported() -> None:
+def test_connector_check_reports_a_literal_password_next_to_a_config_provider_reference() -> None:
     fires("literal_secret", GOOD, {"value.converter.schema.registry.url": "https://ada:plain@${env:HOST}/"})
 
 
-def test_a_provider_reference_does_not_suppress_findings_about_other_properties() -> None:
+def test_a_config_provider_reference_does_not_hide_errors_in_other_connector_properties() -> None:
     fires("slot_name", GOOD, {"slot.name": "Not-Valid", "name": "${env:NAME}"})  # "is not a valid slot name"
 
 

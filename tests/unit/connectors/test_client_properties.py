@@ -60,7 +60,9 @@ def test_error_for_an_ineffective_kafka_property_includes_the_line_number() -> N
 
 @pytest.mark.parametrize("key", ["user", "database"])
 @pytest.mark.parametrize("reference", ["${secretsmanager:prod/outbox:name}", "x_${file:/s:name}"])
-def test_connector_user_and_database_cannot_be_provider_references(key: str, reference: str) -> None:
+def test_connector_user_and_database_cannot_come_from_a_kafka_config_provider(
+    key: str, reference: str
+) -> None:
     value = {"user": "shop_cdc", "database": "shop"}[key]
     text = MINIMAL.replace(f"    {key}: {value}\n", f'    {key}: "{reference}"\n')
     with pytest.raises(DefinitionError, match=rf"connector\.{key} is a reference") as caught:

@@ -42,7 +42,7 @@ def test_a_definition_with_a_duplicate_pipeline_slot_or_connector_name_is_reject
     assert found.rejected[f"{tmp_path}/b.yaml"].problem == f"{kind} a is also defined in {tmp_path}/a.yaml"
 
 
-def test_slots_on_different_servers_may_have_one_name(tmp_path: Path) -> None:
+def test_two_pipelines_may_use_the_same_slot_name_on_different_postgres_servers(tmp_path: Path) -> None:
     write(tmp_path / "a.yaml")
     write(tmp_path / "b.yaml", slot="a", host="other")
     assert load_all([tmp_path], {}).rejected == {}

@@ -44,14 +44,14 @@ def test_a_generated_config_shows_no_drift_for_any_debezium_version(version: Ver
         ("column.exclude.list", r"public\.outbox\.payload", True),
     ],
 )
-def test_a_changed_property_is_drift(key: str, value: str, routes: bool) -> None:
+def test_a_changed_connector_property_is_reported_as_config_drift(key: str, value: str, routes: bool) -> None:
     (found,) = drift(DEFINITION, {**OURS, key: value}, 18)
     assert (found.key, found.have, found.routes) == (key, value, routes)
     assert found.want == OURS.get(key)
     assert found.why
 
 
-def test_a_removed_property_is_drift() -> None:
+def test_a_removed_connector_property_is_reported_as_config_drift() -> None:
     live = {key: value for key, value in OURS.items() if key != "errors.tolerance"}
     (found,) = drift(DEFINITION, live, 18)
     assert found.have is None
@@ -65,11 +65,11 @@ def test_config_drift_that_loses_events_is_listed_first() -> None:
 @pytest.mark.parametrize(
     ("key", "value"), [("tasks.max", "2"), ("poll.interval.ms", "500"), ("producer.override.linger.ms", "5")]
 )
-def test_changed_tuning_properties_are_not_reported_as_drift(key: str, value: str) -> None:
+def test_changed_connector_tuning_properties_are_not_reported_as_config_drift(key: str, value: str) -> None:
     assert drift(DEFINITION, {**OURS, key: value}, 18) == ()
 
 
-def test_overrides_in_the_definition_are_not_reported_as_drift() -> None:
+def test_connector_properties_overridden_in_outbox_yaml_are_not_reported_as_drift() -> None:
     own = definition(
         'connect: {url: "http://x:1", config: {snapshot.mode: initial, errors.tolerance: all}}\n'
     )
@@ -94,7 +94,7 @@ def test_a_connector_not_created_by_apply_is_not_checked_for_drift() -> None:
     assert drift(DEFINITION, {**OURS, "slot.name": "theirs", "topic.prefix": "theirs"}, 18) == ()
 
 
-def test_a_provider_reference_is_not_reported_as_drift() -> None:
+def test_a_connector_property_from_a_kafka_config_provider_is_not_reported_as_drift() -> None:
     assert drift(DEFINITION, {**OURS, "table.include.list": "${file:/x:tables}"}, 18) == ()
 
 

@@ -250,7 +250,9 @@ def test_a_tombstone_record_has_no_content_type_header() -> None:
 
 
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False)))
-def test_what_is_not_measured_exactly_is_not_underestimated(numbers: list[float]) -> None:
+def test_payload_size_estimate_for_numbers_is_never_below_their_size_as_jsonb_text(
+    numbers: list[float],
+) -> None:
     text = json.dumps(numbers)
     assert len(jsonb_text(text)) <= len(text) + 350 * len(re.findall(r"\de[+-]", text))
 

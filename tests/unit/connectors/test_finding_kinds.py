@@ -167,7 +167,7 @@ def test_third_party_connectors_are_not_flagged_for_a_different_outbox_format(
 
 
 @pytest.mark.parametrize("config", [MIXED_CASE, BYTES, REFERENCES, AVRO])
-def test_only_harmless_config_differences_have_severity_ok(config: dict[str, str]) -> None:
+def test_connector_check_rates_only_harmless_config_differences_as_ok(config: dict[str, str]) -> None:
     for found in check(config, debezium=V370, postgres_major=18):
         assert (found.severity is Severity.OK) == (found.kind is FindingKind.DIFFERS or found.kind is None)
 
@@ -195,7 +195,7 @@ def test_poll_interval_is_reported_only_when_above_the_debezium_default() -> Non
     assert "poll_interval" in codes({**BYTES, "poll.interval.ms": "5000"})
 
 
-def test_multiple_provider_references_produce_a_single_note() -> None:
+def test_connector_check_gives_a_single_note_for_all_config_provider_references() -> None:
     found = [one.cause for one in check(REFERENCES, debezium=V370) if one.code == "references"]
     assert found == ["9 values are references and were not checked"]
 

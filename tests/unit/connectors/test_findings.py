@@ -5,7 +5,7 @@ from __future__ import annotations
 from outbox_connectors.findings import Finding, Severity
 
 
-def test_equal_findings_are_deduplicated_as_dict_keys() -> None:
+def test_identical_diagnostic_findings_are_deduplicated_as_dict_keys() -> None:
     twice = [Finding("a", Severity.WARNING, "it is so", evidence={"lag": 1}) for _ in range(2)]
     other = Finding("a", Severity.WARNING, "it is so", evidence={"lag": 2})
     assert list(dict.fromkeys([*twice, other])) == [twice[0], other]

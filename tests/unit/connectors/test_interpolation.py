@@ -35,13 +35,13 @@ def test_environment_variables_are_interpolated_with_defaults_and_escapes(text: 
     assert interpolate(text, ENVIRON) == expected
 
 
-def test_a_missing_variable_is_named() -> None:
+def test_error_for_an_unset_environment_variable_in_outbox_yaml_names_the_variable() -> None:
     with pytest.raises(DefinitionError, match="variable NONE is not set"):
         interpolate("x ${NONE}", ENVIRON)
 
 
 @pytest.mark.parametrize("text", ["${", "${}", "${1X}", "${A B}", "${HOST", "${:-x}"])
-def test_malformed_variable_syntax_is_rejected(text: str) -> None:
+def test_malformed_environment_variable_syntax_in_outbox_yaml_is_rejected(text: str) -> None:
     with pytest.raises(DefinitionError, match="does not start a valid variable"):
         interpolate(text, ENVIRON)
 

@@ -236,18 +236,18 @@ def test_definition_errors_never_show_environment_variable_values() -> None:
         failure(text, PW=SECRET + "-long-enough-to-be-refused-anywhere")
 
 
-def test_variables_are_not_read_as_yaml() -> None:
+def test_environment_variable_values_in_outbox_yaml_are_not_parsed_as_yaml() -> None:
     found = definition("outbox: {writers: ['${ROLE}']}\n", {"ROLE": "[a, b]: {c}\n"})
     assert found.outbox.writers == ("[a, b]: {c}\n",)
 
 
-def test_numbers_may_come_from_variables() -> None:
+def test_numeric_settings_in_outbox_yaml_may_come_from_environment_variables() -> None:
     text = changed("host: db", "host: ${HOST}\n    port: ${PORT:-5432}")
     found = loads(text, source="x", environ={"HOST": "10", "PORT": "6543"})
     assert (found.postgres.connector.host, found.postgres.connector.port) == ("10", 6543)
 
 
-def test_anchors_and_merges_work() -> None:
+def test_outbox_yaml_supports_yaml_anchors_and_merge_keys() -> None:
     found = definition(
         "  defaults: &topic {partitions: 3}\n  aggregates:\n    order: {<<: *topic, replication_factor: 2}\n"
     )
@@ -260,7 +260,7 @@ def test_a_yaml_alias_bomb_does_not_hang_the_loader() -> None:
     assert "unknown key a0" in str(failure(bomb))
 
 
-def test_a_client_certificate_needs_no_password() -> None:
+def test_outbox_yaml_needs_no_connector_password_if_a_client_certificate_is_set() -> None:
     text = changed("    password: ${env:CDC}\n", "    ssl: {sslcert: /c.pem, sslkey: /k.pem}\n")
     assert loads(text, source="x", environ={}).postgres.connector.password == ""
 

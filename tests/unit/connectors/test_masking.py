@@ -39,7 +39,7 @@ def test_literal_secrets_are_masked_and_provider_references_are_shown(
 
 
 @pytest.mark.parametrize("key", ["ssl.keystore.certificate.chain", "ssl.truststore.certificates"])
-def test_certificates_are_masked_as_kafka_does_but_are_no_finding(key: str) -> None:
+def test_certificates_in_a_connector_config_are_masked_but_not_reported_as_secrets(key: str) -> None:
     assert without_secret(f"producer.override.{key}", "-----BEGIN") == "***"
     assert not is_literal_secret(key, "-----BEGIN")
 
@@ -49,7 +49,7 @@ def test_only_passwords_are_masked_in_the_generated_connector_config() -> None:
     assert hidden == {"database.password", "database.sslpassword"}
 
 
-def test_a_non_debezium_config_is_masked_except_for_its_class_and_references() -> None:
+def test_a_non_debezium_connector_config_is_masked_except_class_and_secret_references() -> None:
     config = {"connector.class": "HttpSink", "keyfile": "${env:KEY}", "database.user": "scott/tiger"}
     assert shown_config(config) == config | {"database.user": "***"}
 
@@ -77,7 +77,7 @@ def test_secret_config_values_are_masked_in_error_messages(
     assert shown_message(message, config) == printed
 
 
-def test_a_hash_salt_in_a_property_name_is_masked() -> None:
+def test_a_hash_salt_in_a_connector_property_name_is_masked_in_output() -> None:
     prefix = "column.mask.hash.v2.SHA-256.with.salt."
     config = {"connector.class": "PostgresConnector", f"{prefix}pepper": "a.b.c", f"{prefix}pep.per": "a.b.d"}
     assert list(shown_config(config).values()) == list(config.values())

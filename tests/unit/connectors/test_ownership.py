@@ -75,14 +75,14 @@ def test_a_connector_not_created_by_apply_is_reported_with_the_differing_propert
         ("record: {value: json}", True, True, False),
     ],
 )
-def test_the_definition_determines_which_parts_of_the_pipeline_are_managed(
+def test_outbox_yaml_determines_whether_outboxctl_manages_connector_table_and_format(
     extra: str, connector: bool, table: bool, record: bool
 ) -> None:
     assert definition(extra).ownership == Ownership(Capture.OUTBOX, connector, table, record)
 
 
 @pytest.mark.parametrize("capture", [Capture.TABLES, Capture.UNKNOWN])
-def test_a_pipeline_without_an_outbox_manages_nothing_and_has_no_heartbeat_table(capture: Capture) -> None:
+def test_outboxctl_manages_no_part_of_a_pipeline_that_has_no_outbox(capture: Capture) -> None:
     observed = replace(DEFINITION, captured=capture)
     assert observed.ownership == Ownership(capture, False, False, False)
     with pytest.raises(UsageError, match="needs an outbox"):
@@ -115,7 +115,7 @@ def test_outbox_rows_are_kept_by_default_only_for_a_fully_managed_outbox(extra: 
         ("", False),
     ],
 )
-def test_the_heartbeat_table_is_left_alone_if_the_heartbeat_query_may_write_to_it(
+def test_a_heartbeat_query_that_may_write_to_the_heartbeat_table_is_recognized(
     query: str, may_write: bool
 ) -> None:
     view = View({"heartbeat.action.query": query})

@@ -105,7 +105,7 @@ def test_every_supported_dataclass_field_type_round_trips_through_json() -> None
     assert (type(found.ratio), type(found.free["a"][0])) == (float, float)
 
 
-def test_a_lazy_object_is_encoded_like_its_value() -> None:
+def test_django_lazy_objects_in_a_payload_are_encoded_like_their_values() -> None:
     assert to_json([SimpleLazyObject(lambda: Decimal("9.90"))]) == '["9.90"]'
 
 
@@ -192,13 +192,15 @@ class Counted:
         (Line(Sku("a"), json.loads("null")), "price"),
     ],
 )
-def test_a_value_that_would_not_survive_is_not_written(payload: object, path: str) -> None:
+def test_a_typed_payload_is_rejected_if_it_cannot_be_read_back_from_its_json(
+    payload: object, path: str
+) -> None:
     with pytest.raises(InvalidJson, match=rf"cannot be read back as \w+: \$\.{path}: ") as caught:
         json_text("payload", payload, 1000)
     assert "secret" not in str(caught.value)
 
 
-def test_a_payload_is_accepted_if_a_round_trip_changes_only_value_types() -> None:
+def test_a_typed_payload_is_accepted_if_a_json_round_trip_changes_only_value_types() -> None:
     free = {"id": UUID(int=1), "at": [datetime(2026, 1, 2, tzinfo=UTC)], "pair": (Decimal("0.10"), 2)}
     for payload in (Lossy(hidden=1, free=free), Everything(free=free), Line(Sku("a"), json.loads("0.1"))):
         assert json_text("payload", payload, 1000) == to_json(payload)

@@ -81,7 +81,7 @@ def test_overriding_transforms_or_predicates_omits_the_content_type_header(overr
     assert not re.search("contentType|isTombstone", str(config))
 
 
-def test_header_placement_is_omitted_when_no_header_columns_are_configured() -> None:
+def test_generated_connector_config_maps_no_headers_if_the_outbox_has_no_header_columns() -> None:
     columns = "outbox: {columns: {id: Id, aggregate_type: Kind, aggregate_id: Key, payload: Body}}\n"
     assert "transforms.outbox.table.fields.additional.placement" not in rendered(columns)
     own = 'connect: {config: {transforms.outbox.table.fields.additional.placement: "Type:header:kind"}}\n'
@@ -96,7 +96,7 @@ def test_an_invalid_version_string_is_rejected(text: str) -> None:
         Version.parse(text)
 
 
-def test_every_connector_profile_entry_has_a_reason_and_valid_fields() -> None:
+def test_every_entry_of_the_connector_config_template_has_a_reason_and_valid_fields() -> None:
     for prop in properties():
         assert prop.why.endswith("."), prop.key
         assert prop.form in ("", "watch", "connector")
@@ -107,7 +107,9 @@ def test_every_connector_profile_entry_has_a_reason_and_valid_fields() -> None:
 @pytest.mark.parametrize("debezium", [V36, V370, V371], ids=str)
 @pytest.mark.parametrize("payload", ["jsonb", "bytea"])
 @pytest.mark.parametrize("interval", ["10s", "off"])
-def test_each_property_is_rendered_once(debezium: Version, payload: str, interval: str) -> None:
+def test_generated_connector_config_sets_each_property_only_once(
+    debezium: Version, payload: str, interval: str
+) -> None:
     form = "connector" if interval == "off" else "watch"
     keys = [prop.key for prop in properties() if prop.applies(form, payload, debezium)]
     assert len(keys) == len(set(keys))
@@ -134,7 +136,7 @@ def test_connector_writes_the_heartbeat_table_when_watch_heartbeats_are_off() ->
     )
 
 
-def test_heartbeats_are_more_frequent_on_36() -> None:
+def test_generated_connector_config_has_more_frequent_heartbeats_on_debezium_3_6() -> None:
     assert rendered(OFF, V36)["heartbeat.interval.ms"] == "1000"
     assert rendered(OFF, V371)["heartbeat.interval.ms"] == "10000"
 
@@ -156,14 +158,14 @@ def test_bytea_payloads_use_the_binary_converter_with_a_json_delegate() -> None:
     assert not any(key.startswith(delegate) for key in rendered())
 
 
-def test_names_are_escaped_where_they_are_patterns() -> None:
+def test_table_and_topic_names_are_escaped_in_regexes_of_the_generated_connector_config() -> None:
     config = rendered("outbox: {table: my-schema.out_box}\nconnect: {topic_prefix: a.b}\n")
     assert config["table.include.list"] == r"my-schema\.out_box,my-schema\.out_box_heartbeat"
     assert config["predicates.isOutbox.pattern"] == r"a\.b\.my-schema\.out_box"
     assert config["topic.creation.heartbeats.include"] == r"a\.b\.my-schema\.out_box_heartbeat"
 
 
-def test_a_pattern_matches_its_name_only() -> None:
+def test_a_name_escaped_for_a_connector_config_regex_matches_only_itself() -> None:
     name = r"a.b$c^d|e*f+g?h(i)[j]{k}\l-m"
     assert re.fullmatch(pattern(name), name)
     assert not re.fullmatch(pattern("a.b"), "axb")
@@ -198,7 +200,7 @@ def test_topic_template_is_converted_to_the_event_router_replacement() -> None:
     assert config["transforms.outbox.route.topic.replacement"] == "ev.${routedByValue}.v1"
 
 
-def test_optional_settings_appear_only_when_given() -> None:
+def test_generated_connector_config_omits_optional_tls_settings_by_default() -> None:
     assert not any(key.startswith("database.ssl") for key in rendered() if key != "database.sslmode")
 
 
@@ -207,7 +209,7 @@ def test_user_config_overrides_the_generated_connector_properties() -> None:
     assert (config["poll.interval.ms"], config["errors.tolerance"], config["my.own"]) == ("50", "all", "x")
 
 
-def test_overriding_a_safety_property_is_reported() -> None:
+def test_overriding_a_safety_critical_connector_property_in_outbox_yaml_is_reported() -> None:
     config = "{poll.interval.ms: 50, errors.tolerance: all, slot.name: x, plugin.name: pgoutput}"
     own = definition(f"connect: {{config: {config}}}\n")
     slot, tolerance = protected_overrides(own, debezium=V370, postgres_major=18)
@@ -216,11 +218,11 @@ def test_overriding_a_safety_property_is_reported() -> None:
     assert str(slot.next_step).startswith("set postgres.slot instead")
 
 
-def test_no_override_is_reported_for_a_default_definition() -> None:
+def test_a_default_outbox_yaml_gets_no_warning_about_overridden_connector_properties() -> None:
     assert protected_overrides(definition(), debezium=V370, postgres_major=18) == ()
 
 
-def test_every_property_has_a_reason() -> None:
+def test_every_property_of_the_generated_connector_config_has_an_explanation() -> None:
     own = definition("connect: {config: {poll.interval.ms: 50, producer.override.sasl.jaas.config: x}}\n")
     found = reasons(own, debezium=V370, postgres_major=18)
     assert [reason.key for reason in found] == list(render(own, debezium=V370, postgres_major=18))
@@ -232,7 +234,7 @@ def test_every_property_has_a_reason() -> None:
     assert by_key["database.password"].value == "${env:CDC}"
 
 
-def test_the_reference_lists_every_property() -> None:
+def test_the_reference_docs_list_every_generated_connector_property() -> None:
     reference = (ROOT / "docs/reference/connector.md").read_text("utf-8")
     rows = re.findall(r"^\| `([a-zA-Z.]+)` \| (.*?) \| (.*) \|$", reference, re.MULTILINE)
     listed = {(key, why) for key, _, why in rows}

@@ -120,7 +120,7 @@ def test_custom_header_columns_come_before_the_content_type_header() -> None:
     )
 
 
-def test_payload_bytes_pass_untouched() -> None:
+def test_a_binary_outbox_payload_becomes_the_kafka_record_value_unchanged() -> None:
     row = Row("x", "order", "42", "T", "1", b"\xff\0", "infinity", None, None, None, None)
     assert row_record(row, "t").value == b"\xff\0"
     assert row_record(row, "t").headers[-1] == ("content-type", b"application/octet-stream")

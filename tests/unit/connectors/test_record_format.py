@@ -40,7 +40,7 @@ def test_connector_config_with_the_default_record_format_matches_the_saved_snaps
     assert [f"{key}={value}" for key, value in config.items()] == RENDERED[case]
 
 
-def test_preserved_connector_properties_keep_their_original_stored_values() -> None:
+def test_connector_properties_listed_under_preserve_keep_their_values_in_kafka_connect() -> None:
     rendered, preserve = render_for_oldest(ADOPTED), ADOPTED.connect.preserve
     stored = preserved_properties.to_store(rendered, preserve, {"database.password": "literal"})
     assert [stored.get(key) for key in preserve] == ["literal", None, "${file:/names:slot}"]
@@ -72,7 +72,9 @@ def test_overriding_a_default_on_an_adopted_connector_is_reported_as_drift(key: 
         ("connect: {adopted: true, preserve: {database.password: hunter2}}", "use absent, secret or"),
     ],
 )
-def test_an_invalid_record_or_preserve_setting_is_rejected_with_a_hint(text: str, said: str) -> None:
+def test_invalid_record_or_preserve_settings_in_outbox_yaml_are_rejected_with_a_hint(
+    text: str, said: str
+) -> None:
     with pytest.raises(DefinitionError, match=said) as refused:
         definition(text)
     assert "hunter2" not in str(refused.value)
@@ -86,7 +88,9 @@ def test_an_invalid_record_or_preserve_setting_is_rejected_with_a_hint(text: str
         ("{headers: [], value: json_with_schema, envelope: [id]}", "record.envelope with json_with_schema"),
     ],
 )
-def test_an_unsupported_record_format_is_reported_with_the_reason(record: str, named: str) -> None:
+def test_an_unsupported_kafka_record_format_in_outbox_yaml_is_reported_with_the_reason(
+    record: str, named: str
+) -> None:
     columns = {**COLUMNS, "total": TableColumn("total", "numeric(9,2)", True)}
     (found,) = unsupported_parts(definition(f"record: {record}"), columns)
     assert found.startswith(named)
@@ -123,7 +127,7 @@ def test_a_payload_with_unpredictable_debezium_json_expansion_is_rejected(payloa
         ('"schema"', '"other"', False),
     ],
 )
-def test_expanded_json_comparison_ignores_only_field_order_and_optionality(
+def test_comparing_debezium_expanded_json_ignores_only_field_order_and_optionality(
     old: str, new: str, is_same: bool
 ) -> None:
     expanded = router_records.expand('{"a": [{"b": 1}, {"c": 2}]}', "payload")

@@ -40,7 +40,7 @@ def test_unreadable_kafka_headers_are_requested_from_the_client_only_once() -> N
     assert record.asked == 1
 
 
-def test_headers_keep_their_order_and_repetitions() -> None:
+def test_reading_kafka_headers_keeps_their_order_and_duplicates() -> None:
     written: Headers = [("b", b"1"), ("a", None), ("b", b"2")]
     assert read_headers(Message("topic", 0, 0, b"", b"", written)) == written
 

@@ -75,11 +75,11 @@ def test_bundled_definition_passes_schema_validation() -> None:
     assert list(VALIDATOR.iter_errors(document)) == []
 
 
-def test_the_smallest_file_is_accepted() -> None:
+def test_json_schema_accepts_a_minimal_outbox_yaml() -> None:
     assert list(VALIDATOR.iter_errors(yaml.safe_load(MINIMAL))) == []
 
 
-def test_a_file_with_every_key_is_accepted() -> None:
+def test_json_schema_and_loader_accept_an_outbox_yaml_with_every_key() -> None:
     assert list(VALIDATOR.iter_errors(yaml.safe_load(FULL))) == []
     loads(FULL, source="outbox.yaml", environ={})
 
@@ -127,7 +127,7 @@ def test_loader_rejects_every_value_that_the_json_schema_rejects(path: tuple[str
         assert refused(document), f"{'.'.join(path)} = {bad!r} is refused by the schema only"
 
 
-def test_unknown_keys_are_refused_by_both() -> None:
+def test_json_schema_and_loader_both_reject_unknown_keys_in_outbox_yaml() -> None:
     for path in [(), *[p for p in places(full_document()) if ".".join(p) in SECTIONS]]:
         document = copy.deepcopy(full_document())
         parent: Any = document

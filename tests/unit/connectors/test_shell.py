@@ -34,10 +34,10 @@ def test_quoted_shell_arguments_reach_the_program_unchanged(name: str, others: l
     ]
 
 
-def test_a_name_cannot_pose_as_an_option() -> None:
+def test_a_name_starting_with_a_dash_is_not_an_option_in_a_printed_shell_command() -> None:
     assert shell.command("stop {} --force", "--url=http://other") == "stop --force -- --url=http://other"
     assert shell.command("adopt --connector {}", "-x") == "adopt --connector -x"
 
 
-def test_a_name_that_zsh_would_expand_is_quoted() -> None:
+def test_printed_shell_commands_quote_names_that_zsh_would_expand() -> None:
     assert shell.command("show {} {} {}", "=ls", "a:=ls", "a=ls") == "show '=ls' 'a:=ls' a=ls"

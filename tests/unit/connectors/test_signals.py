@@ -36,7 +36,7 @@ def test_previous_signal_handlers_are_restored_on_exit() -> None:
     assert signal.getsignal(signal.SIGTERM) == before
 
 
-def test_a_hang_up_that_is_ignored_stays_ignored() -> None:
+def test_installing_shutdown_signal_handlers_leaves_an_ignored_sighup_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with Stopping(lambda: None):

@@ -99,7 +99,7 @@ def test_old_debezium_warning_does_not_suggest_recover_without_an_outbox() -> No
     assert "recover" not in f"{finding.cause} {finding.next_step}"
 
 
-def test_old_options_are_not_flagged_on_debezium_versions_that_still_use_them() -> None:
+def test_old_connector_options_are_not_flagged_on_debezium_versions_that_still_use_them() -> None:
     assert "renamed_option" not in advice(OF_1_9, "1.9.7")
     assert "database.server.name is ignored" in advice(OF_1_9, "2.5.4")
     assert "snapshot.mode=never was removed" not in advice(OF_1_9, "3.2.7")
@@ -135,7 +135,7 @@ def test_an_untested_newer_version_gets_a_note_unless_it_is_a_patch_release() ->
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/reference/versions.md"])
-def test_the_floors_are_stated(page: str) -> None:
+def test_readme_and_docs_state_the_minimum_supported_server_versions(page: str) -> None:
     text = " ".join((pages.ROOT / page).read_text("utf-8").split())
     assert f"PostgreSQL {OLDEST_POSTGRES} to {NEWEST_POSTGRES}" in text
     for floor in (WATCHING, PROVISIONING):

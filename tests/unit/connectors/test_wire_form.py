@@ -88,7 +88,7 @@ DECIDE: list[tuple[str, Change]] = [
 
 
 @pytest.mark.parametrize(("key", "change"), DECIDE, ids=lambda value: str(value)[:60])
-def test_a_property_that_changes_the_record_format_is_reported_with_its_effect(
+def test_a_connector_property_that_changes_the_kafka_record_format_is_reported(
     key: str, change: Change
 ) -> None:
     assert found(change) == [key]
@@ -125,11 +125,11 @@ HARMLESS: list[Change] = [
 
 
 @pytest.mark.parametrize("change", HARMLESS, ids=lambda value: " ".join(value)[:60] or "nothing")
-def test_a_property_that_does_not_affect_the_record_format_is_not_reported(change: Change) -> None:
+def test_a_connector_property_that_keeps_the_kafka_record_format_is_not_reported(change: Change) -> None:
     assert found(change) == []
 
 
-def test_renaming_the_transform_alias_is_not_a_record_format_change() -> None:
+def test_renaming_a_connector_transform_is_not_reported_as_changing_kafka_records() -> None:
     config = {
         key.replace("transforms.outbox.", "transforms.router."): value
         for key, value in render(TEXT, debezium=V370, postgres_major=18).items()
@@ -137,7 +137,7 @@ def test_renaming_the_transform_alias_is_not_a_record_format_change() -> None:
     assert deviations({**config, "transforms": "router"}, TEXT) == ()
 
 
-def test_record_format_check_requires_a_binary_converter_for_bytea_payloads() -> None:
+def test_a_connector_without_a_binary_converter_for_bytea_payloads_is_reported() -> None:
     assert found({}, BYTES) == []
     assert found({"value.converter": "org.apache.kafka.connect.converters.ByteArrayConverter"}, BYTES) == []
     assert found({"value.converter.delegate.converter.type.schemas.enable": "true"}, BYTES) == []
@@ -145,7 +145,7 @@ def test_record_format_check_requires_a_binary_converter_for_bytea_payloads() ->
     assert found({"binary.handling.mode": "base64"}, BYTES) == ["binary.handling.mode"]
 
 
-def test_record_format_check_recognizes_every_generated_connector_property() -> None:
+def test_every_generated_connector_property_has_a_known_effect_on_kafka_records() -> None:
     """A property that is added to the profile has to be known here, or every pipeline would be refused."""
     entries = yaml.safe_load((Path(profile.__file__).parent / "event_router.yaml").read_text("utf-8"))
     known = {key: "x" for key in (entry["key"] for entry in entries) if not key.startswith("transforms")}
@@ -153,7 +153,7 @@ def test_record_format_check_recognizes_every_generated_connector_property() -> 
     assert unknown == []
 
 
-def test_record_format_differences_do_not_show_secrets() -> None:
+def test_reports_of_connector_properties_that_may_change_kafka_records_hide_secrets() -> None:
     config = {**render(TEXT, debezium=V370, postgres_major=18), "my.password": "hunter2"}
     (one,) = deviations(config, TEXT)
     assert "hunter2" not in str(one)

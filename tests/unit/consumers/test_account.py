@@ -90,6 +90,6 @@ def test_audit_does_not_report_events_older_than_their_handler_as_missing(
     assert decide([delivery._replace(event_type=b"Paid", milliseconds=100)], (), progress).words == words
 
 
-def test_only_applied_discarded_or_skipped_events_give_exit_code_zero() -> None:
+def test_consumer_audit_counts_only_applied_discarded_or_skipped_events_as_settled() -> None:
     green = {reason for reason in StateReason if reason.state.is_settled}
     assert green == {"applied", "discarded", "passed_over", "before_the_start"}

@@ -100,7 +100,7 @@ def test_an_invalid_application_import_path_gives_a_helpful_error(
     assert load("good_app:app").name == "x"
 
 
-def test_packed_ids_are_a_binary_uuid_array() -> None:
+def test_event_ids_are_encoded_as_a_binary_postgres_uuid_array() -> None:
     assert PackedIds.of([b"a" * 16, b"b" * 16]).hex() == (
         "00000001" "00000000" "00000b86" "00000002" "00000001"
         "00000010" + "61" * 16 + "00000010" + "62" * 16
@@ -108,7 +108,7 @@ def test_packed_ids_are_a_binary_uuid_array() -> None:
     assert len(PackedIds.of([])) == 12
 
 
-def test_only_the_first_of_duplicate_events_in_a_batch_is_kept() -> None:
+def test_consumer_keeps_only_the_first_of_duplicate_events_in_a_batch() -> None:
     events = [Event("A", n, offset=n % 3) for n in range(6)]
     kept = first_occurrences(events, {events[0]._packed_id, events[2]._packed_id})
     assert kept == [events[0], events[2]]

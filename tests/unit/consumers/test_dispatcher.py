@@ -20,7 +20,7 @@ from outbox_consumers.processes.counters import ConsumerCounters
 
 @pytest.mark.parametrize("error", [LookupError(), HandlerCancelled()], ids=["failed", "cancelled"])
 @pytest.mark.parametrize("failing", [0, 1, 2])
-def test_offsets_do_not_advance_past_a_failed_or_cancelled_attempt(
+def test_consumer_offsets_do_not_advance_past_a_failed_or_cancelled_handler_call(
     failing: int, error: BaseException
 ) -> None:
     records = [Message("orders", 0, offset, b"k", b"{}", []) for offset in range(3)]

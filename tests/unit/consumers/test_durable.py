@@ -27,13 +27,13 @@ def leased(position: int) -> LeasedJob:
 # -- Queues --------------------------------------------------------------------------------------------
 
 
-def test_the_first_job_in_an_empty_queue_becomes_its_head() -> None:
+def test_the_first_inbox_job_in_an_empty_queue_becomes_the_next_to_run() -> None:
     decided = place_jobs([(1, b"a"), (2, b"b"), (3, b"a")], {}, {})
     assert decided.heads == [1, 2]
     assert decided.behind == [3]
 
 
-def test_new_jobs_are_set_to_waiting_only_if_the_queue_head_is_locked() -> None:
+def test_new_inbox_jobs_are_set_to_waiting_only_if_the_first_job_in_line_is_locked() -> None:
     decided = place_jobs(
         [(5, b"locked"), (6, b"ending"), (7, b"locked")], {b"locked": 1, b"ending": 2}, {1: False}
     )
@@ -41,7 +41,7 @@ def test_new_jobs_are_set_to_waiting_only_if_the_queue_head_is_locked() -> None:
     assert decided.behind == [5, 7]
 
 
-def test_an_older_job_replaces_the_queue_head_unless_the_head_is_leased() -> None:
+def test_an_older_inbox_job_moves_to_the_front_unless_a_worker_holds_the_first_job() -> None:
     new = [(1, b"idle"), (2, b"leased"), (3, b"idle"), (4, b"leased")]
     decided = place_jobs(new, {b"idle": 8, b"leased": 9}, {8: False, 9: True})
     assert (decided.heads, decided.behind) == ([1], [8, 3, 4])
@@ -52,7 +52,7 @@ def test_an_older_job_replaces_the_queue_head_unless_the_head_is_leased() -> Non
     st.dictionaries(st.sampled_from([b"a", b"b", b"c"]), st.integers(-9, -1)),
     st.dictionaries(st.integers(-9, -1), st.booleans()),
 )
-def test_a_job_queue_never_has_two_heads(
+def test_an_inbox_job_queue_never_has_two_jobs_ready_to_run_at_once(
     queues: list[bytes], heads: dict[bytes, int], locked: dict[int, bool]
 ) -> None:
     new = list(enumerate(queues, start=1))
@@ -95,7 +95,7 @@ def test_a_job_is_converted_to_the_expected_table_row() -> None:
     "wrong",
     [{"type": ""}, {"type": "a\0b"}, {"priority": 1 << 15}, {"key": 5}, {"run_at": datetime(2026, 1, 1)}],
 )
-def test_an_invalid_job_is_refused(wrong: dict[str, Any]) -> None:
+def test_creating_an_inbox_job_with_invalid_fields_raises_a_usage_error(wrong: dict[str, Any]) -> None:
     with pytest.raises(UsageError):
         Job(**({"type": "Work"} | wrong))
 
@@ -135,7 +135,7 @@ def test_durable_inbox_rejects_incomplete_configuration_with_a_usage_error() -> 
 # -- In progress ---------------------------------------------------------------------------------------
 
 
-def test_jobs_returned_to_the_queue_are_not_started() -> None:
+def test_a_worker_does_not_start_inbox_jobs_that_were_returned_to_the_queue() -> None:
     jobs = JobsInProgress()
     attempts = [JobAttempt(leased(n), Route("Work", print), worker=1) for n in range(3)]
     jobs.add([attempt.job for attempt in attempts], 9.0)
@@ -148,7 +148,7 @@ def test_jobs_returned_to_the_queue_are_not_started() -> None:
     assert (jobs.running(), attempts[0].seconds) == ([], 2.0)
 
 
-def test_handled_jobs_are_collected_for_completion_only_once() -> None:
+def test_handled_inbox_jobs_are_collected_only_once_to_be_marked_as_done() -> None:
     jobs = JobsInProgress()
     jobs.add_handled(leased(1))
     jobs.add_handled(leased(2))
@@ -156,7 +156,7 @@ def test_handled_jobs_are_collected_for_completion_only_once() -> None:
     assert jobs.take_handled() == []
 
 
-def test_the_estimated_duration_falls_slowly_after_a_slow_call() -> None:
+def test_the_estimated_duration_of_a_handler_falls_slowly_after_one_slow_call() -> None:
     route = Route("Work", print)
     assert route.seconds == float("inf")
     route.note_duration(0.001)
@@ -173,7 +173,7 @@ def test_the_estimated_duration_falls_slowly_after_a_slow_call() -> None:
 # -- Names ---------------------------------------------------------------------------------------------
 
 
-def test_names_of_indexes_are_never_truncated() -> None:
+def test_index_names_for_long_inbox_table_names_are_unique_and_fit_the_postgres_limit() -> None:
     one, other = "s." + "x" * 60 + "1", "s." + "x" * 60 + "2"
     names = [*schema.index_names(one), *schema.index_names(other), *schema.index_names("inbox")]
     assert len(names) == len(set(names))

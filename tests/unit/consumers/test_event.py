@@ -42,7 +42,7 @@ def test_standard_header_order_matches_the_order_that_the_consumer_expects() -> 
     )  # fmt: skip
 
 
-def test_headers_in_another_order_are_found_too() -> None:
+def test_consumer_reads_event_id_and_type_from_kafka_headers_in_any_order() -> None:
     event = event_of(x=b"1", event_type=b"A", id=str(ID).encode())
     assert (event.type, event.id) == ("A", ID)
 
@@ -90,6 +90,6 @@ def test_an_event_constructed_in_a_test_exposes_the_given_fields() -> None:
     assert Event("Raw", b"\x00").payload == b"\x00"
 
 
-def test_constructed_events_get_different_ids_unless_they_share_an_offset() -> None:
+def test_events_built_by_hand_get_different_ids_unless_given_the_same_offset() -> None:
     assert Event("Placed", {}).id != Event("Placed", {}).id
     assert Event("Placed", {}, offset=0).id == Event("Placed", {}, offset=0).id

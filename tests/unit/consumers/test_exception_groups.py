@@ -25,7 +25,7 @@ from outbox_consumers.handlers.exception_groups import deciding_error, unwrappin
     ],
     ids=repr,
 )
-def test_exception_group_handling_picks_the_same_error_in_any_order_or_nesting(
+def test_consumer_picks_the_same_error_from_an_exception_group_in_any_order_or_nesting(
     errors: list[Exception],
 ) -> None:
     nested = [ExceptionGroup("inner", [error]) for error in reversed(errors)]
@@ -33,7 +33,7 @@ def test_exception_group_handling_picks_the_same_error_in_any_order_or_nesting(
         assert type(deciding_error(ExceptionGroup("outer", members))) is type(errors[0])
 
 
-def test_several_ordinary_errors_remain_a_group() -> None:
+def test_consumer_does_not_unwrap_an_exception_group_of_several_ordinary_errors() -> None:
     group = ExceptionGroup("tasks", [Skip(), LookupError(), ValueError()])
     with pytest.raises(ExceptionGroup) as raised, unwrapping_groups():
         raise group

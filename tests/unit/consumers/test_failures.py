@@ -50,7 +50,7 @@ TEMPORARY = [
 
 
 @pytest.mark.parametrize("error", TEMPORARY, ids=lambda error: type(error).__name__)
-def test_a_temporary_error_is_classified_as_an_outage_when_disconnected(error: Exception) -> None:
+def test_consumer_treats_a_temporary_error_as_an_outage_if_postgres_is_disconnected(error: Exception) -> None:
     of_the_client = type(error) is psycopg.OperationalError  # cannot be about a connection that works
     assert classify_or_raise(error, connected=True).kind is (
         FailureKind.EVENT if of_the_client else FailureKind.TRANSIENT
@@ -79,7 +79,7 @@ def test_a_temporary_error_is_classified_as_an_outage_when_disconnected(error: E
     ],
     ids=lambda value: value.name if isinstance(value, FailureKind) else type(value).__name__,
 )
-def test_non_temporary_errors_are_classified_the_same_with_or_without_a_connection(
+def test_consumer_classifies_non_temporary_errors_the_same_whether_connected_or_not(
     error: Exception, kind: FailureKind | None, connected: bool
 ) -> None:
     if kind is None:
@@ -139,7 +139,7 @@ def test_the_maximum_number_of_attempts_depends_on_the_failure_policy(
 
 @pytest.mark.parametrize("transient_failures", [0, 2])
 @pytest.mark.parametrize("on_failure", EXHAUSTED)
-def test_outages_and_transient_errors_do_not_use_up_retry_attempts(
+def test_outages_and_transient_errors_do_not_use_up_the_retry_attempts_of_an_event(
     on_failure: OnFailure, transient_failures: int
 ) -> None:
     policy = FailurePolicy.of_event(on_failure, THRICE)

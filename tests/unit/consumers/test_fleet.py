@@ -67,7 +67,7 @@ except (Failed, Unreachable) as error:
     ],
 )
 @pytest.mark.slow
-def test_an_unreachable_server_is_fatal_at_first_start_but_retried_after_a_restart(
+def test_a_worker_process_retries_an_unreachable_server_on_restart_but_not_at_first_start(
     tmp_path: Path, ends: str, code: int, begun: int
 ) -> None:
     done = subprocess.run(

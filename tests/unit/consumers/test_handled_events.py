@@ -49,14 +49,14 @@ NOTIFIER = Notifier()
         (NOTIFIER.notify, Notifier().notify, False),
     ],
 )
-def test_wrapped_partial_and_bound_handlers_are_compared_by_underlying_function(
+def test_wrapped_partial_and_bound_handlers_count_as_the_same_if_they_share_a_function(
     one: Callable[..., None], other: Callable[..., None], is_same: bool
 ) -> None:
     assert is_same_function(one, other) is is_same
 
 
 @pytest.mark.parametrize("application", [Consumer, DurableInbox])
-def test_a_consumer_stays_registered_after_its_last_reference_is_dropped(
+def test_handlers_of_a_consumer_can_be_found_by_name_after_its_last_reference_is_dropped(
     application: type[Consumer | DurableInbox],
 ) -> None:
     application("mail", kafka=KAFKA, dsn="", topics=["^shop[.]"]).handler("Placed")(notify)
@@ -71,7 +71,7 @@ def test_a_consumer_stays_registered_after_its_last_reference_is_dropped(
 
 @pytest.mark.parametrize("names", ["billing", None, [1], [["billing"]]])
 @pytest.mark.parametrize("decorator", ["handler", "batch_handler"])
-def test_distinct_from_must_be_a_list_of_names(names: Any, decorator: str) -> None:
+def test_handler_option_distinct_from_must_be_a_list_of_consumer_names(names: Any, decorator: str) -> None:
     app = Consumer("mail", kafka=KAFKA, dsn="", topics=["orders"])
     with pytest.raises(UsageError, match="must be a list of consumer names"):
         getattr(app, decorator)("Placed", distinct_from=names)(notify)

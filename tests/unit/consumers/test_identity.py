@@ -54,7 +54,7 @@ def test_a_uuid_event_id_is_used_unchanged_on_every_topic(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ALMOST)
-def test_a_non_uuid_event_id_is_scoped_to_its_topic(text: bytes) -> None:
+def test_the_same_non_uuid_event_id_on_two_topics_is_not_treated_as_a_duplicate(text: bytes) -> None:
     assert packed_uuid(text) == b""
     found = id_of(("id", text))
     assert found == id_of(("id", text)) == scoped_id("orders", text)
@@ -63,7 +63,7 @@ def test_a_non_uuid_event_id_is_scoped_to_its_topic(text: bytes) -> None:
     assert found != unscoped_id(text)
 
 
-def test_events_are_deduplicated_across_topics_that_share_an_id_scope() -> None:
+def test_the_same_event_id_is_a_duplicate_across_topics_configured_with_one_id_scope() -> None:
     seventeen = ("id", b"17")
     one = IdentityRules(scope="shop")
     assert id_of(seventeen, id_rules=one) == id_of(seventeen, topic="refunds", id_rules=one)
@@ -72,35 +72,35 @@ def test_events_are_deduplicated_across_topics_that_share_an_id_scope() -> None:
     assert id_of(seventeen, topic="refunds", id_rules=some) == scoped_id("refunds", b"17")
 
 
-def test_different_scope_and_id_pairs_do_not_collide() -> None:
+def test_deduplication_ids_derived_from_different_topic_and_id_pairs_do_not_collide() -> None:
     assert scoped_id("a", b"bc") != scoped_id("ab", b"c")
     assert scoped_id("a", b"\xff") != scoped_id("a", b"\\xff")  # the unscoped form took these for one
 
 
 @pytest.mark.parametrize("text", [*NOTHING, *NIL_UUIDS])
-def test_a_placeholder_id_such_as_null_falls_back_to_the_record_position(text: bytes) -> None:
+def test_an_event_with_an_id_such_as_null_is_deduplicated_by_its_kafka_offset(text: bytes) -> None:
     assert is_placeholder(text)
     assert id_of(("id", text)) == position_id(*PLACE)
 
 
 @pytest.mark.parametrize("text", [b"0", b"1", b"nullable", b"-", b"{}x", b"NaN1", *ALMOST])
-def test_a_short_or_unusual_event_id_is_not_treated_as_a_placeholder(text: bytes) -> None:
+def test_a_short_or_unusual_event_id_is_still_used_for_deduplication(text: bytes) -> None:
     assert not is_placeholder(text)
     assert id_of(("id", text)) == scoped_id("orders", text)
 
 
 @pytest.mark.parametrize("text", [b"\xff\xfe", b"a\0b", b"x" * 100_000, b"\xed\xa0\x80"])
-def test_binary_or_very_long_event_ids_do_not_raise(text: bytes) -> None:
+def test_binary_or_very_long_event_ids_are_hashed_to_16_byte_deduplication_ids(text: bytes) -> None:
     assert len(id_of(("id", text))) == 16
     assert len(unscoped_id(text)) == 16
 
 
-def test_the_first_of_two_id_headers_is_used() -> None:
+def test_consumer_takes_the_event_id_from_the_first_of_two_id_headers() -> None:
     assert id_of(("id", b"1"), ("id", b"2")) == scoped_id("orders", b"1")
     assert id_of(("id", None), ("id", b"2")) == position_id(*PLACE)
 
 
-def test_the_derived_ids_never_change() -> None:
+def test_deduplication_ids_derived_for_events_without_a_uuid_never_change() -> None:
     """They are stored: another namespace would make every old event look new."""
     assert str(UUID(bytes=unscoped_id(b"order-17"))) == "71852283-104d-5257-a4dc-e23da0a8a44f"
     assert str(UUID(bytes=position_id("t", 1, 7))) == "96a74113-bb07-5b22-9a48-5ab6b7216929"
@@ -121,12 +121,12 @@ def test_a_blank_event_type_header_is_read_as_none(kind: bytes | None) -> None:
     assert type_of([("event_type", kind)]) is None
 
 
-def test_a_stored_event_keeps_its_id_and_type() -> None:
+def test_an_event_restored_from_the_database_keeps_its_stored_id_and_type() -> None:
     event = Event._from_stored(Message("orders", 0, 0, b"k", b"{}", [("id", b"17")]), ID.bytes, b"Placed")
     assert (event.id, event.type, event.has_own_id) == (ID, "Placed", True)
 
 
 @pytest.mark.parametrize("scope", ["", "a\0b", {"orders": ""}, {"orders": None}])
-def test_an_empty_scope_is_refused(scope: str) -> None:
+def test_consumer_rejects_an_empty_or_invalid_id_scope_setting(scope: str) -> None:
     with pytest.raises(UsageError, match="id_scope"):
         IdentityRules(scope=scope)

@@ -12,7 +12,7 @@ from outbox_consumers.loop.kafka_log import KafkaLog
 TEMPLATE = "%s [%s] %s"
 
 
-def test_each_outage_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+def test_consumer_logs_an_ongoing_kafka_outage_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     now = 0.0
     kafka_log = KafkaLog(Bootstrap("k:9092"), lambda: now)

@@ -48,7 +48,7 @@ def test_a_negative_latency_is_recorded_as_zero() -> None:
     assert shown(histogram)[1:] == (1, 0)
 
 
-def test_latency_is_sampled_in_large_batches_and_always_measured_for_single_events() -> None:
+def test_consumer_latency_metric_samples_large_batches_but_measures_every_single_event() -> None:
     latencies = EventLatencies()
     latencies.note([event(1.0)] * 1000, NOW.timestamp())
     assert 8 <= shown(latencies.to_effect)[1] <= SAMPLED
@@ -69,5 +69,5 @@ def test_events_without_a_usable_timestamp_are_excluded_from_latency_metrics() -
     assert shown(latencies.to_kafka)[1] == 0  # a record made by hand has no timestamp
 
 
-def test_the_document_of_counters_holds_numbers_only() -> None:
+def test_exported_consumer_counters_contain_only_integers() -> None:
     assert all(isinstance(value, int) for value in ConsumerCounters().document().values())

@@ -35,7 +35,7 @@ def offsets(events: list[Event]) -> list[int]:
     return [event.position[2] for event in events]
 
 
-def test_each_event_in_a_batch_has_the_index_of_its_record() -> None:
+def test_each_event_in_a_consumer_batch_has_the_index_of_its_kafka_record() -> None:
     counters = ConsumerCounters()
     records = [
         record(0, b"Other"),
@@ -49,7 +49,7 @@ def test_each_event_in_a_batch_has_the_index_of_its_record() -> None:
     assert all(batch.records[event._index] is event.message for event in batch.events)
 
 
-def test_cutting_a_batch_keeps_only_the_records_before_the_given_index() -> None:
+def test_truncating_a_consumer_batch_keeps_only_the_records_before_the_given_index() -> None:
     counters = ConsumerCounters()
     events = reader(counters)
     batch = events.read(

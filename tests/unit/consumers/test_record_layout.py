@@ -75,7 +75,7 @@ SAME_EVENT = [
 
 
 @pytest.mark.parametrize(("layout", "message"), SAME_EVENT)
-def test_an_event_reads_the_same_from_every_record_layout_and_after_storage(
+def test_consumer_reads_the_same_event_from_each_kafka_record_format_and_from_storage(
     layout: RecordLayout, message: Message
 ) -> None:
     fresh = read(layout, message)
@@ -87,7 +87,7 @@ def test_an_event_reads_the_same_from_every_record_layout_and_after_storage(
     assert stored.record_headers == fresh.record_headers
 
 
-def test_record_layouts_decode_binary_payloads_and_tombstones() -> None:
+def test_consumer_decodes_binary_payloads_and_tombstones_in_custom_record_formats() -> None:
     assert read(RecordLayout(value_encoding="bytes"), record(b"\xff")).data == b"\xff"
     assert read(STRUCTURED, record({"data_base64": "/w=="})).data == b"\xff"
     assert read(RecordLayout(decode=len), record(None)).data is None
@@ -99,7 +99,7 @@ def test_mutating_event_data_does_not_change_the_key_or_version() -> None:
     assert (event.key, event.version) == ("a", 2)
 
 
-def test_a_numeric_cloudevents_id_is_scoped_to_its_source_or_topic() -> None:
+def test_numeric_cloudevents_ids_are_deduplicated_per_source_or_else_per_topic() -> None:
     def id_of(source: str | None, topic: str) -> bytes:
         return read(STRUCTURED, record({"id": 17, "source": source}, topic=topic))._packed_id
 
@@ -116,7 +116,7 @@ def test_iso_and_epoch_timestamps_are_parsed(text: str) -> None:
     assert parse_time(text.encode()) == datetime(2026, 1, 1, tzinfo=UTC)
 
 
-def test_topic_name_replaces_a_missing_event_type_only_if_a_handler_matches_it() -> None:
+def test_consumer_uses_the_topic_name_as_a_missing_event_type_only_if_a_handler_matches() -> None:
     message = record(DATA, id=ID, messageType="Placed")
     with pytest.raises(UntypedRecords, match="type='header:messageType'"):
         reader(DEBEZIUM).read([message])
@@ -125,7 +125,7 @@ def test_topic_name_replaces_a_missing_event_type_only_if_a_handler_matches_it()
     assert not reader(RecordLayout(type="topic")).read([message]).events
 
 
-def test_a_failing_decoder_is_called_once_per_batch_and_no_event_is_skipped() -> None:
+def test_a_failing_payload_decoder_is_called_once_per_batch_and_no_event_is_skipped() -> None:
     calls = []
 
     def decode(raw: bytes) -> None:
@@ -143,12 +143,12 @@ def test_a_failing_decoder_is_called_once_per_batch_and_no_event_is_skipped() ->
         {"type": "topic:shop."}, {"data": "key"}, {"value_encoding": "avro"}, {"decode": "avro"},
     ],
 )  # fmt: skip
-def test_error_for_an_invalid_record_layout_mentions_the_setting(wrong: dict[str, Any]) -> None:
+def test_error_for_an_invalid_consumer_record_format_names_the_wrong_setting(wrong: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=next(iter(wrong))):
         RecordLayout(**wrong)
 
 
-def test_record_layouts_are_looked_up_by_name_and_unknown_names_are_rejected() -> None:
+def test_consumer_rejects_an_unknown_record_format_name_and_lists_the_known_ones() -> None:
     assert foreign_layout("outbox") is foreign_layout(RecordLayout()) is None
     kafka = {"bootstrap.servers": "localhost:1"}
     with pytest.raises(UsageError, match="cloudevents-binary"):
@@ -165,7 +165,9 @@ PARTS = st.binary() | st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, 
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(PARTS, PARTS)
 @example(b"[" * 12_000, b"[" * 2000)
-def test_reading_a_malformed_record_raises_only_reject_errors(value: object, key: object) -> None:
+def test_reading_event_fields_of_a_malformed_kafka_record_raises_only_reject_errors(
+    value: object, key: object
+) -> None:
     for layout, _ in SAME_EVENT:
         event = read(layout, record(value, key))
         row("billing", event, NO_FAILURES, repr(event))

@@ -53,11 +53,11 @@ REPORTS: dict[str, tuple[str, ...]] = {
         "unit/consumers/test_settings::test_consumer_gets_safe_default_kafka_settings",
     ),
     "paused partitions stay mute after a rebalance (librdkafka #5111, reactor-kafka #432)": (
-        "integration/consumer/test_lost_partitions::test_a_paused_partition_that_is_revoked_and_assigned_again_continues",
+        "integration/consumer/test_lost_partitions::test_consumer_resumes_a_paused_partition_that_was_revoked_and_assigned_again",
     ),
     "one duplicate freezes its partition or blames the wrong row (Wolverine #2639)": (
         "integration/consumer/test_concurrency::test_when_two_consumers_handle_the_same_event_the_slower_one_is_rolled_back",
-        "integration/consumer/test_exactly_once::test_duplicates_across_batches_and_inside_one_are_skipped",
+        "integration/consumer/test_exactly_once::test_consumer_skips_duplicate_events_within_a_batch_and_across_batches",
     ),
     "inbox and effect in two transactions (Wolverine #1677)": (
         "integration/consumer/test_testing_helpers::test_killing_a_consumer_after_any_step_neither_loses_nor_duplicates_events",
@@ -68,21 +68,21 @@ REPORTS: dict[str, tuple[str, ...]] = {
     ),
     "a failed message remembered as handled (motorway #46)": (
         "integration/consumer/test_inbox_claim::test_a_rolled_back_claim_can_be_claimed_again",
-        "integration/consumer/test_failures::test_a_bad_event_causes_other_events_to_be_rerun_only_in_a_batch_handler",
+        "integration/consumer/test_failures::test_a_failing_event_causes_other_events_to_be_rerun_only_in_a_batch_handler",
     ),
     "a stale batch goes on after a rebalance (kafkajs #1764, #1097)": (
         "acceptance/test_consumer_storm::test_random_consumer_failures_do_not_lose_duplicate_or_reorder_events",
         "integration/consumer/test_transactions::test_the_idle_timeout_lets_another_consumer_take_over_from_a_frozen_one",
     ),
     "a poison payload loops for ever (aiokafka #744, confluent-kafka-python #1572)": (
-        "integration/consumer/test_exactly_once::test_a_payload_that_is_not_json_is_rejected_without_retries",
+        "integration/consumer/test_exactly_once::test_consumer_rejects_a_payload_that_is_not_json_without_retrying_it",
         "integration/consumer/test_process_crashes::test_an_event_that_crashes_the_process_becomes_a_dead_letter",
     ),
     "a dead letter lost while its offset is committed (agent-kernel #630, outboxx #110)": (
         "integration/consumer/test_failures::test_an_event_is_retried_until_it_can_be_copied_to_the_dead_letter_topic",
     ),
     "deadlocks between batches (latitude #3463, basic-memory #1208)": (
-        "integration/consumer/test_inbox_claim::test_overlapping_batches_in_any_order_never_deadlock",
+        "integration/consumer/test_inbox_claim::test_concurrent_claim_calls_with_overlapping_event_ids_never_deadlock",
         "integration/consumer/test_transactions::test_two_consumers_fed_the_same_events_in_opposite_order_never_deadlock",
         "integration/consumer/test_transactions::test_a_deadlock_between_handlers_is_retried",
     ),
@@ -91,10 +91,10 @@ REPORTS: dict[str, tuple[str, ...]] = {
         "integration/consumer/test_inbox_retention::test_inbox_maintenance_gives_up_when_another_transaction_locks_the_table",
     ),
     "a transaction held open while waiting for a retry (MassTransit #4299)": (
-        "integration/consumer/test_lost_partitions::test_waiting_for_a_retry_holds_no_transaction",
+        "integration/consumer/test_lost_partitions::test_consumer_keeps_no_transaction_open_while_waiting_to_retry_an_event",
     ),
     "records of aborted Kafka transactions handled (Faust #323, alpakka #1038)": (
-        "integration/consumer/test_group::test_records_of_an_aborted_transaction_are_not_handled",
+        "integration/consumer/test_group::test_consumer_ignores_records_of_an_aborted_kafka_transaction",
     ),
     "a COMMIT that was a ROLLBACK (pg8000 #36, pgo #131)": (
         "integration/consumer/test_checked_commit::test_a_handler_attempt_fails_if_its_commit_is_turned_into_a_rollback",

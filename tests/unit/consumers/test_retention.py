@@ -69,5 +69,5 @@ def test_no_inbox_partition_is_dropped_when_topic_retention_is_unlimited() -> No
     assert plan([part(date(1999, 1, 1))], NOW, None, ["billing"]).drop == ()
 
 
-def test_a_time_before_1970_has_the_lowest_id() -> None:
+def test_the_first_uuid7_for_a_time_before_1970_is_the_all_zero_uuid() -> None:
     assert first_id(datetime(1900, 1, 1, tzinfo=UTC)).int == 0

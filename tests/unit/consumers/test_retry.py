@@ -36,7 +36,7 @@ def test_retries_are_exhausted_after_max_attempts() -> None:
 @pytest.mark.parametrize(
     "settings", [{"wait": -1}, {"jitter": 1}, {"jitter": -0.1}, {"max_attempts": 0}, {"max_wait": -1}]
 )
-def test_invalid_strategies_are_refused(settings: dict[str, float]) -> None:
+def test_a_retry_strategy_with_invalid_settings_raises_a_usage_error(settings: dict[str, float]) -> None:
     with pytest.raises(UsageError):
         RetryStrategy(**settings)  # type: ignore[arg-type]
 
@@ -87,7 +87,7 @@ def raised_from(error: Exception, *causes: Exception) -> Exception:
     return error
 
 
-def test_a_transient_error_is_found_through_several_wrappers() -> None:
+def test_an_error_counts_as_transient_if_a_deeply_nested_cause_is_transient() -> None:
     assert is_transient(raised_from(RuntimeError(), LookupError(), errors.LockNotAvailable()))
 
 

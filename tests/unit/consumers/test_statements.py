@@ -45,5 +45,5 @@ STATEMENTS = {
 
 
 @pytest.mark.parametrize("kind", StatementKind)
-def test_statements_are_classified(kind: StatementKind) -> None:
+def test_sql_statements_are_classified_by_their_effect_on_the_transaction(kind: StatementKind) -> None:
     assert [text for text in STATEMENTS[kind] if kind_of(text) is not kind] == []

@@ -16,7 +16,7 @@ def offsets(messages: list[Message]) -> list[tuple[int | None, int | None]]:
     return [(m.partition(), m.offset()) for m in messages]
 
 
-def test_records_after_a_decode_failure_are_held_until_the_retry_is_due() -> None:
+def test_consumer_holds_back_a_partition_after_a_decode_failure_until_the_retry_is_due() -> None:
     undecoded = UndecodedRecords()
     undecoded.hold(record(0, 5), due=10, history=FailureHistory(1))
     assert offsets(undecoded.hold_or_return([record(0, 6), record(1, 1), record(0, 7)])) == [(1, 1)]
@@ -27,7 +27,7 @@ def test_records_after_a_decode_failure_are_held_until_the_retry_is_due() -> Non
     assert undecoded.sizes() == {}
 
 
-def test_the_records_of_a_revoked_partition_are_discarded() -> None:
+def test_consumer_discards_records_awaiting_a_decode_retry_if_their_partition_is_revoked() -> None:
     undecoded = UndecodedRecords()
     undecoded.hold(record(0, 5), due=0, history=FailureHistory(1))
     undecoded.drop([("t", 0), ("t", 7)])

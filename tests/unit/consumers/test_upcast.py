@@ -31,7 +31,7 @@ def read(made: Consumer, version: int, data: Any) -> Any:
     return event.data
 
 
-def test_a_chain_of_upcasts_leads_to_the_newest_version() -> None:
+def test_consumer_converts_an_old_payload_step_by_step_to_the_newest_event_version() -> None:
     made = app()
     made.handler("Placed")(lambda conn, event: None)
     assert read(made, 1, {"amount": 5}) == {"total": 5, "currency": "EUR"}
@@ -40,7 +40,7 @@ def test_a_chain_of_upcasts_leads_to_the_newest_version() -> None:
     assert read(made, 1, None) is None
 
 
-def test_a_handler_with_a_version_gets_exactly_that_version() -> None:
+def test_a_handler_for_an_event_version_gets_older_payloads_converted_and_no_newer_ones() -> None:
     made = app()
     made.handler("Placed", version=2)(lambda conn, event: None)
     assert read(made, 1, {"amount": 5}) == {"total": 5}
@@ -49,7 +49,7 @@ def test_a_handler_with_a_version_gets_exactly_that_version() -> None:
         read(made, 3, {})
 
 
-def test_upcasts_may_be_registered_after_the_handler() -> None:
+def test_a_payload_version_converter_may_be_registered_after_the_handler() -> None:
     made = Consumer("billing", kafka={"bootstrap.servers": "h:1"}, topics=["t"])
 
     @made.handler("Placed", version=2)

@@ -33,14 +33,14 @@ NOT_PUBLIC = """
 """
 
 
-def test_only_public_addresses_are_allowed() -> None:
+def test_webhooks_may_reach_only_public_ip_addresses_by_default() -> None:
     assert [address for address in NOT_PUBLIC.split() if is_allowed(address)] == []
     assert all(
         map(is_allowed, ["8.8.8.8", "172.32.0.1", "2606:4700::1", "::ffff:8.8.8.8", "64:ff9b::808:808"])
     )
 
 
-def test_allowing_one_private_network_does_not_allow_others() -> None:
+def test_webhooks_may_reach_only_the_private_networks_that_are_allowed() -> None:
     allowed = [address for address in NOT_PUBLIC.split() if is_allowed(address, ["10.0.0.0/8"])]
     assert allowed == ["10.0.0.1", "::ffff:10.0.0.1"]
 
@@ -68,14 +68,14 @@ def test_unsafe_or_malformed_webhook_urls_are_rejected_without_showing_secrets(u
     assert "hidden" not in str(raised.value)
 
 
-def test_one_matching_secret_is_enough() -> None:
+def test_webhook_verification_passes_if_one_of_several_secrets_matches() -> None:
     headers = {name.title(): value for name, value in SIGNED.items()}
     assert verify(headers, b"{}", [OTHER_SECRET, SECRET], clock=lambda: 1300) == "e1"
 
 
 @pytest.mark.parametrize("name", SIGNED)
 @pytest.mark.parametrize("value", ["", "1001", "v1,", "\udcff", "nan", "9" * 400], ids=range(6))
-def test_a_changed_header_is_refused(name: str, value: str) -> None:
+def test_webhook_verification_fails_if_a_signed_header_is_changed(name: str, value: str) -> None:
     with pytest.raises(InvalidSignature):
         verify(SIGNED | {name: value}, b"{}", SECRET, clock=lambda: 1000)
 
@@ -98,7 +98,7 @@ def test_webhook_verification_fails_if_the_body_or_secret_or_timestamp_is_wrong(
 
 
 @pytest.mark.parametrize("secret", ["", "whsec_", "whsec_YWFh", SECRET[6:], SECRET + "é"])
-def test_a_weak_or_malformed_secret_is_refused_and_not_shown(secret: str) -> None:
+def test_a_weak_or_malformed_webhook_secret_is_rejected_without_being_shown(secret: str) -> None:
     with pytest.raises(UsageError) as raised:
         verify(SIGNED, b"{}", secret)
     assert "YWFh" not in str(raised.value)
@@ -126,7 +126,7 @@ def test_webhooks_are_retried_for_about_a_day_by_default() -> None:
     assert policy.retry.delay(1, 0) < policy.retry.delay(1, 0.9)
 
 
-def test_retry_after_is_bounded() -> None:
+def test_retry_after_header_of_a_webhook_response_is_limited_to_the_maximum_delay() -> None:
     expected = {
         "90": 90,
         "9" * 5000: 3600,
@@ -139,7 +139,7 @@ def test_retry_after_is_bounded() -> None:
     assert {text: retry_after_seconds(text, NOW.timestamp(), 3600) for text in expected} == expected
 
 
-def test_an_endpoint_is_suspended_only_after_many_failures_for_a_long_time() -> None:
+def test_a_webhook_endpoint_is_suspended_only_after_many_failures_over_a_long_time() -> None:
     failure, tomorrow = AttemptResult(500), NOW + timedelta(days=1)
     once = EndpointHealth("a").after(failure, NOW, POLICY)
     often = replace(once, failures=9)
@@ -149,7 +149,7 @@ def test_an_endpoint_is_suspended_only_after_many_failures_for_a_long_time() -> 
     assert often.after(AttemptResult(200), NOW, POLICY).after(failure, tomorrow, POLICY).state == "active"
 
 
-def test_request_limits_grow_with_successes_and_shrink_with_failures() -> None:
+def test_webhook_concurrency_per_endpoint_grows_with_successes_and_shrinks_with_failures() -> None:
     limits, seen = RequestLimits(4), []
     for delivered in [True] * 4 + [False] * 3:
         limits.begin("a")
@@ -170,7 +170,7 @@ def test_fifty_hanging_endpoints_do_not_use_up_all_webhook_concurrency() -> None
     assert limits.free_in_all() > 0
 
 
-def test_the_body_keeps_the_digits_of_the_payload() -> None:
+def test_webhook_body_keeps_the_full_precision_of_numbers_in_the_payload() -> None:
     assert body_of(Event("Paid", b'{"sum": 0.10000000000000000001}', key="7", occurred_at=NOW)) == (
         b'{"type": "Paid", "timestamp": "2026-01-01T00:00:00.000000Z", "key": "7", "version": 1, '
         b'"data": {"sum": 0.10000000000000000001}}'
@@ -178,7 +178,7 @@ def test_the_body_keeps_the_digits_of_the_payload() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xff", b"NaN", b'1, "type": "Forged"'])
-def test_a_payload_that_is_not_json_is_rejected(payload: bytes) -> None:
+def test_an_event_with_a_non_json_payload_is_rejected_as_a_webhook_body(payload: bytes) -> None:
     with pytest.raises(Reject):
         body_of(Event("Paid", payload))
 

@@ -81,7 +81,7 @@ def test_a_failed_demo_run_reports_the_problem_with_an_example_id(
     assert problem in result.problems()
 
 
-def test_the_table_is_aligned() -> None:
+def test_demo_result_table_has_aligned_columns() -> None:
     assert table([("a", "10,000", "0"), ("longer", "9", "12")], ("stage", "distinct", "again")) == [
         "stage   distinct  again",
         "------  --------  -----",

@@ -29,5 +29,5 @@ def test_demo_does_not_finish_before_all_planned_kills() -> None:
     assert (after.finished, after.due()) == (True, None)
 
 
-def test_a_run_is_not_finished_while_an_invoice_is_missing() -> None:
+def test_demo_does_not_finish_while_an_order_has_no_invoice() -> None:
     assert not RunProgress(orders=1000, written=1000, applied=999, kills_done=3).finished

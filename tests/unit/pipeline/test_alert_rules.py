@@ -174,7 +174,7 @@ def test_an_outage_triggers_a_paging_alert_within_ten_minutes(lifetime: int, tmp
 
 
 @LIFETIMES
-def test_a_harmless_situation_does_not_page(lifetime: int, tmp_path: Path) -> None:
+def test_prometheus_alert_rules_do_not_page_in_harmless_situations(lifetime: int, tmp_path: Path) -> None:
     cases = [
         AlertCase(name, watched(samples, lifetime), EVER_PAGED, []) for name, samples in HARMLESS.items()
     ]

@@ -18,7 +18,7 @@ def ids(*numbers: int) -> list[bytes]:
     return [number.to_bytes(16, "big") for number in numbers]
 
 
-def test_ids_spooled_during_an_audit_are_all_returned_with_equal_ids_together() -> None:
+def test_audit_temporary_id_storage_returns_all_ids_and_groups_equal_ones_together() -> None:
     rng = random.Random(7)
     some = [rng.randbytes(16) for _ in range(60_000)]
     with open_spool() as first, open_spool() as second:
@@ -48,7 +48,7 @@ def test_audit_exit_code_reflects_missing_and_unverified_events(report: AuditRep
     assert report.outcome is code
 
 
-def test_ids_spooled_during_an_audit_keep_their_order_when_spilled_to_disk() -> None:
+def test_audit_keeps_the_order_of_event_ids_that_it_spills_to_disk() -> None:
     some = ids(*range(0, 256 * 9000, 256))
     with open_spool() as spool:
         for at in range(0, len(some), 1000):

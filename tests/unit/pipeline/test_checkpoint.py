@@ -33,7 +33,7 @@ SETS = st.sets(POSITIONS)
 
 
 @given(SETS, SETS, POSITIONS)
-def test_compressed_position_set_supports_the_same_operations_as_a_python_set(
+def test_compressed_set_of_outbox_row_numbers_behaves_like_a_python_set(
     one: set[int], other: set[int], limit: int
 ) -> None:
     ours, theirs = PositionSet.of(one), PositionSet.of(other)
@@ -49,7 +49,7 @@ def test_compressed_position_set_supports_the_same_operations_as_a_python_set(
 
 
 @given(SETS, st.integers(1, 4))
-def test_compressed_position_set_can_be_summarized_in_a_limited_number_of_ranges(
+def test_a_set_of_outbox_row_numbers_can_be_summarized_in_a_limited_number_of_ranges(
     positions: set[int], most: int
 ) -> None:
     spans = PositionSet.of(positions).spans(most)
@@ -57,7 +57,7 @@ def test_compressed_position_set_can_be_summarized_in_a_limited_number_of_ranges
     assert all(sum(first <= n <= last for first, last in spans) == 1 for n in positions)
 
 
-def test_position_ranges_are_split_at_the_widest_gaps_when_summarized() -> None:
+def test_summarizing_outbox_row_numbers_as_ranges_splits_them_at_the_widest_gaps() -> None:
     assert PositionSet.of([1, 9000, 4_096_000]).spans(2) == [(1, 9000), (4_096_000, 4_096_000)]
 
 
@@ -66,13 +66,13 @@ def test_reconciliation_progress_message_includes_the_remaining_time() -> None:
     assert line == "compared 1,000,000 of 4,000,000 records (25 %), about 1 min 30 s left"
 
 
-def test_a_million_consecutive_missing_positions_are_encoded_compactly() -> None:
+def test_a_million_consecutive_outbox_row_numbers_are_encoded_in_under_5_kb() -> None:
     assert len(PositionSet.of(range(1_000_000)).encoded()) < 5000
     assert PositionSet.of([1, 2, 3, 7]).multirange() == "{[1,4),[7,8)}"
 
 
 @pytest.mark.parametrize("lag", [1, 30, 600])
-def test_reconciliation_keeps_track_of_a_lagging_slot_while_an_old_row_is_undelivered(lag: int) -> None:
+def test_delivery_verification_tracks_a_lagging_slot_while_an_old_row_is_undelivered(lag: int) -> None:
     checkpoint = Checkpoint(in_flight=PositionSet.of([1]))
     for now in range(1, 2000):
         checkpoint.add_mark(Mark(now, [], {}, now, []))
@@ -87,7 +87,7 @@ def test_reconciliation_waits_for_a_prepared_transaction_from_before_a_restart()
     assert checkpoint.target is None
 
 
-def test_a_late_committed_row_is_expected_in_kafka_only_after_the_slot_passes_it() -> None:
+def test_a_late_committed_outbox_row_is_expected_in_kafka_only_after_the_slot_passes_it() -> None:
     """A writer has taken position 2 long before its INSERT, so the slot has passed that position already."""
     rows = {"t": PositionSet.of([1, 3])}
     checkpoint = Checkpoint(marks=[Mark(1.0, [100], {"t": []}, 3, [], lsn=100)])
@@ -145,12 +145,12 @@ def test_a_corrupted_reconciliation_checkpoint_is_either_rejected_or_usable(wron
 
 
 @pytest.mark.parametrize("number", [stored_form.FORMAT - 1, stored_form.FORMAT + 1])
-def test_a_checkpoint_of_another_format_is_refused(number: int) -> None:
+def test_saved_delivery_verification_state_with_another_format_version_is_rejected(number: int) -> None:
     with pytest.raises(UnknownFormat, match=f"^the checkpoint: it has format {number}, "):
         stored_form.parse(json.dumps({**stored_example(), "format": number}))
 
 
-def test_confirmed_position_of_a_shard_is_the_minimum_of_the_slots_covering_it() -> None:
+def test_confirmed_wal_position_of_an_outbox_shard_is_the_minimum_over_its_slots() -> None:
     assert confirmed({CaptureShard(2, 2): 7}, 2) == [MAX_BIGINT, 7]
     assert confirmed({CaptureShard(1, 1): 3, CaptureShard(2, 2): 7}, 2) == [3, 3]
 
@@ -164,7 +164,7 @@ def test_starting_the_relay_keeps_missing_events_that_an_audit_found() -> None:
     assert stored.status(2.0).missing == 2
 
 
-def test_reconciliation_keeps_events_with_a_reason_code_from_a_newer_release() -> None:
+def test_delivery_verification_state_keeps_events_with_a_reason_from_a_newer_release() -> None:
     group = {"outcome": "unknown", "topic": "t", "reason": "new_code", "since": 1.0, "unlisted": 2}
     checkpoint = stored_form.parse(json.dumps({"format": stored_form.FORMAT, "groups": [group]}))
     (counted,) = checkpoint.status(2.0).groups

@@ -17,7 +17,7 @@ def test_kafka_clients_share_a_pool_only_if_their_settings_are_equal() -> None:
     assert a is not b
 
 
-def test_a_client_is_lent_again_unless_it_is_in_use_cleared_or_has_failed() -> None:
+def test_kafka_client_pool_reuses_a_client_unless_it_is_in_use_cleared_or_has_failed() -> None:
     pool = ClientPool[object]()
     with pool.borrow(object) as first, pool.borrow(object) as second:
         assert first is not second

@@ -65,7 +65,7 @@ def test_suggested_psql_command_includes_the_server_but_no_password(admin: str) 
     }
 
 
-def test_suggested_fix_starts_with_adopt_when_there_is_no_definition_file() -> None:
+def test_suggested_commands_include_outboxctl_adopt_when_there_is_no_definition_file() -> None:
     target = CommandTarget(("--connector", "orders", "--url", "http://connect:8083"))
     assert target.address(REPAIR).commands[1:] == (
         "outboxctl --connector orders --url http://connect:8083 connectors resume",
@@ -73,7 +73,7 @@ def test_suggested_fix_starts_with_adopt_when_there_is_no_definition_file() -> N
     )
 
 
-def test_connect_api_commands_become_plain_advice_for_an_external_connector() -> None:
+def test_fix_for_an_externally_managed_connector_is_given_as_text_not_as_commands() -> None:
     target = CommandTarget(external=True)
     assert target.address(REPAIR) == NextStep("in the service that runs the connector: repair")
     assert target.address(NextStep("repair", ("outboxctl recover",))).commands == ("outboxctl recover",)

@@ -52,7 +52,9 @@ Caused by: org.postgresql.util.PSQLException: ERROR: cannot read from logical re
         ("a.B: slot active for PID 7; see log", "B: slot active for PID 7; see log"),
     ],
 )
-def test_stack_trace_summary_is_the_innermost_informative_cause(trace: str, line: str) -> None:
+def test_a_connector_stack_trace_is_summarized_by_its_innermost_informative_cause(
+    trace: str, line: str
+) -> None:
     assert trace_line(trace) == line
 
 
@@ -77,7 +79,7 @@ def test_a_connector_is_considered_stopped_only_when_no_task_is_left() -> None:
     assert not answers.status({**body, "tasks": [task]}).stopped
 
 
-def test_stored_offset_is_selected_by_topic_prefix() -> None:
+def test_a_connectors_stored_offset_is_picked_from_the_connect_response_by_topic_prefix() -> None:
     stray = {"partition": {"server": "typo"}, "offset": {"lsn": 1}}
     real = {
         "partition": {"server": "shop"},

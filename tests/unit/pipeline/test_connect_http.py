@@ -124,7 +124,7 @@ def failure(url: str, *, time: Time | None = None, timeout: float = 5) -> Outbox
     return caught.value
 
 
-def test_a_rebalance_is_waited_out_with_growing_delay(serve: Serve) -> None:
+def test_connect_client_retries_with_growing_delays_during_a_rebalance(serve: Serve) -> None:
     script, time = serve(REBALANCE, REBALANCE, REBALANCE, WORKER), Time()
     with client(script.url, time=time) as connect:
         assert connect.names() == ("shop",)
@@ -196,7 +196,7 @@ def test_a_wrong_connect_url_path_is_not_mistaken_for_a_missing_connector(serve:
     assert "no Kafka Connect under this path" in error.problem
 
 
-def test_a_path_prefix_stands_before_every_path(serve: Serve) -> None:
+def test_connect_client_keeps_the_path_prefix_of_the_connect_url_in_requests(serve: Serve) -> None:
     script = serve(WORKER)
     with client(f"{script.url}/kafka/connect/") as connect:
         connect.names()
@@ -216,11 +216,11 @@ def test_connect_authentication_errors_are_reported_without_showing_credentials(
     assert "ann" not in str(error)
 
 
-def test_a_redirect_is_not_followed(serve: Serve) -> None:
+def test_connect_client_does_not_follow_http_redirects(serve: Serve) -> None:
     assert "redirects" in failure(serve((302, "text/html", "")).url).problem
 
 
-def test_credentials_of_the_definition_are_sent_as_basic_auth(serve: Serve) -> None:
+def test_connect_client_sends_the_configured_user_and_password_as_basic_auth(serve: Serve) -> None:
     script = serve(WORKER)
     with client(script.url, auth=ConnectAuth(user="ann", password=Secret("pä:ss"))) as connect:
         connect.names()
@@ -228,7 +228,7 @@ def test_credentials_of_the_definition_are_sent_as_basic_auth(serve: Serve) -> N
     assert script.requests[0][2]["Authorization"] == f"Basic {expected}"
 
 
-def test_a_bearer_token_is_sent(serve: Serve) -> None:
+def test_connect_client_sends_the_configured_bearer_token(serve: Serve) -> None:
     script = serve(WORKER)
     with client(script.url, auth=ConnectAuth(bearer=Secret("t0ken"))) as connect:
         connect.names()
@@ -344,7 +344,7 @@ def test_a_rejected_connector_config_gives_a_one_line_error(serve: Serve) -> Non
     assert caught.value.problem == "connector shop was rejected: A is wrong; B is wrong"
 
 
-def test_credentials_in_netrc_are_not_sent(
+def test_connect_client_does_not_send_credentials_from_netrc(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its `default` entry would go to any host, also over HTTP."""

@@ -91,7 +91,7 @@ def test_error_for_an_untrusted_connect_certificate_mentions_ca_file(url: str) -
     assert "connect.auth.ca_file" in str(caught.value)
 
 
-def test_the_definition_wins_over_the_environment(
+def test_connect_client_prefers_the_configured_ca_file_to_the_requests_ca_bundle_variable(
     url: str, certificate: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """requests would let REQUESTS_CA_BUNDLE win over a session's own authority."""

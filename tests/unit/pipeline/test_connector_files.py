@@ -26,7 +26,9 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize("text", [JSON, "\ufeff" + JSON, PROPERTIES, RESOURCE])
-def test_the_content_decides_the_format(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connector_file_format_is_detected_from_the_content_not_the_file_name(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     Path("shop.conf").write_text(text, "utf-8")
     monkeypatch.setattr("sys.stdin", StringIO(text))
 
@@ -56,7 +58,7 @@ def test_reading_a_connector_folder_reports_skipped_and_broken_files() -> None:
 
 
 @pytest.mark.parametrize("port", ['"${PORT}"', "${PORT}", '"${PORT:-5432}"'])
-def test_envsubst_hint_lists_only_the_users_own_variables(port: str) -> None:
+def test_error_for_unexpanded_variables_in_a_connector_file_lists_only_shell_variables(port: str) -> None:
     config = CONFIG | {"name": "${APP}", "a": "${routedByValue}", "b": "${env:SECRET}", "database.port": "?"}
     Path("c.json").write_text(json.dumps(config).replace('"?"', port), "utf-8")
 
@@ -64,7 +66,7 @@ def test_envsubst_hint_lists_only_the_users_own_variables(port: str) -> None:
     assert str(error).endswith("envsubst '${APP} ${PORT}' < c.json")
 
 
-def test_the_examples_have_no_warning(capsys: pytest.CaptureFixture[str]) -> None:
+def test_example_connector_files_pass_validation_without_warnings(capsys: pytest.CaptureFixture[str]) -> None:
     folder = pages.ROOT / "connectors/examples"
     assert cli.run(["--json", "connectors", "validate", "--file", str(folder)], Interruption()) == ExitCode.OK
     assert [entry["connector"] for entry in json.loads(capsys.readouterr().out)] == ["shipping", "inventory"]
@@ -77,6 +79,8 @@ def test_the_examples_have_no_warning(capsys: pytest.CaptureFixture[str]) -> Non
     "line",
     ["--slot a --slot b status", "dead-letters discard --yes --key a --key=b", "adopt --file a --file b"],
 )
-def test_no_value_of_a_repeated_option_is_dropped(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_rejects_a_single_value_option_that_is_given_twice(
+    line: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert cli.run(line.split(), Interruption()) == ExitCode.USAGE
     assert "takes one value here" in capsys.readouterr().err

@@ -91,7 +91,7 @@ DELETED_FROM = replace(KEYLESS, was_deleted_from=True)
         ("not_published", database(UNPUBLISHED)),
     ],
 )
-def test_each_database_problem_of_a_new_connector_gives_one_critical_finding(
+def test_each_database_misconfiguration_is_reported_once_as_critical_for_a_new_connector(
     code: str, source: SourceDatabase
 ) -> None:
     findings = check(source, NEW).of_database
@@ -112,12 +112,14 @@ def test_each_database_problem_of_a_new_connector_gives_one_critical_finding(
         database(ORDERS, KEYLESS, properties={"snapshot.mode": "initial_only"}, privileges=CANNOT_REPLICATE),
     ],
 )
-def test_a_working_database_setup_has_no_critical_finding(source: SourceDatabase) -> None:
+def test_connector_checks_report_nothing_critical_for_a_correctly_set_up_database(
+    source: SourceDatabase,
+) -> None:
     checked = check(source, NEW)
     assert (critical_codes(checked.of_database), checked.present_problems) == ([], ())
 
 
-def test_an_unreadable_table_matters_only_while_a_snapshot_is_due() -> None:
+def test_a_table_the_connector_cannot_read_is_a_problem_only_while_a_snapshot_is_due() -> None:
     source = database(slot=UNUSED_SLOT, privileges=CANNOT_READ)
     assert critical_codes(check(source, ConnectorState(has_offset=False)).present_problems)
     assert not check(source, LIVE).present_problems
@@ -188,7 +190,7 @@ def test_keyless_table_warning_lists_the_newest_table_first() -> None:
 
 
 @pytest.mark.parametrize(("was_updated", "severity"), [(True, Severity.CRITICAL), (False, Severity.WARNING)])
-def test_severity_for_a_keyless_partition_depends_on_updates_to_older_partitions(
+def test_a_partition_without_replica_identity_is_critical_if_older_ones_had_updates(
     was_updated: bool, severity: Severity
 ) -> None:
     older = partition(1, has_identity=True, full_identity=True, was_updated=was_updated)
@@ -225,7 +227,7 @@ def test_a_missing_heartbeat_table_is_reported_as_the_cause_of_a_stopped_connect
     assert (answer.key, "needs table beat" in answer.finding.summary) == ("connector_down", True)
 
 
-def test_checks_that_could_not_run_are_mentioned_with_a_good_verdict() -> None:
+def test_a_healthy_status_mentions_the_database_checks_that_could_not_run() -> None:
     answer = verdict(with_postgres(HEALTHY, why_not_checked="statement timeout"))
     assert any("statement timeout" in caveat for caveat in answer.caveats)
 

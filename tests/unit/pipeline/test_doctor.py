@@ -38,7 +38,7 @@ def test_doctor_prefers_the_status_finding_when_both_detect_the_same_problem() -
     assert codes(with_status(Report((same_fault,), ()), [])) == ["connector_blocked"]
 
 
-def test_a_problem_of_the_database_is_listed_once() -> None:
+def test_doctor_lists_a_database_problem_once_even_if_status_also_finds_it() -> None:
     keyless = Finding("no_replica_identity", Severity.CRITICAL, "no replica identity on public.tags")
     verdict = Finding("database_problem", Severity.CRITICAL, "", evidence={"findings": [keyless.code]})
     assert codes(with_status(Report((keyless,), ()), [verdict])) == ["no_replica_identity"]
@@ -53,7 +53,7 @@ def test_doctor_does_not_suggest_running_doctor() -> None:
     assert finding.next_step == NextStep("find out why")
 
 
-def test_doctor_reports_nothing_else_when_connected_to_a_database_copy() -> None:
+def test_doctor_reports_only_the_wrong_database_when_connected_to_a_copy_of_it() -> None:
     copy = Finding("other_database", Severity.CRITICAL, "this is a copy")
     assert codes(with_status(Report((NO_TLS,), ()), [copy])) == ["other_database"]
 

@@ -614,7 +614,7 @@ DATABASE_PAIRS = [
 @pytest.mark.parametrize(
     "pair", [*CONFIGURATION_PAIRS, *OUTBOX_TABLE_PAIRS, *DATABASE_PAIRS], ids=lambda pair: pair.name
 )
-def test_checks_distinguish_harmful_setups_from_similar_harmless_ones(pair: Pair) -> None:
+def test_connector_checks_give_harmful_and_similar_harmless_setups_the_right_severity(pair: Pair) -> None:
     for side, (findings, expected) in (("harmful", pair.harmful), ("harmless", pair.harmless)):
         matching = [finding for finding in findings if finding.code == pair.code]
         assert checks.worst(matching) is expected, (side, findings)

@@ -27,14 +27,14 @@ def outboxctl(line: str) -> int:
 @pytest.mark.parametrize(
     "line", ["plan -f a.yaml", "plan --file a.yaml", "plan --file=a.yaml", "connectors list -f a.yaml"]
 )
-def test_the_file_may_follow_the_command(line: str, capsys: Capture) -> None:
+def test_cli_accepts_the_file_option_after_the_subcommand(line: str, capsys: Capture) -> None:
     Path("a.yaml").touch()
     assert outboxctl(line) == 2
     assert "a.yaml: is empty" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("line", ["doctor --connector a", "status --connector=a"])
-def test_the_connector_may_follow_the_command(line: str, capsys: Capture) -> None:
+def test_cli_accepts_the_connector_option_after_the_subcommand(line: str, capsys: Capture) -> None:
     assert outboxctl(line) == 2
     assert "--connector and --url must be used together" in capsys.readouterr().err
 
@@ -51,7 +51,7 @@ def test_error_for_a_missing_definition_suggests_running_init(capsys: Capture) -
     assert Path("outbox.yaml").exists()
 
 
-def test_a_critical_finding_is_not_also_prefixed_with_warning(capsys: Capture) -> None:
+def test_connectors_validate_does_not_prefix_a_critical_problem_with_warning(capsys: Capture) -> None:
     config = {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "slot.drop.on.stop": "true",
@@ -72,14 +72,14 @@ def test_a_critical_finding_is_not_also_prefixed_with_warning(capsys: Capture) -
         ("--since= --until 2026-01-01", "not an ISO 8601 time"),  # as an unset shell variable gives it
     ],
 )
-def test_the_inbox_forget_command_validates_its_selection_before_prompting(
+def test_inbox_forget_command_rejects_invalid_event_filters_before_asking_to_confirm(
     options: str, problem: str, capsys: Capture
 ) -> None:
     assert outboxctl(f"inbox forget --dsn dbname=shop --consumer billing --reason test {options}") == 2
     assert problem in capsys.readouterr().err
 
 
-def test_the_command_to_discard_dead_letters_validates_its_selection_before_prompting(
+def test_discarding_dead_letters_fails_before_asking_to_confirm_if_none_are_selected(
     capsys: Capture,
 ) -> None:
     assert outboxctl("dead-letters outbox discard") == 2

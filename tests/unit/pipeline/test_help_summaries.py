@@ -22,7 +22,7 @@ def help_of_groups(context: click.Context) -> Iterator[str]:
         yield from help_of_groups(click.Context(command, context, name))
 
 
-def test_no_summary_is_cut_off_at_80_columns() -> None:
+def test_cli_help_shows_every_command_summary_in_full_at_80_columns() -> None:
     texts = list(help_of_groups(click.Context(cli, info_name="outboxctl", terminal_width=WIDTH)))
     lines = [line for text in texts for line in text.partition("\nCommands:\n")[2].splitlines()]
     assert len(texts) > 1

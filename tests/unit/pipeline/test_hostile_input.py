@@ -31,7 +31,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("arguments", "content"), CASES.values(), ids=CASES.keys())
-def test_malicious_files_and_arguments_are_rejected_with_a_one_line_error(
+def test_cli_rejects_malicious_files_and_arguments_with_a_one_line_error(
     arguments: tuple[str, ...],
     content: str,
     tmp_path: Path,
@@ -49,7 +49,7 @@ def test_malicious_files_and_arguments_are_rejected_with_a_one_line_error(
     ("pattern", "reported"),
     [("((.*)*)*!", False), ("a{99999999999}", False), (r"(\w+\.)+outbox", False), (r"(\w+\.)+other", True)],
 )
-def test_a_predicate_regex_too_slow_to_evaluate_is_not_reported_as_a_mismatch(
+def test_connector_check_does_not_warn_about_a_topic_regex_that_is_too_slow_to_evaluate(
     pattern: str, reported: bool
 ) -> None:
     config = profile.render(definition(), debezium=Version(3, 7), postgres_major=18)

@@ -41,7 +41,9 @@ def ask(address: tuple[str, int], host: str = "localhost") -> str:
     return ""
 
 
-def test_connections_beyond_32_are_refused(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_monitoring_http_server_refuses_more_than_32_connections_at_once(
+    option: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http_port, "REQUEST_SECONDS", PATIENCE_SECONDS)
     with listening(option) as address:
         with ExitStack() as idle:
@@ -53,7 +55,9 @@ def test_connections_beyond_32_are_refused(option: str, monkeypatch: pytest.Monk
         until(lambda: "200 OK" in ask(address))
 
 
-def test_a_request_that_never_ends_is_cut_off(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_monitoring_http_server_disconnects_a_client_that_never_finishes_its_request(
+    option: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http_port, "REQUEST_SECONDS", 0.2)
     with listening(option) as address, socket.create_connection(address) as client, suppress(ConnectionError):
         until(
@@ -61,7 +65,7 @@ def test_a_request_that_never_ends_is_cut_off(option: str, monkeypatch: pytest.M
         )
 
 
-def test_a_huge_request_is_not_read(option: str) -> None:
+def test_monitoring_http_server_drops_a_request_with_huge_headers(option: str) -> None:
     with listening(option) as address:
         assert ask(address, "localhost" + f"\r\nFiller: {'x' * 50_000}" * 10) == ""
 

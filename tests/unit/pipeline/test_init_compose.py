@@ -84,7 +84,9 @@ def test_each_init_compose_run_generates_new_passwords_and_volume_names(tmp_path
 
 
 @pytest.mark.parametrize("existing", ["outbox.yaml", "compose.yaml", "docker-compose.yml", ".outbox"])
-def test_nothing_is_written_beside_an_earlier_file(tmp_path: Path, existing: str) -> None:
+def test_init_compose_fails_and_writes_nothing_if_a_project_file_already_exists(
+    tmp_path: Path, existing: str
+) -> None:
     (tmp_path / existing).write_text("mine")
     answer = init(tmp_path, "shop")
     assert (answer.code, answer.err.count("\n")) == (2, 1)
@@ -95,7 +97,9 @@ def test_nothing_is_written_beside_an_earlier_file(tmp_path: Path, existing: str
     ("arguments", "code"),
     [(["--dry-run"], 0), (["--destination", "rabbitmq"], 2), (["--database", "my $shop"], 2)],
 )
-def test_a_dry_run_or_a_refusal_writes_nothing(tmp_path: Path, arguments: list[str], code: int) -> None:
+def test_init_compose_writes_no_files_on_a_dry_run_or_with_invalid_options(
+    tmp_path: Path, arguments: list[str], code: int
+) -> None:
     assert init(tmp_path, "shop", *arguments).code == code
     assert list(tmp_path.iterdir()) == []
 

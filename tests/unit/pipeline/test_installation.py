@@ -31,7 +31,7 @@ def test_definition_created_by_init_references_the_schema_file_it_writes(tmp_pat
     assert named.read_text() == "mine"
 
 
-def test_json_schema_lists_allowed_values_and_accepts_variables() -> None:
+def test_json_schema_of_outbox_yaml_accepts_only_allowed_values_or_variables() -> None:
     payload = run_outboxctl(["schema"], ()).document()["properties"]["outbox"]["properties"]["payload"]
     assert {"enum": ["jsonb", "bytea"]} in payload["anyOf"]
     is_valid = jsonschema.Draft202012Validator(payload).is_valid
@@ -45,7 +45,9 @@ def test_dashboard_command_prints_importable_grafana_json() -> None:
     assert printed["panels"]
 
 
-def test_pytest_loads_the_fixtures(pytestconfig: pytest.Config, outbox_event: Callable[..., Event]) -> None:
+def test_pytest_loads_the_outbox_fixtures_from_the_installed_package(
+    pytestconfig: pytest.Config, outbox_event: Callable[..., Event]
+) -> None:
     assert "outbox-pipeline" in {
         dist.project_name for _, dist in pytestconfig.pluginmanager.list_plugin_distinfo()
     }
@@ -67,7 +69,7 @@ def test_bash_completes_commands_and_options(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_escaping_does_not_change_a_completion_script(shell: str) -> None:
+def test_completion_command_prints_the_same_shell_script_as_text_and_as_json(shell: str) -> None:
     script = run_outboxctl(["completion", shell, "--json"], ()).document()["script"]
     assert run_outboxctl(["completion", shell], ()).out == f"{script}\n"
 

@@ -47,7 +47,9 @@ program.main()
 ARGUMENTS = ["-f", "there-is-no-such-file.yaml", "plan"]
 
 
-def test_an_error_after_ctrl_c_is_an_interruption(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_reports_an_error_that_follows_ctrl_c_as_an_interruption(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     interruption = Interruption()
     assert run(ARGUMENTS, interruption) == 2
     assert "there-is-no-such-file.yaml" in capsys.readouterr().err

@@ -92,7 +92,7 @@ def test_kafka_error_distinguishes_a_bad_advertised_address_from_a_bad_bootstrap
     assert advertised is None or f"at {advertised}, " in error.problem
 
 
-def test_connection_errors_have_the_same_code_only_if_they_have_the_same_remedy() -> None:
+def test_kafka_connection_errors_share_an_error_code_only_if_they_share_a_suggested_fix() -> None:
     reasons = (
         KafkaError(KafkaError._TRANSPORT, f"kafka:9092/bootstrap: {REFUSED}"),
         KafkaError(KafkaError._RESOLVE, f"kafka:9092/bootstrap: {UNRESOLVED}"),

@@ -65,7 +65,9 @@ def session(engine: sqlalchemy.Engine) -> Iterator[Session]:
         yield session
 
 
-def test_innermost_memory_outbox_collects_events_from_all_threads(session: Session) -> None:
+def test_innermost_of_nested_in_memory_test_outboxes_collects_events_from_all_threads(
+    session: Session,
+) -> None:
     with MemoryOutbox() as outer, ThreadPoolExecutor() as pool:
         with MemoryOutbox() as inner:
             first_id = pool.submit(lambda: outbox.add(session, {}, **ORDER)).result()
@@ -77,7 +79,7 @@ def test_innermost_memory_outbox_collects_events_from_all_threads(session: Sessi
     assert [event.id for event in outer.events] == later_ids
 
 
-def test_memory_outbox_deduplicates_by_key_until_its_events_are_cleared(session: Session) -> None:
+def test_in_memory_test_outbox_deduplicates_by_key_until_its_events_are_cleared(session: Session) -> None:
     with MemoryOutbox() as memory:
         assert outbox.add(session, {}, **ORDER, dedup_key="request") is not None
         assert outbox.add(session, {}, **ORDER, dedup_key="request") is None

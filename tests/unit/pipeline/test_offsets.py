@@ -74,7 +74,7 @@ ELSEWHERE = replace(SLOT, database="billing")
         ),
     ],
 )
-def test_each_slot_and_offset_state_gets_the_expected_finding(
+def test_each_state_of_slot_and_connector_offset_gets_the_right_diagnosis_and_severity(
     seen: Positions, code: str, severity: Severity
 ) -> None:
     first = verdicts(seen)[0]
@@ -123,7 +123,7 @@ def held(commit: int, rows: int, up_to: int = 0, meets: bool = False, known: int
         ([held(0x600, 5, up_to=3)], 0x500, None, ResumeEffect(0, 0)),
     ],
 )
-def test_skipped_and_resent_rows_are_counted_for_an_offset_change(
+def test_rows_that_changing_a_connector_offset_would_skip_or_resend_are_counted(
     transactions: list[HeldTransaction], position: int, offset: SourceOffset | None, expected: ResumeEffect
 ) -> None:
     assert effect(transactions, position, 0x200, offset) == expected

@@ -55,7 +55,7 @@ def test_event_ids_from_concurrent_threads_are_increasing_and_unique() -> None:
     assert len({id for ids in made for id in ids}) == 40_000
 
 
-def test_an_id_made_after_another_thread_made_one_is_greater() -> None:
+def test_event_ids_keep_increasing_when_threads_take_turns_generating_them() -> None:
     """Within the process, not only within the thread."""
     seen = [outbox.new_id()]
     for _ in range(50):
@@ -67,7 +67,7 @@ def test_an_id_made_after_another_thread_made_one_is_greater() -> None:
 
 
 @pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["python", "c"])
-def test_forked_children_never_make_the_same_id(fork: str) -> None:
+def test_forked_processes_never_generate_the_same_event_id(fork: str) -> None:
     """A fork copies the generator's state. A server such as uWSGI forks in C, without Python's fork hooks."""
     code = f"""
 import ctypes, os
@@ -169,7 +169,7 @@ def test_insert_statement_casts_the_payload_according_to_its_type() -> None:
         (TableName("Shop", 'odd."name'), '"Shop"."odd.""name"'),
     ],
 )
-def test_statement_quotes_the_table(table: str | TableName, quoted: str) -> None:
+def test_outbox_insert_statement_quotes_the_table_name(table: str | TableName, quoted: str) -> None:
     assert outbox.statement(placed(), table=table)[0].startswith(f"INSERT INTO {quoted} (")
 
 

@@ -52,13 +52,13 @@ def test_failover_is_reported_as_unchecked_without_the_patroni_configuration() -
     assert codes(LIVE, None) == ["failover_not_checked"]
 
 
-def test_a_failover_slot_needs_postgresql_to_copy_it() -> None:
+def test_patroni_check_warns_of_a_failover_slot_unless_sync_replication_slots_is_on() -> None:
     assert codes(LIVE, LISTED, failover=True) == ["failover_loses_slot"]
     synchronizing = replace(LIVE, settings={"sync_replication_slots": {"value": "on"}})
     assert codes(synchronizing, {}, failover=True) == ["failover_not_checked"]
 
 
-def test_settings_are_changed_through_patroni() -> None:
+def test_plan_suggests_patronictl_instead_of_alter_system_on_a_patroni_server() -> None:
     remedy = server.plan(LIVE, new_slots=0, new_senders=0).remedy
     assert "patronictl edit-config" in remedy
     assert "ALTER SYSTEM" not in remedy

@@ -136,7 +136,7 @@ def test_advice_for_exhausted_slots_lists_the_inactive_ones_first() -> None:
     assert "-c 'SELECT * FROM pg_replication_slots" in wrong.next_step.command_line
 
 
-def test_plan_needs_no_spare_slot_or_sender_for_an_existing_pipeline() -> None:
+def test_plan_requires_no_free_slot_or_wal_sender_for_an_existing_pipeline() -> None:
     live = live_server(max_replication_slots="1", max_wal_senders="1")
     assert server.plan(live, new_slots=0, new_senders=0).state is State.PRESENT
 
@@ -285,7 +285,9 @@ def live_topic(partitions: int = 6, config: Mapping[str, str] | None = None) -> 
         (live_topic(config={"max.message.bytes": "1000"}), State.DIFFERENT),
     ],
 )
-def test_plan_classifies_a_topic_by_its_partitions_and_config(live: TopicState | None, state: State) -> None:
+def test_plan_compares_a_topics_partition_count_and_config_with_the_definition(
+    live: TopicState | None, state: State
+) -> None:
     assert event_topics.plan(live, SPEC).state is state
 
 
@@ -294,7 +296,7 @@ def test_plan_adds_topic_partitions_when_requested() -> None:
     assert (found.state, found.changes) == (State.DIFFERENT, (FieldChange("partitions", "3", "6"),))
 
 
-def test_fewer_replicas_than_asked_for_are_a_warning() -> None:
+def test_plan_warns_when_a_topic_has_fewer_replicas_than_configured() -> None:
     found = event_topics.plan(live_topic(), replace(SPEC, replication_factor=3))
     assert found.state is State.PRESENT
     assert "has 1 replicas" in found.warnings[0]
@@ -345,7 +347,7 @@ def test_plan_detects_config_and_state_differences_of_a_connector(
     assert [change.field for change in found.changes] == fields
 
 
-def test_secrets_of_a_connector_are_hidden() -> None:
+def test_plan_masks_the_database_password_in_a_connector_config() -> None:
     found = debezium_connector.plan({**WANTED, "database.password": "secret1"}, None, WANTED, "shop")
     assert found.changes == (FieldChange("database.password", "***", "${env:CDC}"),)
     plain = {**WANTED, "database.password": "secret2"}
@@ -355,7 +357,7 @@ def test_secrets_of_a_connector_are_hidden() -> None:
 # -- table -------------------------------------------------------------------------------------------
 
 
-def test_both_forms_of_the_table_have_the_same_checks() -> None:
+def test_plain_and_partitioned_outbox_tables_have_the_same_check_constraints() -> None:
     plain, daily = definition().outbox, definition(outbox={"partition": "daily"}).outbox
     assert tables.expected_checks(plain) == tables.expected_checks(daily)
     assert len(tables.expected_checks(plain)) == 8

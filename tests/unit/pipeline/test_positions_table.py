@@ -120,7 +120,7 @@ def worst(slot: str, offset: str, mode: str) -> Finding:
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_each_combination_of_slot_and_offset_gets_the_expected_finding_and_fix(
+def test_each_combination_of_slot_and_connector_offset_gets_the_right_diagnosis_and_fix(
     slot: str, offset: str, mode: str
 ) -> None:
     code, severity, step = expected(slot, offset, mode)
@@ -130,7 +130,9 @@ def test_each_combination_of_slot_and_offset_gets_the_expected_finding_and_fix(
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_watch_agrees_with_the_offset_check_for_every_slot_state(slot: str, offset: str, mode: str) -> None:
+def test_watch_reports_the_standard_diagnosis_for_every_slot_and_connector_offset_state(
+    slot: str, offset: str, mode: str
+) -> None:
     found, seen = worst(slot, offset, mode), watched(slot, offset, mode)
     if found.code in (PositionCode.RESUMES, PositionCode.SNAPSHOT_AHEAD):  # both are about the next start
         assert seen is None
@@ -161,7 +163,7 @@ def watched(slot: str, offset: str, mode: str) -> Finding | None:
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_an_unsafe_resume_is_rejected_with_the_same_fix_as_the_offset_check(
+def test_resuming_a_connector_with_an_unsafe_slot_or_offset_is_refused_with_a_fix(
     slot: str, offset: str, mode: str
 ) -> None:
     found, seen = worst(slot, offset, mode), positions(slot, offset, mode)
@@ -174,7 +176,9 @@ def test_an_unsafe_resume_is_rejected_with_the_same_fix_as_the_offset_check(
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_a_failed_canary_suggests_the_same_fix_as_the_offset_check(slot: str, offset: str, mode: str) -> None:
+def test_an_undelivered_test_event_is_blamed_on_the_slot_or_offset_only_if_it_is_broken(
+    slot: str, offset: str, mode: str
+) -> None:
     found, seen = worst(slot, offset, mode), positions(slot, offset, mode)
     running = ConnectorStatus("shop", "RUNNING", "w", (TaskStatus(0, "RUNNING", "w"),))
     state = canary.PathState(seen.slot, "", running, True, WAL, seen.config, seen.offset, seen.diverged)
@@ -184,7 +188,9 @@ def test_a_failed_canary_suggests_the_same_fix_as_the_offset_check(slot: str, of
 
 
 @pytest.mark.parametrize(("slot", "offset", "mode"), CELLS)
-def test_plan_and_doctor_suggest_the_same_fix_as_the_offset_check(slot: str, offset: str, mode: str) -> None:
+def test_plan_and_doctor_suggest_the_standard_fix_for_an_unusable_replication_slot(
+    slot: str, offset: str, mode: str
+) -> None:
     found, planned = worst(slot, offset, mode), plan(slot)
     assert (planned.state is State.BLOCKED) is (found.code in ("slot_foreign", "slot_lost", "slot_taken"))
     assert (planned.state is State.MISSING) is (found.code == "slot_missing")
@@ -210,7 +216,7 @@ def test_recover_is_suggested_only_for_problems_that_it_can_repair(slot: str, of
 
 
 @pytest.mark.parametrize("slot", [name for name in SLOTS if name == "missing" or name.startswith("lost")])
-def test_a_rejected_offset_reset_suggests_the_same_fix_as_the_offset_check(slot: str) -> None:
+def test_connector_offset_reset_is_refused_with_a_fix_if_the_slot_is_missing_or_lost(slot: str) -> None:
     seen = positions(slot, "at confirmed", "no_data")
     with pytest.raises(Refused) as refused:
         plan_reset(ConnectorStatus("shop", "STOPPED", "w", ()), seen, False)

@@ -20,13 +20,13 @@ CDC, RELAY = Publisher.CDC, Publisher.RELAY
         (PublisherEvidence(has_slot=False), None),
     ],
 )
-def test_a_slot_outranks_the_stored_publisher_which_outranks_running_workers(
+def test_relay_or_debezium_is_detected_by_slot_then_stored_choice_then_running_workers(
     evidence: PublisherEvidence, current: Publisher | None
 ) -> None:
     assert evidence.current is current
     assert evidence.rows_wait_for_relay is (current is RELAY)
 
 
-def test_a_relay_that_has_never_run_is_not_the_publisher_but_the_rows_wait_for_it() -> None:
+def test_outbox_rows_count_as_waiting_for_a_relay_that_is_set_up_but_has_never_run() -> None:
     evidence = PublisherEvidence(has_slot=False, relay_set_up=True)
     assert (evidence.current, evidence.rows_wait_for_relay) == (None, True)

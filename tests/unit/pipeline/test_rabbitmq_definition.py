@@ -84,7 +84,7 @@ def file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> str:
     return path
 
 
-def test_a_password_in_the_address_is_kept_secret() -> None:
+def test_password_in_a_rabbitmq_url_is_hidden_when_the_definition_is_printed() -> None:
     definition = load({"url": "amqps://app:hunter%402@broker/%2Fshop"})
     broker = definition.destination
     assert isinstance(broker, RabbitMQ)
@@ -135,7 +135,7 @@ def test_doctor_warns_of_a_password_that_crosses_the_network_unencrypted() -> No
     assert risky(url="amqps://app@broker") == risky(url="amqp://app@localhost") == []
 
 
-def test_references_are_resolved(tmp_path: Path) -> None:
+def test_env_and_file_references_in_a_rabbitmq_password_are_resolved(tmp_path: Path) -> None:
     (path := tmp_path / "secrets").write_text("a = b=c\n")
     written = ("plain", "${env:NAME}", f"${{file:{path}}}", f"${{file:{path}:a}}")
     assert [resolve(Secret(one), {"NAME": "x"}).value for one in written] == ["plain", "x", "a = b=c", "b=c"]
@@ -177,7 +177,7 @@ def test_missing_rabbitmq_extra_gives_a_one_line_install_hint(file: str) -> None
     assert (done.returncode, line.rpartition("; ")[2]) == (2, "pip install 'outbox-pipeline[rabbitmq]'")
 
 
-def test_a_round_has_at_most_one_event_of_each_aggregate() -> None:
+def test_relay_sends_rabbitmq_at_most_one_event_per_aggregate_at_a_time() -> None:
     rows = [
         Row(one, "order", one[0], "", "", None, "", None, None, None, None)
         for one in ("a1", "a2", "b1", "a3", "b2")

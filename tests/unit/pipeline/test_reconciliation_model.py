@@ -431,7 +431,7 @@ def after(history: str, *, serial_ids: bool) -> Checkpoint:
     [("", ReasonCode.REMOVED_EARLY), ("confirm step step forge:0 audit", REMOVED_AFTER_DELIVERY)],
     ids=["first look", "forged"],
 )
-def test_a_recent_row_missing_from_kafka_is_not_assumed_to_have_expired(
+def test_delivery_check_does_not_assume_that_a_recent_event_absent_from_kafka_expired(
     looks: str, reason: ReasonCode
 ) -> None:
     history = f"write:0 send age:0 age:0 write:0 lose write:0 send {looks}"
@@ -460,7 +460,7 @@ def test_reconciliation_separates_purged_records_from_events_that_never_arrived(
     "move",
     ["mirror", "mirror:1", "mirror:1 step restart_sequence", "mirror:0", "delete_topic write:0 write:0 send"],
 )
-def test_pruned_events_stay_unverified_after_their_topic_is_replaced(move: str) -> None:
+def test_events_pruned_from_the_outbox_count_as_unverified_after_their_topic_is_replaced(move: str) -> None:
     history = f"write:0 write:0 send step {'confirm ' * 10} prune {move}"
     status = after(history, serial_ids=False).status(0.0)
     assert (status.missing, status.unknown) == (0, 2)
@@ -491,7 +491,7 @@ def test_an_old_record_with_a_reused_serial_id_does_not_prove_delivery() -> None
     assert list(checkpoint.positions(Outcome.UNKNOWN)) == [1]
 
 
-def test_an_unsent_row_that_reuses_an_expired_event_id_is_not_reported_missing() -> None:
+def test_delivery_check_does_not_report_an_unsent_row_with_a_reused_event_id_as_missing() -> None:
     life = Life(serial_ids=True)
     for action in ("write", "begin", "rewrite_row", "step", "trim", "audit"):
         life.act(action, 4)
@@ -499,7 +499,7 @@ def test_an_unsent_row_that_reuses_an_expired_event_id_is_not_reported_missing()
     assert not life.settle().unresolved
 
 
-def test_partition_truncation_is_detected_even_if_later_rows_were_deleted() -> None:
+def test_delivery_check_finds_an_event_truncated_from_kafka_even_if_later_rows_are_gone() -> None:
     life = Life(serial_ids=False)
     for action in ("write", "send", "step", "truncate", "write", "send", "step"):
         life.act(action, ALL_RECORDS if action == "step" else 0)
@@ -508,7 +508,9 @@ def test_partition_truncation_is_detected_even_if_later_rows_were_deleted() -> N
 
 
 @pytest.mark.parametrize(("expiry", "lost"), [("", 1), ("age:0 age:0 step", 0)], ids=["kept", "expired"])
-def test_deleting_a_topic_marks_its_unexpired_pruned_events_as_unverified(expiry: str, lost: int) -> None:
+def test_deleting_a_topic_marks_unexpired_events_without_an_outbox_row_as_unverified(
+    expiry: str, lost: int
+) -> None:
     history = f"write:0 send step {'confirm ' * 10} prune {expiry} delete_topic"
     assert after(history, serial_ids=False).status(0.0).unknown == lost
 
@@ -575,7 +577,7 @@ def test_reconciliation_identifies_the_affected_rows_after_each_simulated_failur
         ("toggle_trigger write lose toggle_trigger write send confirm step", False),
     ],
 )
-def test_audit_can_clear_a_recorded_loss_only_if_no_rows_could_have_been_deleted(
+def test_audit_can_rule_out_a_suspected_loss_only_if_no_outbox_rows_could_be_deleted(
     history: str, closes: bool
 ) -> None:
     life = Life(serial_ids=False)
@@ -589,7 +591,7 @@ def test_audit_can_clear_a_recorded_loss_only_if_no_rows_could_have_been_deleted
 
 
 @pytest.mark.parametrize("first", ["step", "recover", "audit"])
-def test_recovering_a_deleted_topic_still_reports_pruned_events_as_unverified(first: str) -> None:
+def test_events_without_an_outbox_row_stay_unverified_after_recovering_a_deleted_topic(first: str) -> None:
     history = (
         f"write:0 send step {'confirm ' * 10} prune write:0 send confirm step delete_topic {first} recover"
     )
@@ -598,7 +600,9 @@ def test_recovering_a_deleted_topic_still_reports_pruned_events_as_unverified(fi
 
 
 @pytest.mark.parametrize("has_open_writer", [False, True])
-def test_a_row_waiting_for_the_relay_after_a_switch_is_not_reported_missing(has_open_writer: bool) -> None:
+def test_an_unsent_row_is_not_reported_missing_after_switching_from_debezium_to_relay(
+    has_open_writer: bool,
+) -> None:
     """While a writer is open, a round uses an earlier mark, for which the slot was gone without a relay."""
     life, checkpoint = Life(serial_ids=False), Checkpoint()
 

@@ -49,7 +49,7 @@ def test_malformed_id_and_time_headers_are_ignored_without_an_error(value: bytes
     assert not occurred_before([("occurred_at", value)], NAMES, b"2026")
 
 
-def test_record_age_is_taken_only_from_an_iso_timestamp_header() -> None:
+def test_age_of_a_kafka_record_is_read_only_from_a_header_with_an_iso_timestamp() -> None:
     since = b"2026-01-02T00:00:00.000000Z"
     old, new = b"2026-01-01T00:00:00.000000Z", b"2026-01-03T00:00:00.000000Z"
     assert occurred_before([("x", b""), ("occurred_at", old)], NAMES, since)

@@ -166,13 +166,13 @@ def test_warning_for_a_risky_connector_update_includes_the_risk_and_property(
     assert key in first
 
 
-def test_changing_the_database_server_needs_confirmation_only_after_the_first_run() -> None:
+def test_pointing_a_connector_at_another_server_needs_confirmation_only_if_it_has_run() -> None:
     live, moved = checked(LIVE), checked(LIVE | {"database.hostname": "staging"})
     assert "staging:5432" in objections(live, moved, is_other_server=True)[0]
     assert objections(live, moved, is_other_server=True, has_run=False) == ()
 
 
-def test_fixing_a_wrong_router_column_is_not_treated_as_a_format_change() -> None:
+def test_a_connector_update_that_fixes_a_wrong_event_key_column_needs_no_confirmation() -> None:
     names = ("id", "aggregatetype", "aggregate_id", "payload")
     table = checks.CapturedTable(tuple(checks.TableColumn(name, "text", False) for name in names))
     broken = LIVE | {"transforms": "o", "transforms.o.type": ROUTER}
@@ -200,7 +200,7 @@ def test_connector_config_backup_is_private_and_never_overwritten(tmp_path: Path
         save_copy(tmp_path, "a/../b", SOURCE, moment)
 
 
-def test_a_changed_salt_is_reported_but_not_printed() -> None:
+def test_connector_config_diff_reports_a_changed_hash_salt_without_printing_it() -> None:
     old, new = (
         {"connector.class": DEBEZIUM_POSTGRES, f"column.mask.hash.SHA-256.with.salt.{salt}": "public.a.b"}
         for salt in ("pepper1", "pepper2")

@@ -137,7 +137,7 @@ def test_relay_explains_why_an_invalid_row_is_undeliverable(change: dict[str, st
     assert RowFormat.why_undeliverable(Row(**{**ROW._asdict(), **change})) == (why or None)
 
 
-def test_the_size_of_a_record_is_an_upper_bound() -> None:
+def test_relay_slightly_overestimates_the_size_of_a_kafka_record() -> None:
     made = Record("t", b"key", b"v" * 100, (("id", b"x" * 36), ("headers", None)))
     assert 100 + 3 + 2 + 36 + 7 < size_of(made) < 300
 
@@ -146,7 +146,7 @@ def test_the_size_of_a_record_is_an_upper_bound() -> None:
     ("sizes", "count"), [([300, 300], 2), ([300, 300, 300], 2), ([5000, 1], 1), ([1, 5000], 1)]
 )
 @pytest.mark.parametrize("limit", ["batch.size", "message.max.bytes"])
-def test_records_that_are_sent_together_fit_into_one_request(
+def test_relay_batches_only_as_many_records_as_fit_into_one_kafka_request(
     sizes: list[int], count: int, limit: str
 ) -> None:
     config = {"batch.size": 1_000_000, "message.max.bytes": 1_000_000, limit: "1500"}
@@ -180,7 +180,7 @@ def test_an_idle_relay_worker_polls_every_two_seconds() -> None:
     ("silent_seconds", "database", "alive", "healthy"),
     [(0, True, True, True), (0, False, True, False), (SILENT_SECONDS + 1, True, False, False)],
 )
-def test_only_a_worker_that_hangs_fails_liveness(
+def test_relay_liveness_check_fails_for_a_hung_worker_but_not_for_a_database_outage(
     silent_seconds: float, database: bool, alive: bool, healthy: bool
 ) -> None:
     report = WorkerReport(came_round_at=time.monotonic() - silent_seconds, database=database)
@@ -209,6 +209,8 @@ def test_relay_detects_other_databases_publishing_to_the_same_topics(
 
 
 @pytest.mark.parametrize(("returned", "repair"), [(ROW.id, "bind a queue"), ("other", "correct or delete")])
-def test_a_stopping_relay_suggests_a_queue_only_for_a_returned_row(returned: str, repair: str) -> None:
+def test_relay_error_suggests_binding_a_queue_only_if_rabbitmq_could_not_route_the_event(
+    returned: str, repair: str
+) -> None:
     with pytest.raises(Failed, match=repair):
         choose_dead_letters(BrokenRows([(ROW, "a cause")], {returned}), OnPoison.STOP)

@@ -26,7 +26,7 @@ EMPTY, STALLED, BLOCKED = BacklogReading(0, 0), BacklogReading(90, 0), BacklogRe
         pytest.param([(5, 9), (5, 9), (1, 9)], [0, 1, 2], id="a retry during a stall"),
     ],
 )
-def test_relay_backlog_wait_time_is_derived_from_pending_row_positions(
+def test_relay_measures_how_long_the_oldest_pending_outbox_row_has_waited(
     readings: list[tuple[int | None, int | None]], waits: list[float]
 ) -> None:
     timer = WaitTimer()
@@ -45,7 +45,7 @@ def test_relay_backlog_wait_time_is_derived_from_pending_row_positions(
         (600, PUBLISHER, None, False),
     ],
 )
-def test_overdue_reconciliation_is_stale_unless_a_relay_backlog_explains_the_delay(
+def test_relay_reports_an_overdue_delivery_check_unless_its_backlog_explains_the_delay(
     compared_until: float | None, waiting_for: str, backlog: BacklogReading | None, is_current: bool
 ) -> None:
     status = ReconciliationStatus(at=1000, compared_until=compared_until, waiting_for=waiting_for)
@@ -67,6 +67,6 @@ def test_a_starting_or_standby_relay_does_not_report_stale_reconciliation(
     assert [one.value for one in findings.samples if one.labels["key"] == "relay_dead_letters"] == [1]
 
 
-def test_unknown_values_are_not_served() -> None:
+def test_relay_omits_metrics_whose_values_are_unknown() -> None:
     metrics = collect("shop", MaintenanceReport(), None, 0, compares=False)
     assert [metric.name for metric in metrics] == ["outbox_relay_maintenance_failures"]

@@ -33,7 +33,7 @@ def render(folder: Path, text: str, *options: str) -> int:
     return cli.run(["-f", str(file), "render", "--format", "strimzi", *versions, *options], Interruption())
 
 
-def test_every_topic_and_every_shard_has_a_resource(
+def test_strimzi_output_has_a_kubernetes_resource_for_every_topic_and_connector(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert render(tmp_path, TEXT) == 0

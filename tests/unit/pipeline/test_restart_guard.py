@@ -34,7 +34,7 @@ def offset(kind: str) -> SourceOffset:
         ("", V370, (WRITER,), False),
     ],
 )
-def test_a_restart_waits_only_where_rows_could_be_lost(
+def test_connector_restart_waits_for_open_transactions_only_if_rows_could_be_lost(
     kind: str, debezium: Version | None, transactions: tuple[OpenTransaction, ...], held_up: bool
 ) -> None:
     assert bool(reason_to_wait(offset(kind), debezium, transactions)) is held_up
@@ -55,7 +55,7 @@ def test_restart_wait_message_identifies_the_oldest_open_transaction() -> None:
     assert reason.endswith("pid 4711 (user shop_app, application import, open for 12 s)")
 
 
-def test_stepping_an_offset_back_one_byte_lands_between_wal_records() -> None:
+def test_rewinding_a_connector_offset_by_one_byte_gives_a_position_between_wal_records() -> None:
     position = step_back(offset("BEGIN"))
     assert position == 0x107
     assert position % 8 != 0

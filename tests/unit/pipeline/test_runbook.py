@@ -71,26 +71,28 @@ def test_an_unknown_runbook_name_gives_a_one_line_hint(
     assert remedy in line
 
 
-def test_every_page_and_anchor_that_the_product_refers_to_is_printed() -> None:
+def test_runbook_command_can_print_every_docs_page_and_section_mentioned_in_the_code() -> None:
     packages = [pages.ROOT / name / f"outbox_{name}" for name in ("connectors", "consumers", "pipeline")]
     references = pages.references_in(*packages, pages.ROOT / "examples" / "kubernetes")
     assert len(references) > 20
     assert [reference for reference in references if runbook(reference) != ExitCode.OK] == []
 
 
-def test_every_link_from_a_printed_page_to_another_can_be_followed() -> None:
+def test_runbook_command_can_print_the_target_of_every_link_between_docs_pages() -> None:
     text = "".join(map(documentation.read, documentation.paths()))
     links = set(re.findall(r"\]\((?!https?:)([^)\s]*(?:\.md|#)[^)\s]*)\)", text))
     assert len(links) > 100
     assert [link for link in links if runbook(link) != ExitCode.OK] == []
 
 
-def test_a_runbook_ends_with_the_commands_that_print_its_pages(capsys: pytest.CaptureFixture[str]) -> None:
+def test_runbook_output_ends_with_the_commands_that_print_the_linked_docs_pages(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     runbook("slot_lost")
     assert capsys.readouterr().out.endswith("\noutboxctl runbook docs/how-to/recover.md\n")
 
 
-def test_a_page_keeps_its_code_and_loses_the_marks_for_tests_and_the_site(
+def test_runbook_command_keeps_code_blocks_and_strips_html_comments_from_docs_pages(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     for page in pages.SITE:
@@ -102,7 +104,9 @@ def test_a_page_keeps_its_code_and_loses_the_marks_for_tests_and_the_site(
         assert not re.search(r"^ *<!--", printed, re.M), page
 
 
-def test_an_anchor_selects_a_section_with_its_subsections(capsys: pytest.CaptureFixture[str]) -> None:
+def test_runbook_command_given_an_anchor_prints_only_that_section_and_its_subsections(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert runbook("docs/reference/api.md#consumer", "--json") == ExitCode.OK
     headings = re.findall(r"^#+ .+", json.loads(capsys.readouterr().out)["markdown"], re.M)
     assert headings[:2] == ["### `Consumer`", "#### `Consumer.handler`"]
@@ -110,7 +114,9 @@ def test_an_anchor_selects_a_section_with_its_subsections(capsys: pytest.Capture
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
-def test_a_page_is_printed_in_a_locale_that_lacks_some_of_its_characters(encoding: str) -> None:
+def test_runbook_command_prints_a_page_even_if_the_locale_cannot_encode_every_character(
+    encoding: str,
+) -> None:
     assert "…" in pages.read("reference/definition")
     command = [sys.executable, "-m", "outbox_pipeline", "runbook", "docs/reference/definition.md"]
     assert b"${provider:?}" in subprocess.check_output(
@@ -118,7 +124,7 @@ def test_a_page_is_printed_in_a_locale_that_lacks_some_of_its_characters(encodin
     )
 
 
-def test_the_shell_completes_the_path_of_a_page() -> None:
+def test_bash_completes_docs_page_paths_for_the_runbook_command() -> None:
     request = {"COMP_WORDS": "outboxctl runbook docs/how-to/recov", "COMP_CWORD": "2"}
     environ = os.environ | request | {"_OUTBOXCTL_COMPLETE": "bash_complete"}
     offered = subprocess.check_output([sys.executable, "-m", "outbox_pipeline"], env=environ, text=True)

@@ -11,7 +11,7 @@ from support.waiting import PATIENCE_SECONDS, until
 from support.watch_samples import HEALTHY
 
 
-def test_sampler_closes_its_postgres_connection_when_a_sample_ends_during_shutdown() -> None:
+def test_watch_closes_its_postgres_connection_when_a_query_finishes_during_shutdown() -> None:
     may_answer, closed = threading.Event(), threading.Event()
     threads: list[threading.Thread] = []
 

@@ -31,7 +31,7 @@ def test_scram_server_key_reproduces_the_rfc_7677_signature() -> None:
     assert base64.b64encode(signature) == b"6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="
 
 
-def test_every_verifier_has_a_salt_of_its_own() -> None:
+def test_hashing_the_same_password_twice_gives_different_scram_verifiers() -> None:
     assert roles.scram_verifier(Secret("pencil")) != roles.scram_verifier(Secret("pencil"))
 
 

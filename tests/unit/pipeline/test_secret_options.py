@@ -35,7 +35,7 @@ def run(*arguments: str) -> int:
 @pytest.mark.parametrize(
     "dsn", [f"host=127.0.0.1 port=1 password={SECRET}", f"postgres://u:{SECRET}@127.0.0.1:1"]
 )
-def test_a_password_is_taken_only_from_a_file(
+def test_cli_accepts_a_dsn_with_a_password_only_from_a_file(
     command: tuple[str, ...], dsn: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(*command, "--dsn", dsn) == ExitCode.USAGE

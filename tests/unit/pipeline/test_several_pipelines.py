@@ -38,14 +38,14 @@ def test_invalid_commands_on_a_pipeline_folder_give_a_one_line_error(
     assert message in line
 
 
-def test_exit_codes_of_several_pipelines_are_combined_by_precedence() -> None:
+def test_a_command_run_on_several_pipelines_exits_with_the_highest_priority_code() -> None:
     assert set(PRECEDENCE) == set(ExitCode)
     assert exit_code([0, 3, 0], {}) == 3
     assert exit_code([4, 6, 5], {}) == 5
     assert exit_code([5], {"a.yaml": DefinitionError("is empty")}) == 2
 
 
-def test_pipelines_that_hang_do_not_keep_others_from_starting() -> None:
+def test_checks_that_hang_on_some_pipelines_do_not_keep_other_checks_from_starting() -> None:
     turns, all_started = Turns(), threading.Barrier(AT_ONCE + 1, timeout=120)
 
     def hang(_: int) -> int:

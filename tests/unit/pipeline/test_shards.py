@@ -61,7 +61,9 @@ def test_a_one_shard_definition_equals_an_unsharded_one() -> None:
     assert sharded(1).shards == sharded(4).shards[2].with_shards(1).shards == (plain,)
 
 
-def test_connectors_differ_only_in_their_names(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_connector_configs_of_a_sharded_pipeline_differ_only_in_their_name_suffixes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "outbox.yaml"
     file.write_text(text({"shards": 2}))
     assert cli.run(["-f", str(file), "render", "--debezium", "3.6", "--postgres", "15"], Interruption()) == 0

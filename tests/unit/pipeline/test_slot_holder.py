@@ -33,7 +33,7 @@ def process(user: str | None = "their_cdc", application: str | None = "Debezium 
         (process(application=""), LIVE, HolderKind.CONNECTOR),
     ],
 )
-def test_slot_holder_is_identified_by_user_and_application_name(
+def test_process_using_the_slot_is_identified_by_its_user_and_application_name(
     found: Sender, config: dict[str, str] | None, expected: HolderKind
 ) -> None:
     assert holder_kind(found, config, expected_user="shop_cdc") is expected
@@ -49,7 +49,7 @@ def test_slot_holder_is_identified_by_user_and_application_name(
         ("127.0.0.1:8083", False, HolderKind.CONNECTOR),
     ],
 )
-def test_slot_holder_address_is_compared_only_when_the_task_is_not_running(
+def test_slot_readers_ip_is_compared_with_the_connect_worker_only_if_the_task_is_down(
     worker: str, running: bool, expected: HolderKind
 ) -> None:
     assert holder_kind(process(), LIVE, worker=worker, running=running) is expected

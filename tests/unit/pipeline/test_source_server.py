@@ -55,7 +55,7 @@ def test_a_connector_with_the_same_slot_and_database_on_another_server_is_detect
         (replace(SLOT, sender=replace(SENDER, application="pg_recvlogical")), None, False),
     ],
 )
-def test_slot_and_stored_offset_are_used_to_verify_the_source_server(
+def test_a_connectors_database_server_is_recognized_by_its_slot_and_stored_offset(
     slot: Slot | None, stored: int | None, fits: bool
 ) -> None:
     offset = None if stored is None else SourceOffset("shop", stored, stored, None, "INSERT", False, {})
@@ -78,7 +78,9 @@ def test_slot_and_stored_offset_are_used_to_verify_the_source_server(
         ("a.invalid:", "b.invalid:", False),
     ],
 )
-def test_two_spellings_of_a_host_are_one_server(first: str, second: str, is_same: bool) -> None:
+def test_connectors_that_spell_one_host_differently_are_detected_as_sharing_a_slot(
+    first: str, second: str, is_same: bool
+) -> None:
     configs = {}
     for name, server in (("a", first), ("b", second)):
         host, _, port = server.rpartition(":")

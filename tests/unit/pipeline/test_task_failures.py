@@ -59,7 +59,7 @@ def trace_of(name: str) -> tuple[str, ...]:
     return exceptions((TRACES / f"{name}.txt").read_text())
 
 
-def test_every_saved_stack_trace_has_an_expected_diagnosis() -> None:
+def test_every_connector_stack_trace_fixture_has_an_expected_diagnosis() -> None:
     assert {path.stem for path in TRACES.glob("*.txt")} == set(SEEN)
 
 
@@ -77,7 +77,7 @@ def test_advice_for_a_wrong_connector_password_explains_which_one_to_change() ->
     assert "database.password match" in explain(trace_of("password"), of_tables).next_step.advice
 
 
-def test_password_prompt_is_explained_when_there_is_no_definition_file() -> None:
+def test_fix_for_a_wrong_connector_password_explains_the_prompt_if_outbox_yaml_is_absent() -> None:
     step = explain(trace_of("password"), FailureContext(replace(NAMES, sets_password=False))).next_step
     addressed = replace(NAMES.target, options=("--connector", "shop-outbox")).address(step)
     assert addressed.advice.startswith("at the prompt, enter the password")
@@ -214,13 +214,13 @@ def test_topic_authorization_failure_suggests_a_kafka_acls_command() -> None:
     assert "${CONNECT_USER:?" in step
 
 
-def test_plan_is_suggested_instead_of_apply_for_an_unmanaged_connector() -> None:
+def test_fix_for_a_failed_task_suggests_plan_if_outboxctl_did_not_create_the_connector() -> None:
     context = FailureContext(NAMES, foreign=True)
     assert str(explain(trace_of("converter"), context).next_step).startswith("outboxctl plan")
     assert explain(trace_of("slot"), context).next_step.command_line == RECOVER
 
 
-def test_apply_is_suggested_when_overridden_kafka_credentials_fail() -> None:
+def test_fix_for_a_failed_kafka_login_suggests_apply_if_the_connector_has_its_own_login() -> None:
     context = FailureContext(NAMES, config={"producer.override.sasl.mechanism": "PLAIN"})
     assert str(explain(trace_of("kafka_login"), context).next_step).startswith(APPLY)
 

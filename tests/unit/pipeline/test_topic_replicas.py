@@ -12,7 +12,7 @@ def topic(replicas: int, insync: int) -> TopicState:
     return TopicState("t", 1, replicas, {"min.insync.replicas": str(insync)}, 0)
 
 
-def test_three_replicas_of_which_two_are_required_are_fine() -> None:
+def test_doctor_accepts_topics_with_three_replicas_and_min_insync_replicas_of_two() -> None:
     assert list(replica_findings(ClusterTopics(3, (topic(3, 2),), (topic(3, 2),), (topic(3, 2),)))) == []
 
 
@@ -26,7 +26,7 @@ def test_three_replicas_of_which_two_are_required_are_fine() -> None:
         (ClusterTopics(3, of_connect=(topic(2, 2),)), "min_insync_all_replicas", "add replicas"),
     ],
 )
-def test_each_replication_factor_mistake_gives_one_finding(
+def test_doctor_reports_each_kind_of_topic_replication_mistake_once(
     cluster: ClusterTopics, code: str, words: str
 ) -> None:
     [found] = replica_findings(cluster)

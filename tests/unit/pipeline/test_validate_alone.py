@@ -34,7 +34,7 @@ def validated(folder: Path, monkeypatch: pytest.MonkeyPatch, *options: str) -> i
     return cli.run(command, Interruption())
 
 
-def test_validate_hides_harmless_differences_without_the_all_option(
+def test_connectors_validate_shows_harmless_config_differences_only_with_the_all_option(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert validated(tmp_path, monkeypatch) == ExitCode.CRITICAL
@@ -46,7 +46,7 @@ def test_validate_hides_harmless_differences_without_the_all_option(
     assert "note, differs: route.by.field is topic" in capsys.readouterr().err
 
 
-def test_validate_json_lists_every_finding_with_its_kind(
+def test_connectors_validate_json_output_labels_each_problem_with_its_kind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     validated(tmp_path, monkeypatch, "--json")
@@ -54,7 +54,7 @@ def test_validate_json_lists_every_finding_with_its_kind(
     assert {one["kind"] for one in findings} >= {"loses_events", "stops", "differs"}
 
 
-def test_login_error_identifies_the_unresolved_provider_reference() -> None:
+def test_connector_login_error_points_out_a_secret_reference_that_connect_did_not_resolve() -> None:
     user = "${secretsmanager:prod/outbox:user}"
     config = {"database.user": user, "database.password": "${env:OUTBOX_CDC_PASSWORD}"}
     told = explained(f'password authentication failed for user "{user}"', config)

@@ -17,6 +17,6 @@ def test_watch_distinguishes_harmful_situations_from_similar_harmless_ones(pair:
     assert found == [pair.harmful_verdict, pair.harmless_verdict], [answer.cause for answer in answers]
 
 
-def test_every_critical_verdict_has_a_harmful_and_harmless_test_pair() -> None:
+def test_every_critical_status_diagnosis_is_tested_against_a_similar_harmless_case() -> None:
     critical = {key for key, kind in declared().items() if kind.severity is Severity.CRITICAL}
     assert critical <= {pair.harmful_verdict.removeprefix("critical ") for pair in PAIRS}

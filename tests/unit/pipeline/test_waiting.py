@@ -5,7 +5,7 @@ from __future__ import annotations
 from outbox_pipeline.servers import time_limits
 
 
-def test_polling_stops_at_its_time_limit_and_prints_progress() -> None:
+def test_wait_loop_prints_progress_and_stops_at_its_time_limit() -> None:
     slept: list[float] = []
     lines: list[str] = []
     attempts = time_limits.poll(70, 1, "the slot", lines.append, clock=lambda: sum(slept), sleep=slept.append)

@@ -59,7 +59,7 @@ def test_a_server_is_reported_unreachable_only_after_two_consecutive_failures(
     assert verdict(HEALTHY, first, later(HEALTHY, 4), replace(later(HEALTHY, 6), **gone)).key == "healthy"
 
 
-def test_a_failed_sample_does_not_clear_an_existing_warning() -> None:
+def test_watch_keeps_a_connector_warning_when_one_request_to_kafka_connect_fails() -> None:
     paused = with_connect(HEALTHY, state="PAUSED")
     unseen = replace(later(HEALTHY, 2), connect=CONNECT_GONE)
     assessor = Assessor(Thresholds())
@@ -130,7 +130,7 @@ class _Samples(Sampler):
 @pytest.mark.parametrize(
     ("left", "slept"), [((HEALTHY,), [2.0]), ((replace(HEALTHY, kafka=KAFKA_GONE),), [])]
 )
-def test_status_takes_a_second_sample_when_a_server_has_just_failed(
+def test_status_checks_a_second_time_when_a_server_has_just_become_unreachable(
     left: tuple[Sample, ...], slept: list[float], tmp_path: Path
 ) -> None:
     """A young point in the file spares the second look only if it saw no more than the first."""
@@ -214,7 +214,7 @@ def test_a_slot_invalidation_far_in_the_future_is_not_mentioned() -> None:
         ({"offset_lsn": None}, 5, Severity.CRITICAL),
     ],
 )
-def test_status_during_recovery_is_critical_only_after_a_long_stop_or_a_bad_offset(
+def test_status_during_recover_is_critical_only_for_a_long_connector_stop_or_bad_offset(
     offset: dict[str, Any], stopped_seconds: float, severity: Severity
 ) -> None:
     stopped = with_connect(down(HEALTHY), state="STOPPED", tasks=(), **offset)

@@ -74,7 +74,7 @@ def test_wal_chart_draws_the_forecast_from_the_current_value_to_the_limit() -> N
     assert f'class="forecast critical" d="M80.0 {limit}L60 {present}L100 {limit}"' in svg
 
 
-def test_a_forecast_range_that_rounds_to_one_value_is_shown_as_one_value() -> None:
+def test_status_shows_one_time_left_value_if_both_ends_of_the_forecast_round_to_it() -> None:
     answer = with_forecast(7.1 * 86_400, 7.4 * 86_400)
     for text in (page.fragment(answer, ()), on_terminal(answer)):
         assert "will be lost in about 7 days" in text
@@ -104,7 +104,7 @@ def test_status_page_has_no_wal_chart_for_a_relay() -> None:
         replace(HEALTHY, kafka=None, connect=None, disk=DiskSample(0)),
     ],
 )
-def test_every_line_stays_inside_its_chart(sample: Sample) -> None:
+def test_status_page_charts_never_draw_a_line_outside_their_bounds(sample: Sample) -> None:
     answer = answer_after([later(sample, s, wal=s * 50 * MIB) for s in (0, 10, 20)])
     paths = re.findall(r' d="([^"]+)', "".join(map(chart_svg.drawn, charts_of(answer))))
     assert all(0 <= float(number) <= 100 for number in re.findall(r"-?[\d.]+", " ".join(paths)))
@@ -117,13 +117,13 @@ def test_chart_lines_have_gaps_where_samples_are_missing() -> None:
     assert list(map(len, charts_of(answer_after(samples))[0].series[0].segments)) == [2, 2, 2]
 
 
-def test_a_statistics_reset_does_not_distort_the_rate_chart() -> None:
+def test_a_postgres_statistics_reset_does_not_distort_the_event_rate_chart() -> None:
     samples = [with_outbox(later(HEALTHY, 5 * n), inserted=rows) for n, rows in enumerate((900, 950, 0, 50))]
     [rates] = charts_of(answer_after(samples))[1].series[0].segments
     assert [rate for _, rate in rates] == [10, 10]
 
 
-def test_sparkline_is_scaled_by_time_and_leaves_gaps() -> None:
+def test_watch_terminal_chart_is_scaled_by_time_and_leaves_gaps_for_missing_data() -> None:
     series = ChartSeries("kept", "", [[(0, 0), (1, 1), (3, 2)], [(6, 4)]])
     assert view.sparkline(Chart("", 0, 6, [series]), series, 7) == "▁▃▅▅  █"
     flat = ChartSeries("kept", "", [[(0, 0), (6, 0)]])
@@ -149,7 +149,7 @@ def test_chart_history_survives_a_watch_restart(tmp_path: Path) -> None:
     assert history.load(file).trend == past.trend != ()
 
 
-def test_each_pipeline_stage_gets_a_severity_from_its_own_state() -> None:
+def test_watch_rates_the_health_of_table_slot_connector_topic_and_consumers_separately() -> None:
     assert [(stage.kind, stage.severity) for stage in stages.judged(STOPPED)] == [
         ("table", Severity.OK),
         ("slot", Severity.CRITICAL),
@@ -173,21 +173,21 @@ def test_status_page_lists_groups_under_their_topics_and_marks_only_the_failing_
     assert pairs == [("00", "請求"), *((f"0{number}",) * 2 for number in range(1, 6))]
 
 
-def test_omitted_topics_are_summarized_instead_of_listed_as_a_stage() -> None:
+def test_watch_summarizes_topics_that_do_not_fit_in_one_line_with_their_count() -> None:
     answer = answer_after([crowded()])
     assert not any("more" in stage.name for stage in stages.judged(answer))
     for text in (page.fragment(answer, ()), on_terminal(answer), stages.lines(answer.facts)[-1]):
         assert "and 25 more topics" in text
 
 
-def test_text_is_measured_in_columns() -> None:
+def test_status_aligns_and_truncates_text_by_display_width_not_by_character_count() -> None:
     facts = answer_after([crowded()]).facts
     assert max(map(cell_len, stages.lines(facts, 40))) == 40
     table, slot, *_ = stages.lines(facts)
     assert cell_len(table.partition("rate unknown")[0]) == cell_len(slot.partition("active")[0])
 
 
-def test_status_page_lists_severity_changes_of_the_same_verdict() -> None:
+def test_status_page_history_lists_a_problem_again_when_its_severity_changes() -> None:
     state = watched(stopped_for(600))
     assert [change.verdict.severity for change in state.changes] == [Severity.WARNING, Severity.CRITICAL]
     assert page.fragment(state.answer, state.changes).count("<p>The connector is paused or stopped</p>") == 2
@@ -204,7 +204,7 @@ def test_status_breaks_its_lines_between_words(
         assert f"{label}: {text}" in " ".join(printed.split())
 
 
-def test_a_stopped_connector_is_the_only_finding() -> None:
+def test_watch_reports_a_stopped_connector_without_additional_warnings() -> None:
     verdict = answer_after(stopped_for(600)).verdict
     assert (verdict.key, verdict.severity) == ("connector_stopped", Severity.CRITICAL)
     assert not verdict.findings

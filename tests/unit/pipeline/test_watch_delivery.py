@@ -158,7 +158,7 @@ def test_events_that_cannot_be_verified_in_kafka_cause_a_warning(
     assert step in answer.next_step.command_line
 
 
-def test_delivery_is_unverified_without_the_trigger_that_keeps_outbox_rows() -> None:
+def test_status_reports_delivery_as_unverified_if_outbox_rows_can_be_deleted_unchecked() -> None:
     unkept = with_reconciliation(HEALTHY, rows_kept=False, kept_since=None, delivered=3)
     assert verdict(unkept).key == "unverified"
     assert verdict(unkept).cause.startswith("every remaining row up to")
@@ -178,7 +178,7 @@ def test_a_broken_publication_is_recorded_as_data_loss_if_rows_could_be_deleted(
     assert watch.step(repaired).verdict.key == key
 
 
-def test_suggested_fix_repairs_the_position_sequence_before_running_recover() -> None:
+def test_fix_for_missing_events_repairs_a_rewound_outbox_sequence_before_running_recover() -> None:
     groups = (OutcomeCount(Outcome.MISSING, TOPIC, ReasonCode.NONE, NOW, 3),)
     stopped = with_reconciliation(
         HEALTHY, missing=3, groups=groups, unavailable="set back", repair=("psql -c x",)
@@ -187,7 +187,9 @@ def test_suggested_fix_repairs_the_position_sequence_before_running_recover() ->
 
 
 @pytest.mark.parametrize(("without_row", "step"), [(2, "outboxctl recover"), (3, "outboxctl write-off")])
-def test_write_off_is_suggested_when_no_missing_event_still_has_its_row(without_row: int, step: str) -> None:
+def test_status_suggests_write_off_instead_of_recover_if_all_missing_rows_are_deleted(
+    without_row: int, step: str
+) -> None:
     groups = (OutcomeCount(Outcome.MISSING, TOPIC, ReasonCode.NONE, NOW, 3),)
     answer = verdict(with_reconciliation(HEALTHY, missing=3, missing_without_row=without_row, groups=groups))
     assert (answer.key, answer.next_step.command_line.startswith(step)) == ("events_missing", True)
@@ -225,7 +227,7 @@ def uncompared(seconds: int, *, passed: bool = True, **counts: int) -> Sample:
         ({"live": 9}, "unverified"),  # analyzed
     ],
 )
-def test_rows_without_records_cause_a_warning_when_reconciliation_is_unavailable(
+def test_status_warns_of_rows_without_kafka_records_when_the_delivery_check_cannot_run(
     counts: dict[str, int], key: str
 ) -> None:
     def look(seconds: int, times: int) -> Sample:
@@ -239,7 +241,7 @@ def test_rows_without_records_cause_a_warning_when_reconciliation_is_unavailable
     }
 
 
-def test_late_statistics_or_in_flight_rows_do_not_trigger_a_stale_reconciliation_warning() -> None:
+def test_status_does_not_warn_of_undelivered_rows_for_late_statistics_or_rows_in_flight() -> None:
     late = [uncompared(at, inserted=min(at, 11), live=min(at, 11)) for at in (3, 6, 11, 20, 30)]
     assert verdict(uncompared(0), *late).key == "unverified"
     burst = [uncompared(seconds, inserted=900, live=900) for seconds in (60, 70, 80, 90)]

@@ -86,7 +86,7 @@ def test_a_running_connector_without_a_task_is_reported_as_down() -> None:
 
 
 @pytest.mark.parametrize("pause", [130, 600, 3600])
-def test_a_short_wal_burst_does_not_dominate_the_forecast(pause: int) -> None:
+def test_a_short_wal_burst_does_not_dominate_the_disk_full_forecast(pause: int) -> None:
     stopped = samples.with_settings(samples.down(TABLES), slot_cap_bytes=None)
     stopped = replace(stopped, disk=DiskSample(free_bytes=4000 * MIB))
     before = later(stopped, pause, wal=pause * MIB // 10)
@@ -95,7 +95,7 @@ def test_a_short_wal_burst_does_not_dominate_the_forecast(pause: int) -> None:
     assert (left.earliest or 0) > 3600
 
 
-def test_forecast_states_how_much_history_it_used() -> None:
+def test_disk_full_forecast_states_how_much_history_it_is_based_on() -> None:
     stopped = samples.with_settings(samples.down(TABLES), slot_cap_bytes=None)
     stopped = replace(stopped, disk=DiskSample(free_bytes=4000 * MIB))
     quiet = later(stopped, 3 * 3600, wal=10 * MIB)
@@ -104,7 +104,7 @@ def test_forecast_states_how_much_history_it_used() -> None:
     assert "from 1 min 30 s of history" in verdict(quiet, later(quiet, 90, wal=90 * MIB)).finding.one_line
 
 
-def test_advice_is_to_let_the_connector_own_a_heartbeat_table_that_it_publishes() -> None:
+def test_suggested_heartbeat_table_is_owned_by_the_connector_user_that_must_publish_it() -> None:
     config = {"publication.autocreate.mode": "filtered", "database.user": "cdc", "slot.name": "shop"}
     live = CapturedTables(config, (), "dbz_publication", publication_exists=True)
     finding = missing_heartbeat.check(live)
@@ -159,7 +159,7 @@ def test_status_notes_that_tolerating_all_errors_drops_records_silently() -> Non
     assert any("dropped silently" in note for note in verdict(tolerant).notes)
 
 
-def test_the_proposed_limit_fits_the_disk() -> None:
+def test_status_suggests_a_max_slot_wal_keep_size_of_half_the_free_disk_space() -> None:
     unlimited = samples.with_settings(TABLES, slot_cap_bytes=None)
     assert "4000MB" in verdict(replace(unlimited, disk=DiskSample(8000 * MIB))).next_step.command_line
 

@@ -76,7 +76,7 @@ def facts(*samples: Sample) -> Facts:
         (with_postgres(HEALTHY, outbox=None), "table_missing"),
     ],
 )
-def test_slot_and_publication_failures_are_recorded_as_losses_if_rows_cannot_be_verified(
+def test_watch_records_a_broken_slot_or_publication_as_loss_if_delivery_is_unverifiable(
     sample: Sample, code: str
 ) -> None:
     assert [gap.code for gap in present_gaps(facts(sample), compared=False)] == [code]
@@ -100,7 +100,7 @@ def remembering(*samples: Sample, definition: Definition = DEFINITION) -> Verdic
     return [assessor.step(sample) for sample in samples][-1].verdict
 
 
-def test_a_read_only_watch_remembers_a_loss_until_reconciliation_clears_it() -> None:
+def test_a_read_only_watch_remembers_a_possible_loss_until_delivery_is_verified() -> None:
     remembering(with_postgres(NOT_COMPARED, publication=None))
     for sample in (
         NOT_COMPARED,
@@ -127,7 +127,9 @@ def test_a_read_only_watch_remembers_a_loss_until_reconciliation_clears_it() -> 
         with_server(with_postgres(TABLES, slots=()), in_recovery=True),
     ],
 )
-def test_a_loss_on_a_connector_without_an_outbox_is_reported_until_written_off(fault: Sample) -> None:
+def test_data_loss_on_a_connector_without_an_outbox_is_reported_until_it_is_acknowledged(
+    fault: Sample,
+) -> None:
     assert remembering(fault, definition=OF_TABLES).severity == "critical"
     repaired = remembering(later(TABLES, 60), definition=OF_TABLES)
     assert (repaired.key, repaired.severity) == ("events_missing", "critical")
@@ -149,7 +151,7 @@ def write_off(*options: str) -> int:
         ).code
 
 
-def test_an_outdated_write_off_command_does_not_clear_newer_losses() -> None:
+def test_write_off_command_printed_for_an_earlier_data_loss_does_not_clear_newer_ones() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     no_slot = with_postgres(TABLES, slots=())
     first = remembering(no_slot, later(TABLES, 10), definition=OF_TABLES)
@@ -159,7 +161,7 @@ def test_an_outdated_write_off_command_does_not_clear_newer_losses() -> None:
     assert (paste(second), [gap.code for gap in files.read()]) == (ExitCode.OK, ["publication_missing"])
 
 
-def test_a_loss_that_is_recorded_during_a_write_off_stays_open() -> None:
+def test_a_data_loss_recorded_while_an_earlier_one_is_acknowledged_is_still_reported() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     no_slot = with_postgres(TABLES, slots=())
     remembering(no_slot, later(TABLES, 10), definition=OF_TABLES)
@@ -171,7 +173,7 @@ def test_a_loss_that_is_recorded_during_a_write_off_stays_open() -> None:
     assert remembering(later(TABLES, 40), definition=OF_TABLES).key == "events_missing"
 
 
-def test_removing_a_recorded_loss_keeps_a_newer_one_of_the_same_kind() -> None:
+def test_removing_a_data_loss_from_the_watch_state_file_keeps_a_newer_one_of_its_kind() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     no_slot = with_postgres(TABLES, slots=())
     remembering(no_slot, definition=OF_TABLES)
@@ -183,7 +185,7 @@ def test_removing_a_recorded_loss_keeps_a_newer_one_of_the_same_kind() -> None:
     assert files.read() == (newer,)
 
 
-def test_a_locally_recorded_loss_is_shown_only_if_newer_than_the_one_in_the_database() -> None:
+def test_watch_shows_a_data_loss_from_its_local_file_only_if_newer_than_the_database_one() -> None:
     def with_stored(seen_at: float) -> Sample:
         stored = Gap("publication_missing", "it was missing", seen_at, id=7)
         return later(with_postgres(NOT_COMPARED, gap_table=GapTable(open=(stored,))), 20)
@@ -204,7 +206,7 @@ def test_advice_for_an_unused_physical_slot_warns_about_the_standby() -> None:
     assert "a standby may then have to be rebuilt" in step.advice
 
 
-def test_write_off_without_a_scope_requires_confirmation() -> None:
+def test_write_off_command_for_all_recorded_data_losses_requires_confirmation() -> None:
     files = GapFiles.of(os.environ, OF_TABLES)
     remembering(with_postgres(TABLES, slots=()), definition=OF_TABLES)
     for options in ((), ("--scope", ""), ("--scope", "all", "--yes")):
@@ -221,7 +223,7 @@ def test_harmless_connector_states_are_not_recorded_as_data_loss() -> None:
     assert remembering(*history, later(TABLES, 8), definition=OF_TABLES).severity == "ok"
 
 
-def test_a_slot_recreated_between_two_samples_is_recorded_as_a_loss() -> None:
+def test_watch_records_data_loss_if_the_slot_was_recreated_between_two_checks() -> None:
     used, anew = with_slot(TABLES, total_txns=900), later(with_slot(TABLES, total_txns=3), 3600)
     for reset in (with_server(anew, stats_reset_at=NOW + 5), with_slot(anew, stats_reset_at=NOW + 5)):
         assert remembering(used, reset, definition=OF_TABLES).severity == "ok"

@@ -105,26 +105,26 @@ def test_history_file_path_is_in_the_state_directory_and_differs_per_definition(
     assert file_of({"HOME": "/home/me"}, "shop", "x").is_relative_to("/home/me/.local/state")
 
 
-def test_a_failover_is_noted_and_does_not_produce_a_negative_wal_rate() -> None:
+def test_watch_notes_a_postgres_failover_and_computes_no_negative_wal_rate() -> None:
     after = with_server(later(HEALTHY, 5), timeline=2, wal_position=WAL - MIB)
     assert "timeline" in notes(HEALTHY, after)
     facts = facts_of(history_of([HEALTHY, after]), after, Thresholds())
     assert (facts.wal_rate, len(facts.points)) == (None, 1)
 
 
-def test_a_changed_system_identifier_is_noted_as_another_server() -> None:
+def test_watch_notes_a_different_server_when_the_postgres_system_identifier_changes() -> None:
     assert "another server" in notes(HEALTHY, with_server(later(HEALTHY, 5), system_identifier="1"))
 
 
-def test_a_wal_position_that_goes_backwards_is_noted() -> None:
+def test_watch_adds_a_note_when_the_wal_position_goes_backwards() -> None:
     assert "backwards" in notes(HEALTHY, with_server(later(HEALTHY, 5), wal_position=WAL - MIB))
 
 
-def test_a_slot_that_moves_backwards_is_noted_as_recreated() -> None:
+def test_watch_notes_that_the_slot_was_recreated_when_its_position_goes_backwards() -> None:
     assert "recreated" in notes(HEALTHY, with_slot(later(HEALTHY, 5), confirmed_lsn=WAL - 9 * MIB))
 
 
-def test_a_statistics_reset_is_noted_and_does_not_produce_a_negative_rate() -> None:
+def test_watch_notes_a_postgres_statistics_reset_and_computes_no_negative_insert_rate() -> None:
     after = with_outbox(later(HEALTHY, 5), inserted=3)
     assert "statistics were reset" in notes(HEALTHY, after)
     assert facts_of(history_of([HEALTHY, after]), after, Thresholds()).insert_rate is None
@@ -150,7 +150,7 @@ def test_watch_tolerates_the_clock_going_backwards() -> None:
     assert answer.key == "healthy"
 
 
-def test_rates_need_two_samples_and_use_the_last_30_seconds() -> None:
+def test_watch_computes_rates_over_the_last_30_seconds_from_at_least_two_measurements() -> None:
     points = [point_of(later(HEALTHY, s, wal=w)) for s, w in ((0, 0), (60, 600), (80, 620), (90, 630))]
     assert rate(points[:1], lambda p: p.wal) is None
     assert rate(points, lambda p: p.wal) == pytest.approx(1)

@@ -14,7 +14,7 @@ from support.watch_samples import CONNECT, MIB, NAMES, POSTGRES, WAL, verdict
 
 
 @pytest.mark.parametrize("stays", [False, True])
-def test_a_stored_offset_behind_the_slot_is_reread_before_it_is_reported(stays: bool) -> None:
+def test_watch_rereads_a_connector_offset_that_is_behind_the_slot_before_reporting_it(stays: bool) -> None:
     behind = replace(CONNECT, offset_lsn=WAL - MIB)
     connect = Mock(look=iter([behind, behind if stays else CONNECT]).__next__)
     sample = Sampler(NAMES, Mock(look=lambda: POSTGRES), connect, None).take()
@@ -26,7 +26,7 @@ def with_wal_at(position: int) -> PostgresSample:
 
 
 @pytest.mark.parametrize("stays", [False, True])
-def test_wal_position_is_reread_if_the_stored_offset_is_ahead_of_it(stays: bool) -> None:
+def test_watch_rereads_the_wal_position_if_the_connector_offset_is_ahead_of_it(stays: bool) -> None:
     """A busy server goes on writing while Kafka Connect takes its time to answer."""
     offset = WAL + 100 * MIB
     postgres = Mock(look=iter([POSTGRES, POSTGRES if stays else with_wal_at(offset)]).__next__)
@@ -35,7 +35,7 @@ def test_wal_position_is_reread_if_the_stored_offset_is_ahead_of_it(stays: bool)
     assert (verdict(sample).key == "history_diverged") is stays
 
 
-def test_a_late_postgres_response_is_not_reused_for_the_next_sample() -> None:
+def test_watch_does_not_reuse_a_late_postgres_response_in_its_next_check() -> None:
     """Beside the newer offset of the first sample, it would show a WAL that has gone backwards."""
     positions, may_answer = iter([WAL, WAL + MIB]), threading.Event()
 

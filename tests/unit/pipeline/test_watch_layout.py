@@ -97,14 +97,14 @@ def test_periodic_log_line_includes_the_cause_of_a_problem(key: str) -> None:
         assert f"{key}: {answer.verdict.finding.summary}" in view.status_line(answer)
 
 
-def test_pipelines_with_the_same_step_share_it() -> None:
+def test_status_prints_a_fix_shared_by_several_pipelines_only_once() -> None:
     samples = [replace(UNLIMITED, names=replace(UNLIMITED.names, pipeline=name)) for name in ("a", "b")]
     lines = list(status._steps([answer_after(lasting(sample)) for sample in samples]))
     assert lines[0] == "a, b:"
     assert str(lines).count("ALTER SYSTEM") == 1
 
 
-def test_advice_for_a_group_without_members_does_not_call_it_stuck() -> None:
+def test_advice_for_a_consumer_group_without_members_does_not_call_it_stuck() -> None:
     assert "stuck" not in verdict(*SAMPLES["group_stopped"]).next_step.advice
 
 
@@ -117,7 +117,7 @@ def test_a_long_error_is_printed_in_full_after_the_suggested_fix() -> None:
     assert "".join(lines).isprintable()
 
 
-def test_setup_notes_are_hidden_while_a_problem_is_reported() -> None:
+def test_status_hides_notes_on_missing_privileges_while_it_reports_a_problem() -> None:
     answer = verdict(with_server(down(), monitor=False))
     assert "pg_monitor" in answer.notes[0]
     assert "pg_monitor" not in "".join(layout.remark_lines(answer, None))
@@ -213,7 +213,9 @@ def test_suggested_wal_limit_command_has_a_safety_check_if_a_slot_is_near_the_li
 
 @pytest.mark.parametrize("start", [down(), down(UNLIMITED)], ids=["limit", "no limit"])
 @pytest.mark.parametrize("written", [0, 2000, 5 * MIB])
-def test_two_seconds_are_not_extrapolated_to_a_day(start: Sample, written: int) -> None:
+def test_status_does_not_forecast_hours_or_days_from_two_seconds_of_wal_growth(
+    start: Sample, written: int
+) -> None:
     answer = answer_after([start, later(start, 2, wal=written)])
     assert dict(answer.verdict.details)["growth"].endswith("/s (measured over only 2 s)")
     shown = [answer.verdict.finding.one_line, *stages.lines(answer.facts), page.fragment(answer, ())]
@@ -225,18 +227,18 @@ def test_status_shows_total_wal_growth_when_history_is_long() -> None:
     assert dict(verdict(*hours).details)["growth"].endswith("6.0 GB in 6 h of history")
 
 
-def test_two_short_outages_are_not_taken_for_a_long_one() -> None:
+def test_status_does_not_mistake_two_short_connector_outages_for_a_long_one() -> None:
     again = later(down(), 420, wal=MIB)
     assert verdict(down(), again).severity is Severity.CRITICAL
     assert verdict(down(), with_slot(again, confirmed_lsn=WAL + MIB)).severity is Severity.WARNING
 
 
-def test_an_idle_timeout_needs_no_history() -> None:
+def test_status_forecasts_the_idle_timeout_of_a_slot_from_a_single_measurement() -> None:
     sample = with_settings(with_slot(down(UNLIMITED), inactive_seconds=0.0), idle_slot_timeout=3 * 86_400)
     assert "3 days" in dict(verdict(sample).details)["time left"]
 
 
-def test_a_backlog_that_could_not_be_read_is_unknown() -> None:
+def test_status_shows_an_unreadable_relay_backlog_as_unknown_instead_of_idle() -> None:
     answer = answer_after(lasting(relayed(HEALTHY, backlog_known=False), 400))
     assert answer.verdict.key != "idle"
     assert document.status(answer.facts, answer.verdict)["outbox"]["oldest_event_seconds"] is None

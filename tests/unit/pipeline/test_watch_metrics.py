@@ -108,7 +108,7 @@ def test_every_finding_metric_is_exported_even_when_the_slot_is_missing_or_lost(
         )
 
 
-def test_watch_and_workers_share_only_the_metric_names_that_alerts_combine() -> None:
+def test_watch_metric_names_overlap_with_relay_and_consumer_ones_only_where_intended() -> None:
     shared = names(answer_of(relayed(HEALTHY))) & names_of_processes()
     assert shared == {"outbox_finding", "outbox_relay_waiting_position"}
 
@@ -139,7 +139,7 @@ def test_rendering_metrics_takes_under_50_ms() -> None:
     assert (time.thread_time() - began) / 20 < 0.05  # 10 ms on a quiet machine
 
 
-def test_rules_and_dashboard_use_only_what_is_exported() -> None:
+def test_alert_rules_and_dashboard_use_only_metrics_that_are_exported() -> None:
     text = alerting.dashboard() + (FOLDER / alerting.OWN).read_text()
     used = set(re.findall(r"outbox_[a-z_]+(?=[\[{,) ]|$)", text)) & {
         word for word in re.findall(r"\boutbox_[a-z_]+", text) if not word.startswith("outbox_not_")

@@ -116,7 +116,7 @@ def test_a_failed_notification_command_is_reported_with_its_exit_code_and_stderr
         notify.run_command("echo no >&2; exit 3", {})
 
 
-def test_a_command_that_hangs_is_killed_with_its_children(
+def test_a_notification_command_that_hangs_is_killed_with_its_child_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notify, "COMMAND_SECONDS", 1.0)
@@ -179,7 +179,9 @@ def test_notification_webhook_errors_do_not_show_the_url_token(webhook: tuple[st
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
-def test_a_redirect_is_a_failure(webhook: tuple[str, list[bytes]], status: int) -> None:
+def test_a_redirect_from_the_notification_webhook_is_treated_as_a_failure(
+    webhook: tuple[str, list[bytes]], status: int
+) -> None:
     url, got = webhook
     with pytest.raises(Failed, match=f"HTTP status {status}"):
         notify.post(f"{url}/{status}", "hello")
@@ -195,7 +197,7 @@ def test_chat_mentions_and_links_in_notifications_are_escaped(webhook: tuple[str
 
 
 @pytest.mark.parametrize("name", ["a * b", "`a`", "<!channel>", "@here"])
-def test_notification_omits_a_command_that_escaping_would_change(
+def test_chat_notification_omits_a_suggested_command_that_escaping_would_corrupt(
     webhook: tuple[str, list[bytes]], name: str
 ) -> None:
     url, got = webhook

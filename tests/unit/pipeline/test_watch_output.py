@@ -134,7 +134,7 @@ def test_pipeline_tree_wraps_to_the_terminal_width_without_losing_text(
     assert stages.lines(answer.facts, 400) == wide
 
 
-def test_a_name_wider_than_the_terminal_is_shortened_in_the_middle() -> None:
+def test_status_shortens_a_connector_name_wider_than_the_terminal_in_the_middle() -> None:
     named = replace(HEALTHY, names=replace(NAMES, connector="orders_of_the_western_region_outbox_2"))
     drawn = stages.lines(answer_of(named).facts, 40)
     assert any("connector orders…" in line and line.endswith("_outbox_2") for line in drawn)
@@ -188,7 +188,7 @@ class _Checker(HTMLParser):
 
 
 @pytest.mark.parametrize("answer", ANSWERS)
-def test_the_page_fetches_nothing_from_elsewhere(answer: Assessment) -> None:
+def test_status_page_loads_no_external_resources(answer: Assessment) -> None:
     checker = _Checker()
     text = page.page(answer, ())
     checker.feed(text)
@@ -205,7 +205,7 @@ def test_status_page_escapes_html_in_names() -> None:
     assert text.count("<script>") == 1
 
 
-def test_every_verdict_has_a_headline_and_every_problem_has_a_pipeline_stage() -> None:
+def test_every_status_diagnosis_has_a_headline_and_every_problem_names_a_component() -> None:
     assert all(kind.headline for kind in declared().values())
     assert {key for key, kind in declared().items() if not kind.stage} == {
         "healthy",
@@ -226,7 +226,7 @@ def fetch(url: str) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-def test_watch_http_endpoints_respond_before_and_after_the_first_sample() -> None:
+def test_watch_http_server_is_live_at_once_but_ready_only_after_the_first_check() -> None:
     samples = iter(STEPS)
     state = watching(lambda: next(samples))
     with StatusServer(StatusPages(state, lambda: state.counts, 10.0).reply, "127.0.0.1", 0) as server:
@@ -269,7 +269,7 @@ def test_an_invalid_listen_address_is_rejected(text: str) -> None:
         listen_address(text)
 
 
-def test_listen_addresses_are_parsed_and_verdict_change_history_is_capped() -> None:
+def test_watch_parses_listen_addresses_and_keeps_only_the_last_50_status_changes() -> None:
     assert listen_address("127.0.0.1:9187") == ("127.0.0.1", 9187)
     assert listen_address("[::1]:80") == ("::1", 80)
     assert listen_address(":80") == ("127.0.0.1", 80)
@@ -282,7 +282,9 @@ def test_listen_addresses_are_parsed_and_verdict_change_history_is_capped() -> N
     assert len(state.changes) == 50
 
 
-def test_each_sample_is_summarized_for_the_history_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_converts_each_measurement_to_a_history_entry_only_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     reduced: list[float] = []
 
     def counted(sample: Sample) -> Point:
@@ -312,7 +314,7 @@ def test_heartbeat_latency_is_measured_from_send_to_arrival() -> None:
     assert pulse.seconds(30) == pytest.approx(35)  # it does not arrive: the number grows
 
 
-def test_log_lines_are_single_lines() -> None:
+def test_watch_logs_its_status_as_a_single_timestamped_line() -> None:
     for answer in ANSWERS:
         assert "\n" not in view.status_line(answer)
         assert re.match(r"\d{4}-\d\d-\d\dT", view.status_line(answer))
@@ -331,7 +333,7 @@ def test_findings_with_the_same_root_cause_are_collapsed_into_one_line() -> None
     assert labels == ["time left", "WAL kept", "limit", "growth"]
 
 
-def test_a_finding_with_a_different_cause_is_not_collapsed() -> None:
+def test_status_does_not_merge_warnings_that_have_different_causes() -> None:
     unbounded = answer_of(*(with_settings(one, slot_cap_bytes=None) for one in without_kafka())).verdict
     assert [found.code for found in remarks(unbounded).findings] == ["wal_unbounded"]
     refused = answer_of(*without_kafka(replace(KAFKA_GONE, refused=True))).verdict

@@ -114,7 +114,7 @@ def test_a_shrinking_backlog_is_ok_and_gets_an_accurate_catch_up_estimate() -> N
 
 
 @pytest.mark.parametrize("monitor", [True, False])
-def test_rare_changes_on_a_busy_server_are_not_a_growing_backlog(monitor: bool) -> None:
+def test_status_does_not_report_a_growing_backlog_for_rare_changes_on_a_busy_server(monitor: bool) -> None:
     """Debezium confirms a change to the slot only with the next one."""
     samples = []
     for second in range(0, 900, 10):
@@ -227,7 +227,7 @@ INTERRUPTIONS: dict[str, Callable[[Sample], Sample]] = {
 
 @pytest.mark.parametrize("interrupt", INTERRUPTIONS.values(), ids=INTERRUPTIONS)
 @pytest.mark.parametrize("records", [15, 5], ids=["delivered", "skipped"])
-def test_pending_changes_are_reported_missing_only_after_the_slot_passes_them(
+def test_watch_reports_undelivered_table_changes_only_after_the_slot_has_passed_them(
     interrupt: Callable[[Sample], Sample], records: int
 ) -> None:
     before = [look(0, 5, 5), look(5, 15, 5, wal=900)]
@@ -240,7 +240,7 @@ def test_pending_changes_are_reported_missing_only_after_the_slot_passes_them(
     assert last.key == ("events_unknown" if records == 5 else "unverified")
 
 
-def test_changes_skipped_before_a_pause_are_still_reported_during_the_pause() -> None:
+def test_watch_still_reports_skipped_table_changes_after_the_connector_is_paused() -> None:
     skipped = [look(0, 5, 5), *(look(at, 15, 5, wal=900, confirmed=900) for at in (20, 30))]
     paused = INTERRUPTIONS["paused"](look(200, 15, 5, wal=900, confirmed=900))
     assert "events_unknown" in codes([verdict(*skipped, paused)])

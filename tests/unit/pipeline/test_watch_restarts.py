@@ -35,7 +35,7 @@ def facts(sample: Sample) -> Facts:
     return facts_of(history_of([sample]), sample, Thresholds())
 
 
-def test_nothing_that_runs_is_restarted() -> None:
+def test_watch_does_not_restart_a_connector_task_that_is_running() -> None:
     assert attempts(range(2000), range(0))[0] == []
 
 
@@ -90,7 +90,7 @@ class Guard:
         return True
 
 
-def test_a_blocked_restart_is_logged_once_and_retried_without_using_an_attempt() -> None:
+def test_watch_logs_a_refused_task_restart_once_and_does_not_count_it_as_an_attempt() -> None:
     said: list[str] = []
     now = [0.0]
     guard = Guard(refusals=20)

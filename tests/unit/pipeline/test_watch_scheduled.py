@@ -38,18 +38,18 @@ def _break() -> object:
     raise ZeroDivisionError("a bug\nof ours")
 
 
-def test_maintenance_runs_soon_after_startup_and_then_on_schedule() -> None:
+def test_watch_runs_outbox_maintenance_soon_after_startup_and_then_on_schedule() -> None:
     runs, said, waits = done(lambda: "3 rows", lambda: "")
     assert (runs.done, runs.failed, runs.last_done_at) == (2, 0, 1000.0)
     assert said == ["maintenance: 3 rows"]
     assert waits == [FIRST_SECONDS, 3600.0, 3600.0]
 
 
-def test_initial_maintenance_delay_does_not_exceed_the_interval() -> None:
+def test_watch_waits_at_most_one_interval_before_its_first_maintenance_run() -> None:
     assert done(lambda: "", every_seconds=2.0)[2] == [2.0, 2.0]
 
 
-def test_a_maintenance_failure_is_logged_and_does_not_stop_the_schedule() -> None:
+def test_watch_logs_a_failed_maintenance_run_and_keeps_to_the_schedule() -> None:
     runs, said, _ = done(_refuse, _break, lambda: "")
     assert (runs.done, runs.failed) == (1, 2)
     assert said == [

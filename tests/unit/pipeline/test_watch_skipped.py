@@ -125,7 +125,9 @@ def test_tables_that_the_connector_would_skip_are_detected(
         ({"schema.include.list": "shops"}, "shop"),
     ],
 )
-def test_the_nearest_name_is_suggested(properties: dict[str, str], meant: str | None) -> None:
+def test_a_misspelt_name_in_the_connector_include_list_gets_a_did_you_mean_suggestion(
+    properties: dict[str, str], meant: str | None
+) -> None:
     (skipped,) = captured_table.skipped(captured(properties, ORDERS, table("shop.items")))
     advice = skipped.finding.next_step.advice
     assert f"did you mean {meant}?" in advice if meant else "did you mean" not in advice
@@ -170,13 +172,13 @@ def test_a_predicate_that_makes_outbox_rows_bypass_the_router_is_critical() -> N
     assert verdict(with_connect(sample, used_topics=(routed, bypassed))).severity is Severity.CRITICAL
 
 
-def test_an_active_slot_without_a_connector_is_reported_as_taken() -> None:
+def test_status_reports_an_active_slot_without_a_connector_as_used_by_another_process() -> None:
     assert (
         verdict(with_connect(HEALTHY, state=None, tasks=(), config=None, offset_lsn=None)).key == "slot_taken"
     )
 
 
-def test_table_findings_are_discarded_when_the_connector_config_changes() -> None:
+def test_watch_discards_its_skipped_table_warnings_when_the_connector_config_changes() -> None:
     def connect() -> NoReturn:
         raise AssertionError
 

@@ -50,7 +50,7 @@ def test_a_slow_server_is_not_reported_unreachable_while_it_keeps_responding() -
     assert not Sampler(NAMES, postgres, connect, None).take(silence_seconds=SILENCE_SECONDS).unreachable
 
 
-def test_rereading_postgres_does_not_time_out_because_connect_was_slow() -> None:
+def test_watch_does_not_time_out_rereading_postgres_because_kafka_connect_was_slow() -> None:
     ahead = slowly(replace(CONNECT, offset_lsn=WAL + MIB), 2 * SILENCE_SECONDS)
     sample = Sampler(NAMES, slowly(POSTGRES, 0.05), ahead, None).take(silence_seconds=SILENCE_SECONDS)
     assert sample.postgres == POSTGRES
@@ -74,7 +74,7 @@ def test_a_server_that_responds_but_never_finishes_is_reported_as_too_slow(
 
 
 @pytest.mark.parametrize(("allowance", "attempts"), [(PATIENCE_SECONDS, 1), (-PATIENCE_SECONDS, 2)])
-def test_a_failed_sample_is_retried_only_if_the_watch_process_was_stalled(
+def test_watch_retries_a_failed_request_only_if_its_own_process_was_stalled(
     monkeypatch: pytest.MonkeyPatch, allowance: float, attempts: int
 ) -> None:
     monkeypatch.setattr(sampling, "HELD_UP_SECONDS", allowance)

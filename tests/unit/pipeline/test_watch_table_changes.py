@@ -108,7 +108,7 @@ def test_skipped_rows_are_reported_until_an_operator_writes_them_off(
     assert assessor.step(later(afterwards, 2)).verdict.severity is Severity.OK
 
 
-def test_writing_off_a_data_loss_covers_only_the_rows_that_were_shown() -> None:
+def test_acknowledging_a_data_loss_covers_only_the_rows_that_status_had_shown() -> None:
     arrivals = history_of(loss()).arrivals
     orders, items = (scope_of(entry, ceil(loss()[-1].at * 1000)) for entry in arrivals.tables)
     assert written_off(arrivals, [items]) == arrivals
@@ -164,7 +164,7 @@ def test_delayed_table_statistics_do_not_cause_a_false_loss_warning() -> None:
     assert verdict(replace(first, kafka=just_delivered), *others).severity is Severity.OK
 
 
-def test_unconfirmed_rows_are_reported_missing_only_once_sent_to_the_connector() -> None:
+def test_watch_reports_unconfirmed_rows_missing_only_once_postgres_has_sent_them() -> None:
     standing = [with_slot(sample, confirmed_lsn=WAL) for sample in (*loss(), look(400, 15, 5))]
     assert "events_unknown" in {finding.code for finding in verdict(*standing).all_findings}
     behind = [with_sender(sample, sent_lsn=WAL) for sample in standing]
@@ -188,7 +188,7 @@ def test_rows_that_may_be_filtered_or_rerouted_are_not_reported_as_lost(
     assert words in answer.cause
 
 
-def test_without_kafka_access_unused_topics_are_detected_through_connect() -> None:
+def test_status_without_kafka_access_learns_from_connect_that_a_topic_was_never_used() -> None:
     blind = [replace(sample, kafka=None) for sample in loss()]
     assert "Connect has never used topic p.s.orders" in verdict(*blind).cause
     for used in (("p.s.orders", "p.s.items"), None):
@@ -312,7 +312,7 @@ def test_a_partial_loss_is_reported_even_though_the_topic_grows() -> None:
 
 
 @pytest.mark.parametrize("looks", [3, 4], ids=["before the slot has passed it", "afterwards"])
-def test_a_partial_loss_is_not_reported_again_after_its_write_off(looks: int) -> None:
+def test_watch_does_not_report_a_partial_loss_of_rows_again_once_it_is_acknowledged(looks: int) -> None:
     samples = partial_loss(5270, 255)[:looks]
     arrivals = history_of(samples).arrivals
     arrivals = written_off(arrivals, [scope_of(arrivals.tables[0], ceil(samples[-1].at * 1000))])
@@ -330,7 +330,7 @@ def test_a_backlog_on_a_growing_topic_is_not_reported_as_a_loss() -> None:
     )
 
 
-def test_a_table_with_fewer_records_than_rows_is_unchecked_if_the_gap_may_be_harmless() -> None:
+def test_status_calls_a_table_unchecked_if_its_shortfall_of_records_may_be_harmless() -> None:
     first, *others = partial_loss(5270, 255)
     assert isinstance(first.kafka, KafkaSample)
     counted_late = [replace(first, kafka=replace(first.kafka, recent={"p.s.orders": 5015})), *others]
@@ -341,7 +341,7 @@ def test_a_table_with_fewer_records_than_rows_is_unchecked_if_the_gap_may_be_har
         assert "arrived from 1 of 2 tables, 1 could not be checked (s.orders" in answer.cause
 
 
-def test_no_table_is_reported_as_checked_if_the_include_list_cannot_be_evaluated() -> None:
+def test_status_claims_no_table_as_verified_if_it_cannot_evaluate_table_include_list() -> None:
     tables = live(config={**CONFIG, "table.include.list": r"s.items,s\.\p{Alpha}+"})
     cause = verdict(*partial_loss(9, 9, tables)).cause
     assert r"only the connector can evaluate s\.\p{Alpha}+ in table.include.list" in cause

@@ -108,7 +108,7 @@ def test_frozen_connector_detection_is_not_affected_by_clock_skew(
         assert ("connector_frozen" in codes) == (second > last_update + 30), second
 
 
-def test_a_single_old_reply_timestamp_is_not_reported_as_a_frozen_connector() -> None:
+def test_one_old_replication_reply_time_does_not_make_status_report_a_frozen_connector() -> None:
     answer = verdict(with_sender(HEALTHY, reply_at=NOW - 45))
     assert answer.key == "healthy"
     assert "its clock is behind" in answer.notes[0]
@@ -122,7 +122,7 @@ def test_frozen_connector_threshold_grows_with_wal_sender_timeout() -> None:
     assert verdict(*silent_since(200, slow)).key == "connector_frozen"
 
 
-def test_repeated_spilling_across_sessions_is_reported_as_a_decode_loop() -> None:
+def test_watch_reports_a_transaction_that_postgres_decodes_again_after_every_reconnect() -> None:
     rounds = [
         with_sender(with_slot(later(HEALTHY, 20 * n), spill_bytes=n * 50 * MIB), pid=100 + n)
         for n in range(4)
@@ -132,14 +132,14 @@ def test_repeated_spilling_across_sessions_is_reported_as_a_decode_loop() -> Non
     assert "150 MB" in answer.cause
 
 
-def test_a_decode_loop_is_reported_ahead_of_the_disconnects_it_causes() -> None:
+def test_watch_reports_endlessly_repeated_wal_decoding_rather_than_the_down_connector() -> None:
     rounds = [with_slot(down(later(HEALTHY, 20 * n)), spill_bytes=n * 50 * MIB) for n in range(4)]
     answer = verdict(*rounds)
     assert answer.key == "decode_loop"
     assert "connector_down" in outranked(answer)
 
 
-def test_spilling_within_one_session_is_not_reported_as_a_decode_loop() -> None:
+def test_watch_stays_healthy_when_wal_decoding_spills_to_disk_without_reconnects() -> None:
     spills = [with_slot(later(HEALTHY, 20 * n), spill_bytes=n * 50 * MIB) for n in range(4)]
     assert verdict(*spills).key == "healthy"
 
@@ -232,7 +232,7 @@ def test_first_row_after_a_long_idle_period_is_not_reported_as_delayed() -> None
     assert verdict(*quiet, row).key == "healthy"
 
 
-def test_a_row_counted_by_statistics_after_its_confirmation_is_not_reported_as_delayed() -> None:
+def test_watch_reports_no_delay_for_a_delivered_row_that_postgres_statistics_count_late() -> None:
     """Statistics come up to a second late: the position has already moved past the row."""
     before = with_slot(HEALTHY, confirmed_lsn=WAL - 5000, restart_lsn=WAL - 6000)
     counted = [with_outbox(later(HEALTHY, s, wal=s), inserted=5001) for s in range(6, 200, 5)]
@@ -257,7 +257,7 @@ def test_rows_that_appear_in_statistics_ten_seconds_late_are_not_reported_as_del
     assert set(verdicts_of(quiet_but_for(lambda second: {"inserted": 5000 + (second >= 10)}))) == {"healthy"}
 
 
-def test_a_row_that_was_rolled_back_is_not_waiting() -> None:
+def test_watch_does_not_count_a_rolled_back_row_as_waiting_for_delivery() -> None:
     def statistics(second: int) -> dict[str, int]:
         return {"inserted": 5000 + (second >= 40) + (second >= 200), "rolled_back": second >= 40}
 

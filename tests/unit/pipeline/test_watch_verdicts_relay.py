@@ -55,7 +55,7 @@ def test_a_kafka_connect_outage_is_ignored_for_a_relay_pipeline() -> None:
     assert (answer.key, answer.unreachable) == ("healthy", ())
 
 
-def test_a_quiet_relay_is_idle() -> None:
+def test_status_reports_a_relay_without_new_events_as_idle() -> None:
     samples = [relayed(later(HEALTHY, second)) for second in range(0, 400, 40)]
     answer = verdict(*samples)
     assert (answer.key, answer.severity) == ("idle", Severity.OK)

@@ -47,7 +47,7 @@ def pinned(**holder: Any) -> Sample:
     return with_postgres(sample, transactions=(replace(WRITER, **holder),))
 
 
-def test_a_writer_in_another_database_pins_the_slot() -> None:
+def test_status_warns_of_a_long_transaction_in_another_database_holding_back_the_slot() -> None:
     answer = verdict(pinned())
     assert (answer.key, answer.severity) == ("pinned_by_transaction", Severity.WARNING)
     for word in ("555", "billing", "billing_app", "report", "20 min"):
@@ -57,7 +57,7 @@ def test_a_writer_in_another_database_pins_the_slot() -> None:
     assert "pg_terminate_backend rolls it back" in advice
 
 
-def test_a_prepared_transaction_pins_the_slot() -> None:
+def test_status_reports_a_prepared_transaction_that_holds_back_the_slot() -> None:
     answer = verdict(pinned(gid="order-17", pid=None, application=None, state=None))
     assert answer.key == "pinned_by_transaction"
     command, _, advice = str(answer.next_step).partition("  # ")
@@ -68,7 +68,9 @@ def test_a_prepared_transaction_pins_the_slot() -> None:
 
 
 @pytest.mark.parametrize("holder", [{"xid": None, "xmin_age": 500}, {"seconds": 20.0}])
-def test_a_reader_or_recent_writer_is_not_reported_as_pinning_the_slot(holder: dict[str, object]) -> None:
+def test_read_only_or_recent_transactions_are_not_reported_as_holding_back_the_slot(
+    holder: dict[str, object],
+) -> None:
     assert verdict(pinned(**holder)).key == "healthy"
 
 
@@ -279,7 +281,7 @@ def test_a_consumer_group_without_members_or_lag_is_not_reported() -> None:
     assert verdict(with_group(HEALTHY, state="EMPTY", members=0)).key == "healthy"
 
 
-def test_a_group_that_falls_behind_is_lagging() -> None:
+def test_status_reports_a_consumer_group_that_falls_behind_as_lagging() -> None:
     steps = [
         with_group(later(HEALTHY, s), end=7000 + 100 * s, committed={("outbox.event.order", 0): 5000 + s})
         for s in range(0, 60, 10)
@@ -296,7 +298,7 @@ def test_a_consumer_rebalance_or_restart_is_not_critical(state: str) -> None:
     assert verdict(*steps).severity is not Severity.CRITICAL
 
 
-def test_a_group_that_catches_up_is_healthy() -> None:
+def test_status_reports_a_consumer_group_that_is_catching_up_as_healthy() -> None:
     steps = [
         with_group(later(HEALTHY, s), end=9000, committed={("outbox.event.order", 0): 5000 + 50 * s})
         for s in range(0, 60, 10)
@@ -355,7 +357,7 @@ def test_no_two_status_verdicts_have_the_same_priority(setup: Setup) -> None:
     assert len(set(places)) == len(places)
 
 
-def test_verdict_declarations_refer_only_to_existing_verdicts() -> None:
+def test_status_diagnoses_that_explain_or_hide_others_refer_only_to_existing_ones() -> None:
     assert {key for kind in declared().values() for key in kind.explains | kind.hides} <= set(declared())
 
 

@@ -42,7 +42,7 @@ def test_a_working_pipeline_is_reported_healthy_without_findings() -> None:
     )
 
 
-def test_one_sample_is_enough_for_healthy() -> None:
+def test_status_can_report_healthy_from_a_single_measurement() -> None:
     assert verdict(HEALTHY).key == "healthy"
 
 
@@ -89,7 +89,7 @@ def test_a_missing_slot_outranks_a_failed_task() -> None:
     assert "task_failed" in outranked(answer)
 
 
-def test_an_unreserved_slot_is_critical() -> None:
+def test_a_slot_with_wal_status_unreserved_is_reported_as_critical() -> None:
     sample = with_slot(down(), wal_status="unreserved", safe_wal_bytes=-2 * MIB, restart_lsn=WAL - 300 * MIB)
     answer = verdict(sample)
     assert (answer.key, answer.severity) == ("slot_unreserved", Severity.CRITICAL)
@@ -146,7 +146,7 @@ def test_a_database_restore_is_detected_from_the_offset_in_the_previous_sample()
     assert verdict(before, with_slot(after, confirmed_lsn=WAL - 2000)).key == "history_diverged"
 
 
-def test_an_offset_stored_just_after_postgres_was_sampled_causes_no_false_alarm() -> None:
+def test_a_connector_offset_stored_just_after_watch_read_postgres_causes_no_false_alarm() -> None:
     assert verdict(HEALTHY, with_connect(later(HEALTHY, 3), offset_lsn=WAL + 5000)).key == "healthy"
 
 
@@ -156,13 +156,13 @@ def test_a_slot_recreated_past_the_stored_offset_is_critical() -> None:
     assert (answer.key, answer.severity) == ("offset_behind_slot", Severity.CRITICAL)
 
 
-def test_an_offset_older_than_the_confirmed_position_is_normal() -> None:
+def test_status_is_healthy_if_the_connector_offset_is_a_little_behind_the_slot_position() -> None:
     """The last of several overlapping transactions has its rows before the commits of the others."""
     before = with_slot(with_connect(HEALTHY, offset_lsn=WAL - 50_000), restart_lsn=WAL - 90_000)
     assert verdict(before, later(before, 3)).key == "healthy"
 
 
-def test_a_slot_confirmed_just_after_the_offset_was_read_causes_no_false_alarm() -> None:
+def test_a_slot_that_advances_just_after_watch_read_the_offset_causes_no_false_alarm() -> None:
     now = with_slot(with_connect(later(HEALTHY, 3), offset_lsn=WAL - 1000), confirmed_lsn=WAL - 500)
     assert verdict(HEALTHY, now).key == "healthy"
 

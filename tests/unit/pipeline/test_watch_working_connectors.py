@@ -91,7 +91,7 @@ def test_a_change_missing_from_kafka_is_reported_only_if_no_filter_explains_it(
     assert verdict(*samples).key == key
 
 
-def test_kafka_is_not_blamed_for_records_that_have_arrived() -> None:
+def test_watch_reports_stalled_delivery_only_if_kafka_has_fewer_records_than_rows() -> None:
     def key(share: float) -> str:
         seconds = range(0, 400, 10)
         return verdict(*(look(at, captured({}), inserted=at, records=int(at * share)) for at in seconds)).key
@@ -146,7 +146,7 @@ def test_a_large_transaction_awaiting_its_offset_flush_causes_no_false_alarm() -
     assert verdicts_of(large_transaction(390)) == {"healthy", "idle"}
 
 
-def test_a_large_transaction_does_not_hide_a_slot_in_danger() -> None:
+def test_watch_still_warns_of_imminent_slot_invalidation_during_a_large_transaction() -> None:
     never_confirmed = large_transaction(430)
     stopped_midway = large_transaction(220, arriving=150_000)
     too_slow = large_transaction(150, wal_rate=4 * MIB)
@@ -194,7 +194,7 @@ OLD_LIFE = [later(with_connect(HEALTHY, offset_lsn=WAL, offset_at=NOW), at, wal=
 NEW_SERVER = with_server(later(OLD_LIFE[0], 100), system_identifier="7000000000000000002")
 
 
-def test_a_new_server_that_repeats_old_wal_positions_starts_a_fresh_history() -> None:
+def test_watch_resets_its_history_for_a_new_postgres_server_with_the_same_wal_positions() -> None:
     assert verdict(*OLD_LIFE, with_connect(NEW_SERVER, offset_at=NOW + 99)).key == "healthy"
     assert not history_of([*OLD_LIFE, NEW_SERVER]).buckets
 
@@ -204,7 +204,7 @@ def test_a_stored_offset_from_a_replaced_server_is_critical() -> None:
     assert (answer.key, answer.severity) == ("history_diverged", Severity.CRITICAL)
 
 
-def test_advice_for_an_empty_new_server_ignores_the_history_of_the_old_one() -> None:
+def test_status_advice_for_an_empty_new_postgres_server_ignores_the_old_servers_history() -> None:
     empty = with_postgres(NEW_SERVER, slots=(), publication=None, outbox=None)
     empty = with_connect(empty, state=None, tasks=(), config=None, offset_lsn=None)
     assert verdict(*OLD_LIFE, empty).next_step == verdict(empty).next_step

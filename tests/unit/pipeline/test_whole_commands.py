@@ -118,7 +118,7 @@ def test_a_suggested_command_of_the_maximum_length_still_runs_in_bash() -> None:
     assert not NextStep("", (longest + "a",)).commands
 
 
-def test_a_command_in_a_sentence_is_not_wrapped() -> None:
+def test_status_does_not_wrap_a_suggested_command_inside_a_sentence() -> None:
     command = "outboxctl connectors offsets reset orders --accept-loss --dry-run"
     for width in range(20, 100):
         lines = layout.labelled_lines([("do", f"to see what would happen, run {command} and read it")], width)
