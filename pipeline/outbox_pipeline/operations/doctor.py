@@ -318,6 +318,9 @@ def _plan_findings(planned: ObjectPlan, repair: str = APPLY) -> Iterator[Finding
 
     `repair` is the command that carries out the plan. The current role's rights affect only the advice.
     """
+    if planned.optional:  # a connector that is only watched works without it
+        return
+
     advice = ""
     if planned.state_if_permitted is not None:
         advice = "run this as the pipeline's owner, because the current role may not make the change"
@@ -357,7 +360,7 @@ def _stops_delivery(planned: ObjectPlan) -> bool:
         return not (planned.guarded or debezium_connector.halted(planned))
     if planned.kind == tables.KIND and planned.changes:
         return any(change.kind is ChangeKind.MISSING_COLUMN for change in planned.changes)
-    return not planned.optional and planned.kind not in _WORK_WHILE_BLOCKED
+    return planned.kind not in _WORK_WHILE_BLOCKED
 
 
 def _check_slot(conn: Connection, definition: Definition) -> Iterator[Finding]:

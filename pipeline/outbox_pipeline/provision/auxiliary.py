@@ -330,8 +330,6 @@ def plan_gaps(conn: Connection, definition: Definition) -> ObjectPlan:
 
 def _optional(planned: ObjectPlan, consequence: str) -> ObjectPlan:
     """Mark a table that delivery does not depend on. `consequence` describes what fails without it."""
-    if planned.guarded:
-        return planned
     return replace(planned, optional=True, why=planned.why and f"{consequence}: {planned.why}")
 
 

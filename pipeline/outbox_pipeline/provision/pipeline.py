@@ -488,12 +488,15 @@ def check(
 
 
 def refuse_blocked(objects: Iterable[ObjectPlan], error: type[OutboxError] = Failed) -> None:
-    """Raise a single error that lists all blocked objects, apart from optional ones. Otherwise, do nothing.
+    """Raise a single error that lists all blocked objects, or do nothing if none is blocked.
+
+    An optional object is ignored, unless a safeguard blocks it.
 
     The first blocked object determines the exception class: Unreachable if it could not be read, Refused if a
     safeguard blocks it, and otherwise `error`.
     """
-    blocked_objects = [one for one in objects if one.state is State.BLOCKED and not one.optional]
+    required = (planned for planned in objects if planned.guarded or not planned.optional)
+    blocked_objects = [planned for planned in required if planned.state is State.BLOCKED]
     if not blocked_objects:
         return
 

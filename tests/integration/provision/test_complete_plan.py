@@ -171,8 +171,6 @@ def test_apply_only_warns_if_it_may_not_create_the_table_that_records_possible_e
     applied = limited.run("apply", "--no-wait")
     assert applied.code == ExitCode.OK
     assert "warning: periods in which events may have been skipped cannot be recorded" in applied.err
-    findings = limited.run("--json", "doctor").document()["findings"]
-    assert [one["severity"] for one in findings if one["code"].startswith("gap_")] == ["warning"]
 
     own_pipeline.sql("DROP TABLE outbox_checkpoint")  # delivery cannot be verified without this table
     assert limited.run("apply", "--no-wait").code == ExitCode.FAILED
