@@ -30,6 +30,9 @@ def write(pipeline: Pipeline, count: int, *, hours_ago: int = 0) -> None:
             " to_jsonb(repeat('x', 500)) FROM generate_series(1, %s) AS n",
             (hours_ago, count),
         )
+        # Otherwise the session would report its blocks when it has ended, which may be during a count.
+        conn.execute("SELECT pg_stat_force_next_flush()")
+        conn.execute("SELECT")
 
 
 def run(pipeline: Pipeline, *arguments: str) -> None:
