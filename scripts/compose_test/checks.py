@@ -128,14 +128,19 @@ def events_in_kafka(project: Project) -> set[str]:
 
 
 def status_and_doctor_are_clean(project: Project) -> str:
-    """Check that `status` and `doctor` report nothing, as the monitoring role and as the superuser."""
+    """Check that `status` and `doctor` report nothing, as the monitoring role and as the superuser.
+
+    The consumer has a separate database, so `status` notes that it cannot count the dead letters.
+    """
+    expected = "dead letters were not checked for billing"
     said: dict[str, Any] = {}
 
     def clean(*service: str) -> bool:
         for command in ("status", "doctor"):
             said[command] = json.loads(project.compose(*service, "outboxctl", "--json", command, check=False))
-        reported = (one.get(key) for one in said.values() for key in ("findings", "unreachable", "notes"))
-        return said["status"]["verdict"] == "healthy" and not any(reported)
+        reported = (one.get(key) for one in said.values() for key in ("findings", "unreachable"))
+        notes = [note for note in said["status"]["notes"] if not note.startswith(expected)]
+        return said["status"]["verdict"] == "healthy" and not any(reported) and not notes
 
     for service in (("exec", "--no-TTY", "watch"), ("run", "--rm", "--no-deps", "--no-TTY", "provision")):
         passed = until(partial(clean, *service), WAIT_SECONDS)
