@@ -189,6 +189,7 @@ def test_containers_are_classified_as_unhealthy_by_state_health_and_exit_code(
 @pytest.mark.kafka
 @pytest.mark.connect
 @pytest.mark.slow
+@pytest.mark.docker
 @pytest.mark.timeout(1800)
 def test_compose_project_starts_delivers_events_and_shuts_down() -> None:
     problem = engine_problem()

@@ -143,6 +143,7 @@ def test_example_services_run_as_documented_and_create_one_invoice_per_order(
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.connect
+@pytest.mark.docker
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("example", example_services.NAMES)
 def test_fastapi_and_django_guides_work_as_written_on_docker(tmp_path: Path, example: str) -> None:

@@ -55,6 +55,7 @@ def install_wheel(venv: Path) -> None:
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.connect
+@pytest.mark.docker
 @pytest.mark.timeout(900)
 def test_quick_start_works_on_docker_with_only_the_wheel_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
