@@ -173,6 +173,9 @@ def encoded(name: str) -> str:
 def _group_from(row: dict[str, Any]) -> StoredGroup:
     for column in ("starts", "handlers", "history", "unknown_types"):
         row[column] = json.loads(row[column] or "null")
+    row["starts"] = {
+        topic: [topic_id, list(map(int, offsets))] for topic, (topic_id, offsets) in row["starts"].items()
+    }
     for column in ("topics", "handlers", "awaited_types"):
         row[column] = frozenset(unquote(str(name)) for name in row[column])
     row["unknown_types"] = {

@@ -344,6 +344,22 @@ def test_audit_accepts_starting_at_the_latest_offset_only_on_the_first_consumer_
     assert f"missing {shop.bench.sent[-1]}" in shop.audit(app, 5)
 
 
+def test_audit_ignores_a_consumer_group_whose_stored_start_offsets_are_malformed(shop: Shop) -> None:
+    shop.write("Placed")
+    with running(shop.bench.applying()) as app:
+        until(lambda: app.counters.processed == 1)
+    expected = shop.audit(app, 0)
+
+    shop.bench.query(
+        "INSERT INTO inbox_group (consumer, cluster_id, group_id, starts, handlers, history)"
+        " SELECT consumer, cluster_id, forged, jsonb_build_object(topic, forged::jsonb), handlers, history"
+        " FROM inbox_group, jsonb_object_keys(starts) AS topic, unnest(%s::text[]) AS forged RETURNING 1",
+        ["1", "[]", '["", 1]', '["", ["x"]]', '["", [null]]'],
+    )
+
+    assert shop.audit(app, 0) == expected
+
+
 def test_a_consumer_halted_by_lost_database_commits_is_reported_until_it_is_rewound(shop: Shop) -> None:
     shop.write("Placed")
     with running(shop.bench.applying()) as app:
