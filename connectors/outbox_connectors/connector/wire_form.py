@@ -152,7 +152,11 @@ def _converters(view: View, definition: Definition) -> _Mismatches:
         ("value", record.value, ""),
     ):
         if wanted is Encoding.OTHER:
-            yield f"{part}.converter", f"record.{part} is 'other', an encoding that only Kafka Connect writes"
+            yield (
+                f"{part}.converter",
+                f"record.{part} is 'other', an encoding that only Kafka Connect writes "
+                "(if adopt could not detect the encoding, see docs/how-to/adopt.md)",
+            )
         elif encoding_of(view.config, part, binary=binary and part == "value") is not wanted:
             yield (
                 f"{part}.converter",
