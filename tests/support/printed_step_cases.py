@@ -572,7 +572,8 @@ def topic_name_collides(p: OperatedPipeline, follow: Follow) -> None:
     topics.create(p.definition.kafka, [replace(p.definition.kafka.defaults, name=f"{p.topic}_line")])
     p.sql("ALTER TABLE {table} DROP CONSTRAINT IF EXISTS dotted_type_is_in_kafka_aggregates")
     undeliverable = p.write(aggregate_type="order.line")
-    p.paste(p.await_verdict("task_failed")["next_step"]["commands"])
+    recover = p.await_verdict("task_failed")["next_step"]["commands"]
+    assert "4 dead letters" in p.paste(recover, also_exits=(ExitCode.WARNING,))
     assert undeliverable[0] in follow()
     p.run("dead-letters", "outbox", "discard", "--all", "--yes")
 
