@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import psycopg
 import yaml
@@ -139,9 +140,13 @@ def write_large(p: OperatedPipeline, aggregate_type: str = "order") -> None:
 
 
 @contextmanager
-def consumer_group(p: OperatedPipeline, group: str, working: threading.Event) -> Iterator[None]:
-    """Run a consumer that gets no further than the first record unless `working` is set."""
+def consumer_group(p: OperatedPipeline, group: str, working: threading.Event) -> Iterator[list[str]]:
+    """Run a consumer that gets no further than the first record unless `working` is set.
+
+    Yields a growing list with the ids of the events that the consumer has read but not committed.
+    """
     stop = threading.Event()
+    uncommitted: list[str] = []
     settings = {"group.id": group, "auto.offset.reset": "earliest", "enable.auto.commit": False}
 
     def read() -> None:
@@ -150,15 +155,20 @@ def consumer_group(p: OperatedPipeline, group: str, working: threading.Event) ->
             is_first = True
             while not stop.is_set():
                 for record in consumer.consume(1000, 0.2):
-                    if record.error() is None and (working.is_set() or is_first):
+                    if record.error() is not None:
+                        continue
+                    if working.is_set() or is_first:
                         is_first = False
                         with suppress(KafkaException):
                             consumer.commit(message=record)
+                    else:
+                        headers: Any = record.headers()
+                        uncommitted.append(dict(headers)["id"].decode())
 
     thread = threading.Thread(target=read, daemon=True)
     thread.start()
     try:
-        yield
+        yield uncommitted
     finally:
         stop.set()
         thread.join()

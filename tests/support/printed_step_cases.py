@@ -512,9 +512,9 @@ def handler_blocks(p: OperatedPipeline, follow: Follow) -> None:
     edit_for_now(p, watch={"groups": [group := f"{p.name}-stuck"]})
     # Earlier cases may have filled the topic. A large lag would be reported before the group counts as stuck.
     p.lower(group_stuck=5.0, group_lag=1_000_000)
-    p.afterwards.enter_context(consumer_group(p, group, working := threading.Event()))
+    uncommitted = p.afterwards.enter_context(consumer_group(p, group, working := threading.Event()))
     shown = follow()
-    assert any(event_id in shown for event_id in p.written)
+    assert any(event_id in shown for event_id in uncommitted)
     working.set()
 
 
