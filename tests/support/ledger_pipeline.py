@@ -167,11 +167,14 @@ class LedgerPipeline:
         """Paste the step of `status` if it is critical, and return whether there was one."""
         status = self.pipeline.run("--json", "status").document()
         commands = status["next_step"]["commands"]
+        summary = f"{status['verdict']} ({status['severity']}): {status['cause']}"
+        print(
+            time.strftime("%X"), f"{self.name}: {len(self.ledger().missing)} missing; {summary}", flush=True
+        )
         if status["severity"] != "critical" or not commands:
             time.sleep(5)
             return False
 
-        print(f"{self.name}: {status['verdict']}: {status['cause']}", flush=True)
         self.followed.append(status["verdict"])
         done = subprocess.run(
             ["bash", "-c", " && ".join(commands)],
