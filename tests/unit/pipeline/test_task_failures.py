@@ -35,6 +35,7 @@ SEEN = {
     "publication_of_no_table": (FailureCause.NO_TABLE_TO_PUBLISH, RESTART),
     "terminated": (FailureCause.CONNECTION_LOST, RESTART),
     "crash": (FailureCause.CONNECTION_LOST, RESTART),
+    "transaction_timeout": (FailureCause.TRANSACTION_ABORTED, RESTART),
     "wal_level": (FailureCause.WAL_LEVEL, psql("ALTER SYSTEM SET wal_level = logical")),
     "columns": (FailureCause.COLUMN_MISSING, APPLY),
     "slot": (FailureCause.OFFSET_GONE, RECOVER),

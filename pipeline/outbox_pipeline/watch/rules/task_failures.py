@@ -76,6 +76,7 @@ class FailureCause(StrEnum):
     TOPIC_RIGHT = "topic_right"
     CLUSTER_RIGHT = "cluster_right"
     TRANSACTION_RIGHT = "transaction_right"
+    TRANSACTION_ABORTED = "transaction_aborted"
     KAFKA_LOGIN = "kafka_login"
     TOPIC_MISSING = "topic_missing"
     TOPIC_CREATION = "topic_creation"
@@ -111,6 +112,7 @@ PATTERNS = (
     FailurePattern(FailureCause.TRANSACTION_RIGHT, r"TransactionalIdAuthorizationException"),
     # The leader's response contains the exception's message, but not its class.
     FailurePattern(FailureCause.TRANSACTION_RIGHT, r"\w+", r"(?i)Transactional ?Id ?authorization"),
+    FailurePattern(FailureCause.TRANSACTION_ABORTED, r"InvalidProducerEpochException"),
     FailurePattern(FailureCause.TOPIC_CREATION, r"ConnectException", r"^Unable to create topic"),
     FailurePattern(
         FailureCause.KAFKA_LOGIN,
@@ -316,6 +318,7 @@ _OF_ANY_CONNECTOR = frozenset(
         *(FailureCause.POOLER, FailureCause.CLASS_MISSING),
         *(FailureCause.PUBLICATION_REFUSED, FailureCause.PLUGIN_MISSING),
         *(FailureCause.TOPIC_RIGHT, FailureCause.CLUSTER_RIGHT, FailureCause.TRANSACTION_RIGHT),
+        FailureCause.TRANSACTION_ABORTED,
     )
 )
 _NOT_RECOGNIZED = (
@@ -427,6 +430,14 @@ _MEANINGS: Mapping[FailureCause, tuple[str, NextStep]] = {
         NextStep(
             "restart the task. If the failure happens again, look for a restart or a timeout in "
             "PostgreSQL's log, and for an idle timeout in any proxy between the worker and PostgreSQL",
+            (RESTART,),
+        ),
+    ),
+    FailureCause.TRANSACTION_ABORTED: (
+        "Kafka aborted the task's transaction, usually because it timed out",
+        NextStep(
+            "restart the task. If the failure happens again, check whether the worker pauses or is "
+            "overloaded",
             (RESTART,),
         ),
     ),
