@@ -36,6 +36,8 @@ SEEN = {
     "terminated": (FailureCause.CONNECTION_LOST, RESTART),
     "crash": (FailureCause.CONNECTION_LOST, RESTART),
     "transaction_timeout": (FailureCause.TRANSACTION_ABORTED, RESTART),
+    "commit_timeout": (FailureCause.TRANSACTION_ABORTED, RESTART),
+    "commit_timeout_kafka_3": (FailureCause.TRANSACTION_ABORTED, RESTART),
     "wal_level": (FailureCause.WAL_LEVEL, psql("ALTER SYSTEM SET wal_level = logical")),
     "columns": (FailureCause.COLUMN_MISSING, APPLY),
     "slot": (FailureCause.OFFSET_GONE, RECOVER),
@@ -123,6 +125,13 @@ def test_a_localized_postgres_login_error_is_recognized() -> None:
         (
             ["org.apache.kafka.common.errors.TimeoutException: Expiring 3 record(s) for a-0:120001 ms"],
             FailureCause.UNKNOWN,
+        ),
+        (
+            [
+                "org.apache.kafka.connect.errors.ConnectException: Failed to flush offsets and/or records",
+                "org.apache.kafka.common.errors.TransactionalIdAuthorizationException: authorization failed",
+            ],
+            FailureCause.TRANSACTION_RIGHT,
         ),
     ],
 )

@@ -112,7 +112,11 @@ PATTERNS = (
     FailurePattern(FailureCause.TRANSACTION_RIGHT, r"TransactionalIdAuthorizationException"),
     # The leader's response contains the exception's message, but not its class.
     FailurePattern(FailureCause.TRANSACTION_RIGHT, r"\w+", r"(?i)Transactional ?Id ?authorization"),
-    FailurePattern(FailureCause.TRANSACTION_ABORTED, r"InvalidProducerEpochException"),
+    # After a timeout, a send raises the first, and a commit the second (Kafka 4) or the third (Kafka 3).
+    FailurePattern(
+        FailureCause.TRANSACTION_ABORTED,
+        r"InvalidProducerEpochException|InvalidTxnStateException|ProducerFencedException",
+    ),
     FailurePattern(FailureCause.TOPIC_CREATION, r"ConnectException", r"^Unable to create topic"),
     FailurePattern(
         FailureCause.KAFKA_LOGIN,
