@@ -169,6 +169,23 @@ def test_moving_a_handler_to_another_consumer_can_be_undone_before_the_deploymen
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_handler_added_after_an_undone_move_starts_at_the_offsets_that_the_move_left(
+    shop: Shop, has_started: bool
+) -> None:
+    payments, taker = Code("payments", "Received"), Code("mail", "Placed:mail Received")
+    shop.run(payments, MAIL)
+    shop.take_over(taker)
+    if has_started:
+        shop.run(taker)
+    before_the_start = shop.expected([Code("mail", "Received:mail")])
+
+    shop.take_over(payments, [MAIL])
+    shop.run(payments, MAIL)
+    shop.finish(payments, WIDER_MAIL, without=before_the_start)
+
+
+@pytest.mark.slow
 def test_a_consumer_starts_after_its_handler_has_moved_to_another_consumer(shop: Shop) -> None:
     wider, refunds = Code("billing", "Placed Refunded"), Code("refunds", "Refunded")
     shop.run(wider)

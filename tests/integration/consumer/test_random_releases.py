@@ -46,7 +46,8 @@ class Model:
     numbers: count[int] = field(default_factory=count)
     positions: dict[tuple[str, str], int] = field(default_factory=dict)  # by consumer and topic
     has_handled: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
-    has_merged: set[str] = field(default_factory=set)  # and thereby got ids of events that it does not handle
+    # Consumers and topics with offsets and ids from `inbox rename`, until the consumer reads the topic.
+    inherited: set[tuple[str, str]] = field(default_factory=set)
     allowed_from: dict[str, int] = field(default_factory=dict)  # by effect
     started_at: dict[str, int] = field(default_factory=dict)
     due_from: dict[str, int] = field(default_factory=dict)
@@ -62,6 +63,7 @@ class Model:
         end = len(self.shop.sent)
         self.has_handled[name] |= code.types
         self.positions |= {(name, topic): end for topic in code.topics}
+        self.inherited -= {(name, topic) for topic in code.topics}
         for _, effect in code.effects:
             self.due |= self.shop.expected([Code(name, effect)], self.due_from[effect])
             self.due_from[effect] = end
@@ -85,11 +87,7 @@ class Model:
         moved = release[taker].types - (self.release[taker].types if taker in self.release else set())
         self.has_handled[taker] |= moved if split else self.has_handled[giver]
         self.has_handled[giver] -= moved if split else set(TOPICS)
-        if not split:
-            self.has_merged.add(taker)
-        for topic in TOPICS.values() if not split else ():
-            if (giver, topic) in self.positions:
-                self.positions.setdefault((taker, topic), 0)
+        self.inherited |= {(taker, TOPICS[event_type]) for event_type in (moved if split else TOPICS)}
         self.release = release
 
     def catch_up_if_needed(self, *names: str) -> None:
@@ -131,10 +129,11 @@ def add_handler(model: Model) -> None:
     ]
     starts_at_end = name not in model.release and code.start == "latest"
     first = end if starts_at_end else model.positions.get((name, topic), 0)
+    is_inherited = (name, topic) in model.inherited and topic not in code.topics
     # A handler that is added again cannot be told from one that was rolled back, so a move fills the gap.
-    model.allowed_from[effect] = 0 if event_type in model.has_handled[name] else first
-    model.started_at[effect] = first
-    model.due_from[effect] = end if name in model.has_merged and topic not in code.topics else first
+    model.allowed_from[effect] = 0 if is_inherited or event_type in model.has_handled[name] else first
+    model.started_at[effect] = end if is_inherited else first
+    model.due_from[effect] = end if is_inherited else first
 
     declared = replace(code, distinct_from={**code.distinct_from, event_type: retired})
     model.release = with_handlers(model.release | {name: declared}, name, [*model.handlers_of(name), effect])
