@@ -7,7 +7,7 @@ Choose one of three entry points:
 - `DurableInbox` stores events as jobs in PostgreSQL, for handlers that run for a long time.
 
 The library's own errors are subclasses of `OutboxError`. The exceptions that reject or skip an event
-(`Reject`, `UnreadablePayload` and `Skip`) are not.
+(`Reject` with its subclasses, and `Skip`) are not.
 """
 
 from importlib import import_module
@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from outbox_consumers.errors import (
         Failed,
         FencedConsumer,
+        GroupInUse,
         InboxUnusable,
+        IncompatiblePayload,
         OutboxError,
         ReadOnlyDatabase,
         Reject,
@@ -52,8 +54,10 @@ __all__ = [
     "Event",
     "Failed",
     "FencedConsumer",
+    "GroupInUse",
     "Health",
     "InboxUnusable",
+    "IncompatiblePayload",
     "Job",
     "OutboxError",
     "Policies",
@@ -87,8 +91,10 @@ _MODULES = {
     "Event": "event",
     "Failed": "errors",
     "FencedConsumer": "errors",
+    "GroupInUse": "errors",
     "Health": "processes.health",
     "InboxUnusable": "errors",
+    "IncompatiblePayload": "errors",
     "Job": "durable",
     "OutboxError": "errors",
     "Policies": "handlers.settings",

@@ -27,6 +27,7 @@ from outbox_consumers.handlers.database import (
     Database,
     Dsn,
     connect,
+    explaining_vanished_tables,
     locate_tables,
     outage_as_unreachable,
 )
@@ -42,6 +43,7 @@ from outbox_consumers.handlers.routes import (
     BatchHandler,
     Handler,
     OnFailure,
+    PayloadVersion,
     Route,
     Routes,
     U,
@@ -64,8 +66,8 @@ from outbox_consumers.loop.inbox_tables import InboxTables
 from outbox_consumers.loop.kafka_settings import checked, connection_settings, poll_budget
 from outbox_consumers.loop.loop import FINISH_SECONDS, Loop
 from outbox_consumers.loop.maintenance import IdRetention, InboxMaintenance
-from outbox_consumers.loop.offsets import OffsetRules, Offsets, Start
-from outbox_consumers.loop.recent_commits import RecentCommits, explaining_vanished_tables
+from outbox_consumers.loop.offsets import OffsetRules, Start
+from outbox_consumers.loop.progress import GroupProgress
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.loop.trial import Result, Trial
 from outbox_consumers.loop.unknown_types import UnknownTypes
@@ -231,7 +233,7 @@ class Consumer:
         event_type: str | type,
         *,
         on_failure: OnFailure = "block",
-        version: int | None = None,
+        version: PayloadVersion = None,
         distinct_from: Collection[str] = (),
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type.
@@ -243,8 +245,8 @@ class Consumer:
 
         :param event_type: A name, or a dataclass, pydantic model or msgspec struct with that name. If a class
             is given here or in an annotation such as `Event[OrderPlaced]`, `event.data` is an instance of
-            that class. If the payload does not match the class, the handler is not called. The event becomes
-            a dead letter, and its error identifies the invalid field.
+            that class. If the payload does not match the class, the handler is not called. The event is then
+            treated like one with another `version`, and its error identifies the invalid field.
         :param on_failure: What happens to an event whose handler raises an exception:
 
             - "block": the event is retried forever, and its partition waits.
@@ -254,9 +256,11 @@ class Consumer:
               the RetryStrategy's `max_attempts` (5 if not set).
             - "stop": like "dead_letter", but the consumer stops after the last attempt.
 
-        :param version: The version of `event.data` that the handler expects. Older payloads are converted by
-            the functions registered with `upcast`. A payload that cannot be converted is rejected. By
-            default, all registered conversions are applied.
+        :param version: The version of `event.data` that the handler expects. The default is 1, or the version
+            that the functions registered with `upcast` reach. They convert older payloads. An event with any
+            other version is parked with its key until a release can read it. With on_failure="dead_letter" or
+            "stop", that policy applies at once instead. Pass "any" if the handler checks `event.version`
+            itself.
         :param distinct_from: Other consumers of this inbox that have handled the same events with a different
             effect. It is needed for those that are retired or belong to another program. Do not use it for a
             handler that was moved, which would then apply old events again.
@@ -277,7 +281,7 @@ class Consumer:
         *,
         max_size: int = 1000,
         on_failure: OnFailure = "block",
-        version: int | None = None,
+        version: PayloadVersion = None,
         distinct_from: Collection[str] = (),
     ) -> Callable[[B], B]:
         """Register a function `(conn, events)` that gets several events of a type in one call.
@@ -322,8 +326,8 @@ class Consumer:
     def ignore(self, *event_types: str | type) -> None:
         """Declare the event types that this consumer should ignore, by name or by class.
 
-        Events of these types are skipped without a warning, regardless of the `unknown` policy. Raises
-        UsageError for a type that has a handler.
+        Events of these types are skipped without a warning, regardless of the `unknown` policy, and are not
+        owed to a later handler. Raises UsageError for a type that has a handler.
         """
         self._routes.ignore(event_types)
 
@@ -348,9 +352,10 @@ class Consumer:
         :param listen: The host and port on which the first worker serves health and metrics. The other
             workers use the following ports.
 
-        Raises Unreachable, InboxUnusable, ReadOnlyDatabase, RenamedConsumer or Failed if the consumer cannot
-        start, and FencedConsumer if Kafka removes it from the group permanently. If the database becomes
-        unreachable after startup, the consumer waits for it.
+        Raises Unreachable, InboxUnusable, ReadOnlyDatabase, RenamedConsumer, GroupInUse or Failed if the
+        consumer cannot start, and FencedConsumer if Kafka removes it from the group permanently. If the
+        database becomes unreachable after startup, the consumer waits for it. After a failover or a restore,
+        it applies the events again whose effects the database has lost.
         """
         self._check()
         if workers < 1:
@@ -434,10 +439,11 @@ class Consumer:
             bookkeeping = stack.enter_context(closing(BookkeepingConnection(database, crashes.join)))
             bookkeeping.open()
             history = HistoryRecorder(self._consumer_name(database.table), bookkeeping)
-            offsets = Offsets(
-                self._offset_rules, database, bookkeeping, self.counters, self._id_rules.topic_ids, history
+            topic_ids, ignored = self._id_rules.topic_ids, self._routes.ignored
+            progress = GroupProgress(
+                self._offset_rules, bookkeeping, history, self.counters, topic_ids, ignored
             )
-            member = GroupMember(self._settings, self.topics, self.counters, offsets, self._commit_timeout)
+            member = GroupMember(self._settings, self.topics, self.counters, progress, self._commit_timeout)
 
             new_connection = partial(connect, database, "outbox consumer")
             pool = stack.enter_context(closing(Pool(new_connection, self._pool_size)))
@@ -448,7 +454,7 @@ class Consumer:
                     handler_transactions(self._orm, bookkeeping, pool, executor)
                 )
                 trace_handlers(self._routes, self.name, str(self._settings["group.id"]))
-                loop = self._build_loop(member, offsets, crashes, executor, transactions)
+                loop = self._build_loop(member, crashes, executor, transactions)
 
                 if host.waiting is not None:  # this host waits for an absent broker instead of failing
                     member.check_settings()
@@ -476,13 +482,13 @@ class Consumer:
     def _build_loop(
         self,
         member: GroupMember,
-        offsets: Offsets,
         crashes: ProcessCrashes,
         executor: Executor,
         transactions: NewTransaction,
     ) -> Loop:
         name = self.name
-        bookkeeping = offsets.bookkeeping
+        progress = member.progress
+        bookkeeping = progress.bookkeeping
         table = bookkeeping.database.table
         group = str(self._settings["group.id"])
 
@@ -497,9 +503,9 @@ class Consumer:
             inbox,
             Parked(name, table, self._id_rules, self._layout, handler_limit=self._watchdog.handler_limit),
             DeadLetters(name, table, DeadLetterLimiter(self._limit), copies, self.counters),
-            RecentCommits(bookkeeping, inbox, offsets, offsets.history.name.reference),
-            UnknownTypes(bookkeeping, inbox, group, self._routes, reader.identify),
-            offsets.history,
+            progress.run,
+            UnknownTypes(progress, inbox, group, self._routes, reader.identify),
+            progress.history,
             self.counters,
             reader.accepts_stale,
         )

@@ -7,6 +7,7 @@ OutboxError                            exit code
 ├── Refused
 │   ├── ReadOnlyDatabase               7  a standby, or a read-only session
 │   ├── RefusedWindow                  7  the inbox would forget ids of events that Kafka can still redeliver
+│   ├── GroupInUse                     7  consumers with another inbox are members of the group
 │   ├── RenamedConsumer                7  under this name, the consumer would apply events a second time
 │   └── UndeclaredPooler               7  the dsn points to a transaction pooler, but pooler=True is not set
 └── Failed                             1
@@ -28,6 +29,7 @@ OutboxError                            exit code
 Exception
 ├── Reject                             raised by a handler: this event can never succeed
 │   └── UnreadablePayload              raised by Event for a payload that cannot be read
+│       └── IncompatiblePayload        another release could read it, so the event waits
 └── Skip                               raised by a handler: done, the event counts as handled
 """
 
@@ -48,9 +50,11 @@ __all__ = [
     "CommitNotConfirmed",
     "Failed",
     "FencedConsumer",
+    "GroupInUse",
     "HandlerInterrupted",
     "InboxDenied",
     "InboxUnusable",
+    "IncompatiblePayload",
     "MissingTopic",
     "NoConnection",
     "NotDelivered",
@@ -101,6 +105,10 @@ class RefusedWindow(Refused):
 
 class RenamedConsumer(Refused):
     """A consumer with another name has handled the same events, so this one could apply them again."""
+
+
+class GroupInUse(Refused):
+    """The consumer's group has members with another inbox, so this consumer would take events from them."""
 
 
 class InboxUnusable(Failed):
@@ -182,7 +190,15 @@ class Reject(Exception):
 
 
 class UnreadablePayload(Reject):
-    """A record's payload, key or header is invalid JSON or UTF-8, or the payload's version is unknown."""
+    """A record's payload, key or header is invalid JSON or UTF-8, or the handler cannot read the payload."""
+
+
+class IncompatiblePayload(UnreadablePayload):
+    """A payload has a version that its handler does not take, or does not fit the handler's class.
+
+    Another release may be able to read it. The event is therefore parked with its key, unless the handler has
+    on_failure="dead_letter" or "stop".
+    """
 
 
 class Skip(Exception):

@@ -26,7 +26,7 @@ from outbox_connectors.record import (
 )
 from outbox_connectors.shared.clients.record_headers import Headers, header_value, read_headers
 from outbox_connectors.shared.text.escaping import excerpt
-from outbox_consumers.errors import UnreadablePayload, UsageError
+from outbox_consumers.errors import IncompatiblePayload, UnreadablePayload, UsageError
 from outbox_consumers.identity import (
     ID_HEADER,
     TYPE_HEADER,
@@ -86,6 +86,7 @@ class Event(Generic[Data]):
         "_previous",
         "_raw_type",
         "_route",
+        "_version",
         "message",
     )
 
@@ -97,6 +98,7 @@ class Event(Generic[Data]):
     _arrival: int  # once scheduled: how many records the consumer had received before
     _previous: Message | None  # once scheduled: the previous record in its partition
     _raw_type: bytes | None  # not set for a record of our outbox's layout
+    _version: int  # set by the reader for the usual version, which saves parsing the headers again
     _data: Any
     _route: Any  # the handler that the consumer has chosen
 
@@ -151,7 +153,7 @@ class Event(Generic[Data]):
         if isinstance(data, JsonText):
             data = data.text.encode()
         elif is_payload_class(data.__class__):
-            self._route = SimpleNamespace(version=None, upcasts={}, payload_class=data.__class__)
+            self._route = SimpleNamespace(expected_version=None, upcasts={}, payload_class=data.__class__)
         # A lone surrogate, which UTF-8 cannot hold, becomes its escape in JSON.
         plain = data is None or isinstance(data, bytes)
         value = data if plain else to_json(data).encode(errors="backslashreplace")
@@ -227,11 +229,14 @@ class Event(Generic[Data]):
     @property
     def version(self) -> int:
         """Version of the payload as it was written. 1 for a record without a version."""
+        if version := getattr(self, "_version", 0):
+            return version
+
         text = self._text("event_version", 2)
         try:
             return int(text) if text else 1
         except ValueError:
-            raise UnreadablePayload(f"header event_version is not a number: {text!r}") from None
+            raise IncompatiblePayload(f"header event_version is not a number: {text!r}") from None
 
     @property
     def raw_key(self) -> bytes | None:
@@ -268,15 +273,17 @@ class Event(Generic[Data]):
     def data(self) -> Data:
         """The parsed payload in the version and class that the handler expects, or None for a tombstone.
 
-        Raises UnreadablePayload if it is not JSON, or if it cannot be converted to that version and class.
+        Raises UnreadablePayload if it is not JSON, and its subclass IncompatiblePayload if it cannot be
+        converted to that version and class.
         """
         if not hasattr(self, "_data"):
             route = getattr(self, "_route", None)
-            if route is None or route.payload_class is None:
-                parsed = self._parse()
-                self._data = parsed if parsed is None else self._upcast(parsed)
+            if route is None:
+                self._data = self._parse()
             else:
-                self._data = self._instance(route)
+                self._require_version(route)
+                is_plain = route.payload_class is None
+                self._data = self._upcast(route, self._parse()) if is_plain else self._instance(route)
         data: Data = self._data
         return data
 
@@ -294,43 +301,55 @@ class Event(Generic[Data]):
     def _instance(self, route: Any) -> Any:
         """Upcast the payload, and return it as an instance of the route's payload class.
 
-        Raises UnreadablePayload if the payload does not match the class, or if the record is a tombstone.
+        Raises IncompatiblePayload if the payload does not match the class, or if the record is a tombstone.
         """
         text = self._json()
-        if text is not None and (route.version is not None or route.upcasts):
-            upcast = self._upcast(parsed := self._parse())
-            # Without an upcast the original text is read, so that its numbers keep every digit.
-            if upcast is not parsed or self.version in route.upcasts:
-                text = to_json(upcast)
+        # Without an upcast the original text is read, so that its numbers keep every digit.
+        if text is not None and self._needs_upcast(route):
+            text = to_json(self._upcast(route, self._parse()))
 
         try:
             if text is None:
                 raise InvalidPayload("it is a tombstone")
             return reader_of(route.payload_class)(text)
         except InvalidPayload as error:
-            name = route.payload_class.__name__
-            raise UnreadablePayload(f"the payload of {self!r} is not a valid {name}: {error}") from error
+            mismatch = error
+
+        self._parse()  # raises if the payload is not even JSON
+        name = route.payload_class.__name__
+        raise IncompatiblePayload(f"the payload of {self!r} is not a valid {name}: {mismatch}") from mismatch
 
     def _forget_data(self) -> None:
         if hasattr(self, "_data"):
             del self._data
 
-    def _upcast(self, data: Any) -> Any:
-        """Convert the payload `data` to the version that the handler expects, one version at a time.
+    def _require_version(self, route: Any) -> None:
+        """Raise IncompatiblePayload unless the handler takes this version, or its upcasts lead there."""
+        expected = route.expected_version
+        if expected is None or getattr(self, "_version", None) == expected:
+            return
 
-        Raises UnreadablePayload if the upcasts do not lead to that version.
-        """
-        route = getattr(self, "_route", None)
-        if route is None or (route.version is None and not route.upcasts):
-            return data
         version = self.version
-        while version in route.upcasts and (route.version is None or version < route.version):
+        has_upcasts = all(older in route.upcasts for older in range(version, expected))
+        if version > expected or not (has_upcasts or self.payload is None):
+            raise IncompatiblePayload(
+                f"the payload of {self!r} has version {version}, its handler expects {expected}"
+            )
+
+    def _needs_upcast(self, route: Any) -> bool:
+        return (
+            bool(route.upcasts) and self.version in route.upcasts and self.version != route.expected_version
+        )
+
+    def _upcast(self, route: Any, data: Any) -> Any:
+        """Convert the payload `data` to the version that the handler expects, one version at a time."""
+        if data is None or not route.upcasts:
+            return data
+
+        version = self.version
+        while version in route.upcasts and version != route.expected_version:
             data = route.upcasts[version](data)
             version += 1
-        if route.version is not None and version != route.version:
-            raise UnreadablePayload(
-                f"the payload of {self!r} has version {self.version}, its handler expects {route.version}"
-            )
         return data
 
     @property

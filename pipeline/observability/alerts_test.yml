@@ -424,6 +424,30 @@ tests:
       - eval_time: 20m
         alertname: OutboxConsumerUnknownTypes
         exp_alerts: []
+  - name: OutboxConsumerIncompatibleEvents fires, also if only a worker reports them
+    interval: 1m
+    input_series:
+      - series: 'outbox_consumer_incompatible_events{consumer="billing", instance="receiver"}'
+        values: '0x10'
+      - series: 'outbox_durable_incompatible_jobs{consumer="billing", instance="worker"}'
+        values: '3x10'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: OutboxConsumerIncompatibleEvents
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: billing}
+            exp_annotations:
+              summary: "consumer billing has events that wait for a release which can read them"
+              runbook: outboxctl runbook OutboxConsumerIncompatibleEvents
+  - name: OutboxConsumerIncompatibleEvents keeps quiet
+    interval: 1m
+    input_series:
+      - series: 'outbox_consumer_incompatible_events{consumer="billing"}'
+        values: '3x3 0x10'  # during a rolling deployment
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: OutboxConsumerIncompatibleEvents
+        exp_alerts: []
   - name: OutboxConsumerParked fires
     interval: 1m
     input_series:

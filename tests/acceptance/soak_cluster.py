@@ -11,16 +11,17 @@ import json
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from confluent_kafka import OFFSET_BEGINNING, Consumer, ElectionType, KafkaException, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, ElectionType, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from fixtures.consumer import Bench, create_tables, running
 from fixtures.provision import Pipeline
 from fixtures.stack import Stack, run, running_stack
 from local_stack.cluster import BROKERS, WORKERS, node_id
@@ -208,6 +209,66 @@ def ids_on_kafka(cluster: Stack, topic: str) -> list[str]:
     return ids
 
 
+def elect_uncleanly(cluster: Stack, topic: str, former: str, successor: str) -> None:
+    """Replace the leader of a topic's only partition by a replica that is stopped."""
+    admin = admin_of(cluster)
+    cluster.kill(former)
+    cluster.start(successor)
+
+    def elect() -> bool:
+        with suppress(KafkaException):
+            admin.elect_leaders(ElectionType.UNCLEAN, [TopicPartition(topic, 0)]).result()
+        return leader_id(admin, topic) == node_id(successor)
+
+    until(elect, "the unclean election", pause_seconds=2)
+    cluster.start(former)
+
+
+@pytest.mark.parametrize("later", [40, 10], ids=["the log grows past the position", "the log stays shorter"])
+def test_consumers_continue_where_the_logs_diverge_after_an_unclean_election(
+    cluster: Stack, later: int
+) -> None:
+    """The consumers `late` and `idle` start at the end. `idle` has read no record when it stops."""
+    topic, (former, successor) = f"diverged{later}", BROKERS[:2]
+    config = {"min.insync.replicas": "1", "unclean.leader.election.enable": "false"}
+    new = NewTopic(topic, 1, replica_assignment=[[node_id(former), node_id(successor)]], config=config)
+    admin = admin_of(cluster)
+    admin.create_topics([new])[topic].result()
+    producer = Producer({"bootstrap.servers": cluster.kafka, "log_level": 0})
+    bench = Bench(cluster, create_database(cluster, topic), topic, 1, producer)
+    create_tables(bench.database)
+
+    def consumer(name: str) -> AbstractContextManager[Any]:
+        return running(bench.applying(name, start="latest" if name in ("late", "idle") else "earliest"))
+
+    def await_last_event(*names: str) -> None:
+        until(lambda: all(len(bench.sent) - 1 in bench.effects(name) for name in names), "the last event")
+
+    bench.send_next(10)
+    with consumer("running"):
+        with consumer("stopped"), consumer("late") as late:
+            until(lambda: late.health().healthy)
+            bench.send_next(10)
+            cluster.stop(successor)
+            bench.send_next(30)
+            await_last_event("running", "stopped", "late")
+        with consumer("idle") as idle:
+            until(
+                lambda: bench.query("SELECT 1 FROM inbox_position WHERE consumer = 'idle' AND revision > 1")
+            )
+            assert idle.counters.processed == 0
+
+        elect_uncleanly(cluster, topic, former, successor)
+        bench.producer = Producer({"bootstrap.servers": cluster.kafka, "log_level": 0})
+        bench.send_next(later)
+        with consumer("stopped"), consumer("late"), consumer("idle"):
+            await_last_event("running", "stopped", "late", "idle")
+
+    for name, first in ("running", 0), ("stopped", 0), ("late", 10), ("idle", 50):
+        assert bench.effects(name) == list(range(first, 50 + later)), name
+    until(lambda: all_in_sync(admin), "all replicas are in sync", pause_seconds=1)
+
+
 def test_events_lost_in_an_unclean_leader_election_are_detected_and_republished(
     cluster: Stack, tmp_path: Path
 ) -> None:
@@ -239,16 +300,7 @@ def test_events_lost_in_an_unclean_leader_election_are_detected_and_republished(
     cluster.stop(successor)
     lost = deliver(30)
     await_verdict("healthy", "idle")
-    cluster.kill(former)
-    cluster.start(successor)
-
-    def elect() -> bool:
-        with suppress(KafkaException):
-            admin.elect_leaders(ElectionType.UNCLEAN, [TopicPartition(topic, 0)]).result()
-        return leader_id(admin, topic) == node_id(successor)
-
-    until(elect, "the unclean election", pause_seconds=2)
-    cluster.start(former)
+    elect_uncleanly(cluster, topic, former, successor)
     later = deliver(40)
     assert set(ids_on_kafka(cluster, topic)) == kept | later
 

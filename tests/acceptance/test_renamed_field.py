@@ -1,4 +1,4 @@
-"""A bad deployment of the Django example: `check` warns, the admin and Sentry show it, and a retry mends it.
+"""A bad deployment of the Django example: `check` warns, the admin and Sentry show it, and a fix mends it.
 
 With OUTBOX_TEST_SCREENSHOTS=docs/images, this takes the picture of the guide.
 """
@@ -136,6 +136,50 @@ def take_picture(admin: AdminBrowser, generated_name: str, folder: Path) -> None
     (folder / "django-admin.png").write_bytes(admin.tab.screenshot())
 
 
+def place_orders(shop: httpx.Client, database: Database) -> list[tuple[int, str]]:
+    totals = [f"{number}9.90" for number in range(1, 6)]
+    orders = [(shop.post("/orders", data={"total": total}).json()["id"], total) for total in totals]
+    until(lambda: query(database.conninfo, "SELECT FROM outbox") == [])
+    return orders
+
+
+def rename_field(service: ExampleService) -> None:
+    """Make the bad release. The web server goes on with the old code."""
+    replace(service.folder / "orders/events.py", "total: Decimal", "amount: Decimal")
+    replace(service.folder / "orders/billing.py", "event.data.total", "event.data.amount")
+
+
+def invoices_of(shop: httpx.Client) -> list[tuple[int, str]]:
+    return sorted((invoice["order_id"], invoice["total"]) for invoice in shop.get("/invoices").json())
+
+
+@pytest.mark.timeout(900)
+def test_events_with_a_renamed_field_are_parked_and_reported_until_the_fix_is_deployed(
+    broker: Stack, database: Database, tmp_path: Path
+) -> None:
+    service = example_services.copy("django", tmp_path, database)
+    reported: list[Any] = []
+    with ExitStack() as stack:
+        configure(service, stack.enter_context(sentry_server(reported)))
+        shop = stack.enter_context(open_shop(service))
+        orders = place_orders(shop, database)
+
+        rename_field(service)
+        assert "5 of 5 OrderPlaced would be parked" in check(service, exit_code=5)
+        with service.running(CONSUME):
+            until(lambda: len(query(database.conninfo, "SELECT FROM inbox_job")) == 5 <= len(reported))
+
+        admin = AdminBrowser(stack.enter_context(browser_tab()))
+        admin.log_in(str(shop.base_url.join("/admin/")), "ada", "secret")
+        admin.follow(".model-parkedevent a")
+        assert set(admin.texts("#result_list small")) == {event["tags"]["event_id"] for event in reported}
+
+        append(service.folder / "orders/billing.py", UPCAST)
+        check(service, exit_code=0)
+        with service.running(CONSUME):
+            until(lambda: invoices_of(shop) == orders)
+
+
 @pytest.mark.timeout(900)
 def test_dead_letters_caused_by_a_renamed_field_can_be_retried_in_the_django_admin(
     broker: Stack, database: Database, tmp_path: Path
@@ -145,13 +189,14 @@ def test_dead_letters_caused_by_a_renamed_field_can_be_retried_in_the_django_adm
     with ExitStack() as stack:
         configure(service, stack.enter_context(sentry_server(reported)))
         shop = stack.enter_context(open_shop(service))
-        totals = [f"{number}9.90" for number in range(1, 6)]
-        orders = [(shop.post("/orders", data={"total": total}).json()["id"], total) for total in totals]
-        until(lambda: query(database.conninfo, "SELECT FROM outbox") == [])
+        orders = place_orders(shop, database)
 
-        # The release. The web server goes on with the old code.
-        replace(service.folder / "orders/events.py", "total: Decimal", "amount: Decimal")
-        replace(service.folder / "orders/billing.py", "event.data.total", "event.data.amount")
+        rename_field(service)
+        replace(
+            service.folder / "orders/billing.py",
+            "handler(OrderPlaced)",
+            'handler(OrderPlaced, on_failure="dead_letter")',
+        )
         output = check(service, exit_code=5)
         assert "5 of 5 OrderPlaced would become dead letters" in output
         assert "$.amount" in output
@@ -173,7 +218,7 @@ def test_dead_letters_caused_by_a_renamed_field_can_be_retried_in_the_django_adm
         admin.follow(".model-deadletter a")
         assert sorted(admin.texts("#result_list small")) == ids
         admin.follow("#result_list tbody a")
-        assert json.loads(admin.texts("#payload")[0])["total"] in totals
+        assert json.loads(admin.texts("#payload")[0])["total"] in dict(orders).values()
         assert "Traceback" in admin.texts("#traceback")[0]
         assert "$.amount" in admin.texts("#traceback")[0]
 
@@ -187,7 +232,6 @@ def test_dead_letters_caused_by_a_renamed_field_can_be_retried_in_the_django_adm
             admin.act("retry")
             assert admin.texts(".messagelist li") == ["5 dead letters will be retried now."]
             until(lambda: query(database.conninfo, "SELECT FROM inbox_job") == [])
-        invoices = shop.get("/invoices").json()
-    assert sorted((invoice["order_id"], invoice["total"]) for invoice in invoices) == orders
+        assert invoices_of(shop) == orders
     assert query(database.conninfo, "SELECT FROM inbox_dead_letter") == []
     assert len(reported) == 5

@@ -53,8 +53,10 @@ CONSUMER_NAMES = [
     "Event",
     "Failed",
     "FencedConsumer",
+    "GroupInUse",
     "Health",
     "InboxUnusable",
+    "IncompatiblePayload",
     "Job",
     "OutboxError",
     "Policies",
@@ -174,6 +176,7 @@ WATCH_METRICS = {
     "outbox_events_unknown",
     "outbox_finding",
     "outbox_group_dead_letters",
+    "outbox_group_incompatible_events",
     "outbox_group_lag_records",
     "outbox_group_lag_seconds",
     "outbox_group_members",
@@ -230,6 +233,7 @@ CONSUMER_METRICS = {
     "outbox_consumer_fenced_total",
     "outbox_consumer_healthy",
     "outbox_consumer_dead_letters",
+    "outbox_consumer_incompatible_events",
     "outbox_consumer_unknown_types",
     "outbox_consumer_held_records",
     "outbox_consumer_lag",
@@ -258,6 +262,7 @@ CONSUMER_OUTCOMES = {
 }
 DURABLE_METRICS = {
     "outbox_durable_dead_jobs",
+    "outbox_durable_incompatible_jobs",
     "outbox_durable_jobs_total",
     "outbox_durable_worker_healthy",
     "outbox_durable_worker_lease_seconds_left",
@@ -368,6 +373,7 @@ INBOX_TABLES = {
     "inbox_journal",
     "inbox_member",
     "inbox_p20260102",
+    "inbox_position",
     "inbox_worker",
 }
 RELAY_TABLES = ["outbox_relay", "outbox_relay_batch", "outbox_dead_letter", "outbox_history"]

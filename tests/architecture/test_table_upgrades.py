@@ -73,8 +73,8 @@ def test_schema_upgrades_cover_every_added_column() -> None:
     for suffix in auxiliary_tables.CREATE_STATEMENTS:
         reached += auxiliary_tables.added_columns(outbox, suffix)
 
-    below_markers = [line for text in CURRENT.values() for line in lines_of(text.partition(MARKER)[2])]
-    declared = {line for line in below_markers if line[0].islower()}
+    below_markers = [text.partition(MARKER)[2].partition("\n)")[0] for text in CURRENT.values()]
+    declared = {line for columns in below_markers for line in lines_of(columns) if line[0].islower()}
     assert declared == {f"{column.name} {column.definition}" for column in reached}
 
 

@@ -15,16 +15,16 @@ SOURCE_ROOTS = ("connectors", "consumers", "pipeline")
 _RELEASE_TAG = re.compile(r"v\d+\.\d+\.\d+")
 
 
-def extract(folder: Path) -> list[Path]:
-    """Copy the source roots of the previous release into `folder`, and return their paths.
+def extract(folder: Path, revision: str = "") -> list[Path]:
+    """Copy the source roots of a revision, by default the previous release, into `folder`.
 
-    Skips the test in a source archive or a shallow clone, which lack the history.
+    Returns their paths. Skips the test in a source archive or a shallow clone, which lack the history.
     """
     if _git("cat-file", "-e", BEFORE_THE_FIRST_TAG).returncode != 0:
         pytest.skip("needs the repository's history")
 
     tags = _git("tag", "--merged=HEAD", "--no-contains=HEAD", "--sort=-version:refname").stdout.decode()
-    revision = next(filter(_RELEASE_TAG.fullmatch, tags.split()), BEFORE_THE_FIRST_TAG)
+    revision = revision or next(filter(_RELEASE_TAG.fullmatch, tags.split()), BEFORE_THE_FIRST_TAG)
     archive = _git("archive", revision, *SOURCE_ROOTS).stdout
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
     return [folder / root for root in SOURCE_ROOTS]

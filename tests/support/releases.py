@@ -16,6 +16,7 @@ from confluent_kafka import ConsumerGroupTopicPartitions
 from confluent_kafka.admin import AdminClient
 
 from fixtures.consumer import Bench, create_topic, new_program, running, write_effect
+from fixtures.stack import Database
 from outbox_consumers import Consumer, Event, Reject
 from outbox_consumers.application.check import examine_name
 from outbox_consumers.errors import RenamedConsumer
@@ -45,6 +46,7 @@ class Code:
     handlers: str
     distinct_from: Mapping[str, Sequence[str]] = field(default_factory=dict)  # by event type
     start: Start = "earliest"
+    unknown: Collection[str] = ()  # it ignores all other types that it does not handle
 
     @property
     def effects(self) -> list[tuple[str, str]]:
@@ -73,6 +75,8 @@ class Shop:
     admin: AdminClient
     sent: list[tuple[uuid.UUID, str]] = field(default_factory=list)
     failing: set[uuid.UUID] = field(default_factory=set)
+    written_version: int = 1
+    handled_version: int = 1
 
     @classmethod
     def on(cls, bench: Bench, command: ApplicationCommands) -> Shop:
@@ -83,6 +87,11 @@ class Shop:
             {"order": bench.topic, "payment": payments},
             administrator({"bootstrap.servers": bench.server.kafka}),
         )
+
+    def with_database(self, name: str) -> Shop:
+        """Return another environment, which has the same events and the same consumer groups."""
+        database = Database(name, self.bench.server.conninfo(name), self.bench.server)
+        return replace(self, bench=replace(self.bench, database=database))
 
     def build(self, code: Code, program: Sequence[Code] = ()) -> Consumer:
         """Define the consumers of a new process, and return the one of `code`."""
@@ -102,7 +111,9 @@ class Shop:
             effects = [effect for handled, effect in code.effects if handled == event_type]
             distinct_from = code.distinct_from.get(event_type, ())
             app.handler(event_type, distinct_from=distinct_from)(partial(self._apply, effects))
-        app.ignore(*TOPICS.keys() - code.types)
+            for version in range(1, self.handled_version):
+                app.upcast(event_type, from_version=version)(dict)
+        app.ignore(*TOPICS.keys() - code.types - set(code.unknown))
         return app
 
     def _apply(self, effects: Sequence[str], conn: Any, event: Event) -> None:
@@ -116,7 +127,8 @@ class Shop:
         for partition in range(self.bench.partitions):
             for event_type, topic in TOPICS.items():
                 source = replace(self.bench, topic=self.topics[topic])
-                event_id = source.send({"n": len(self.sent)}, kind=event_type, partition=partition)
+                payload, version = {"n": len(self.sent)}, self.written_version
+                event_id = source.send(payload, kind=event_type, version=version, partition=partition)
                 self.sent.append((event_id, event_type))
                 if failing:
                     self.failing.add(event_id)
@@ -131,6 +143,12 @@ class Shop:
                 self._await_start(app)
             self.send()
             until(lambda: all(map(self._has_caught_up, versions)))
+            if self.handled_version == self.written_version > 1:
+                until(lambda: not self.bench.query("SELECT 1 FROM inbox_job"), "the parked events")
+
+    def has_members(self, code: Code) -> bool:
+        (answer,) = self.admin.describe_consumer_groups([f"{self.bench.topic}.{code.name}"]).values()
+        return bool(answer.result(PATIENCE_SECONDS).members)
 
     def _await_start(self, app: Consumer) -> None:
         until(lambda: app.health().healthy, f"{app.name} to start")

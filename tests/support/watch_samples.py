@@ -131,7 +131,7 @@ PUBLICATION = Publication(
 INBOX = InboxAccess(
     "public", "inbox", uses_schema=True, may_count=True, may_list=True, owns_tables=True, owns_schema=True
 )
-BILLING = ConsumerDeadLetters(INBOX, group="billing", consumer="billing", count=0)
+BILLING = ConsumerDeadLetters(INBOX, group="billing", consumer="billing", count=0, incompatible=0)
 POSTGRES = PostgresSample(
     server=SERVER,
     slots=(SLOT,),

@@ -1,7 +1,7 @@
 """Find a consumer application by name: `module:attribute`.
 
 The modules of this package implement the commands that take such a name: `check` tests a deployment, `rewind`
-moves a group's offsets back, `rename` moves the inbox's rows to another name, and `account` determines the
+moves a group's positions back, `rename` moves the inbox's rows to another name, and `account` determines the
 state of each event for `audit --inbox`, `inbox status` and `trace`.
 """
 

@@ -23,8 +23,8 @@ from outbox_consumers import sql
 from outbox_consumers.inbox import retention
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.inbox.sampling import BlockSample
-from outbox_consumers.loop.group_member import Partition
 from outbox_consumers.loop.offsets import first_offset
+from outbox_consumers.loop.position import Partition, Position, is_owed, stored_name
 from outbox_consumers.loop.stored_groups import NOT_STARTED, StoredGroup
 from outbox_consumers.processes.skipped_types import MAX_NAME_BYTES, OTHER_TYPES
 from outbox_consumers.records.subscription import Interest, Subscription
@@ -162,13 +162,37 @@ class HandlerStarts:
     def has_skipped(self, event_type: bytes | None) -> bool:
         """Return whether the consumer ignored a type at its last start, or has skipped it as unknown."""
         return any(
-            event_type in group.ignored_types or event_type in group.unknown_types for group in self.groups
+            event_type in group.ignored_types
+            or event_type in group.unknown_types
+            or any(stored_name(event_type or b"") in position.owed for position in group.owing.values())
+            for group in self.groups
+        )
+
+    def owes(self, partition: Partition, offset: int, event_type: bytes | None) -> bool:
+        """Return whether a record is owed to the handler of its type."""
+        topic_id = self.topic_ids.get(partition[0], "")
+        for group in self.groups:
+            if debts := group.debts_in(partition, topic_id):
+                position = Position(topic_id, offset, owed=debts)
+                if self.find(partition, event_type) in (None, NOT_STARTED):
+                    position = position.with_new_handlers([stored_name(event_type or b"")])
+                if is_owed(position.owed, event_type, offset):
+                    return True
+        return False
+
+    def is_deployed(self, topic: str, event_type: bytes | None) -> bool:
+        """Return whether the consumer had a handler for these events at its last start."""
+        return any(
+            group.handles(topic, (event_type or b"").decode(errors="replace")) for group in self.groups
         )
 
     def was_unknown(
         self, partition: Partition, offset: int, event_type: bytes | None, timestamp: int
     ) -> bool:
         """Return whether a record from before its handler's start was skipped without being ignored."""
+        if self.owes(partition, offset, event_type):
+            return True
+
         names = ((event_type or b"")[:MAX_NAME_BYTES], OTHER_TYPES.encode())
         since = min(
             (group.unknown_types.get(name, inf) for group in self.groups for name in names), default=inf
@@ -183,7 +207,7 @@ class ConsumerProgress:
     Read the position before the inbox entries. Otherwise an event that was just handled would appear missing.
     """
 
-    # From where the group began to its committed offset. A partition is absent if that is not known.
+    # From where the group began to its position. A partition is absent if that is not known.
     passed: Mapping[Partition, range] = field(default_factory=dict)
     window_start: bytes = b""  # the UUIDv7 below which the inbox may have removed ids
     handlers: HandlerStarts = HandlerStarts()
@@ -264,6 +288,9 @@ def _decide_unclaimed(delivery: Delivery, progress: ConsumerProgress, *, id_reus
     partition, offset = (delivery.topic, delivery.partition), delivery.offset
     passed = progress.passed.get(partition)
     is_unread = passed is not None and offset >= passed.stop
+    if progress.handlers.owes(partition, offset, delivery.event_type):
+        is_deployed = progress.handlers.is_deployed(delivery.topic, delivery.event_type)
+        return StateReason.NOT_READ_YET if is_deployed else StateReason.UNKNOWN_TYPE
     if passed is not None and not is_unread and offset < progress.first_offset(delivery, partition):
         was_unknown = progress.handlers.was_unknown(
             partition, offset, delivery.event_type, delivery.milliseconds
@@ -375,6 +402,12 @@ def sees_all_entries(conn: psycopg.Connection[Any], table: str) -> bool:
     """Return False if row-level security restricts the session to the entries of some consumers."""
     values = {"table": sql.table(table).as_string(None)}
     return cursor_of(conn).execute(sql.get("account_find_restriction"), values).fetchone() is None
+
+
+def count_incompatible(conn: psycopg.Connection[Any], table: str) -> dict[str, int]:
+    """Count each consumer's parked events and jobs that wait for code which can read them."""
+    statement = sql.of(table)["account_count_incompatible"]
+    return dict(cursor_of(conn).execute(statement, {"suffix": sql.PARKED_SUFFIX}, prepare=False).fetchall())
 
 
 def count_entries(conn: psycopg.Connection[Any], table: str, sample: BlockSample) -> list[EntryCount]:

@@ -23,7 +23,15 @@ from outbox_consumers.application import Application
 from outbox_consumers.application.topics import event_reader, open_topics, receiver_of, type_text
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.durable import DurableInbox
-from outbox_consumers.errors import Reject, Skip, Stopped, UnreadablePayload, UntypedRecords, UsageError
+from outbox_consumers.errors import (
+    IncompatiblePayload,
+    Reject,
+    Skip,
+    Stopped,
+    UnreadablePayload,
+    UntypedRecords,
+    UsageError,
+)
 from outbox_consumers.event import Event
 from outbox_consumers.failures import dead_letter
 from outbox_consumers.failures.administration import cursor_after
@@ -31,8 +39,8 @@ from outbox_consumers.failures.dead_letter import DeadLetterFilter, describe, te
 from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
 from outbox_consumers.loop.consumer_topics import open_consumer_topics
 from outbox_consumers.loop.event_reader import RecordBatch
-from outbox_consumers.loop.group_member import Partition
 from outbox_consumers.loop.offsets import REQUEST_SECONDS
+from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.stored_groups import StoredGroup
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.records.mapped_event import read_event
@@ -41,7 +49,11 @@ from outbox_consumers.records.subscription import includes_topic
 _PAGE_SIZE: Final = 100  # dead letters in memory
 _MAX_TEXT_BYTES: Final = 300
 # How the stored error of a dead letter begins if the event had no handler, or a payload that did not fit.
-_ERRORS_BEFORE_THE_HANDLER: Final = (f"{UnreadablePayload.__name__}:", describe(Reject(NO_HANDLER)))
+_ERRORS_BEFORE_THE_HANDLER: Final = (
+    f"{UnreadablePayload.__name__}:",
+    f"{IncompatiblePayload.__name__}:",
+    describe(Reject(NO_HANDLER)),
+)
 
 
 class Forecast(StrEnum):
@@ -235,8 +247,12 @@ def _read_payload(route: Route, event: Event) -> None:
 
 
 def _forecast_of(app: Consumer | DurableInbox, route: Route | None, error: Exception) -> Forecast:
+    if route is not None and isinstance(error, IncompatiblePayload):
+        return {"dead_letter": Forecast.DEAD_LETTER, "stop": Forecast.STOPS}.get(
+            route.on_failure, Forecast.PARKED
+        )
     if isinstance(error, Reject):
-        expects_json = route is None or route.payload_class or route.upcasts or route.version is not None
+        expects_json = route is None or route.payload_class or route.upcasts or isinstance(route.version, int)
         return Forecast.DEAD_LETTER if expects_json else Forecast.UNREADABLE
     if route is None:
         return Forecast.STOPS if isinstance(error, Stopped) else Forecast.BLOCKS

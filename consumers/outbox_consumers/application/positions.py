@@ -8,7 +8,7 @@ before a handler's start, because it has no ids for them, so a move that would r
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -24,9 +24,11 @@ from outbox_consumers.errors import Reject
 from outbox_consumers.event import Event
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
 from outbox_consumers.loop.consumer_topics import open_consumer_topics
-from outbox_consumers.loop.group_member import Partition, partition_of
+from outbox_consumers.loop.group_member import partition_of
 from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType, describe_events
-from outbox_consumers.loop.stored_groups import StoredGroup
+from outbox_consumers.loop.position import Partition, Position, stored_name
+from outbox_consumers.loop.saved_positions import SavedPositions, cancel_debts
+from outbox_consumers.loop.stored_groups import StoredGroup, current_events
 
 if TYPE_CHECKING:
     from outbox_consumers.application.rename import RenamePlan
@@ -48,7 +50,7 @@ def find_resumption(receiver: Consumer, conn: psycopg.Connection[Any], plan: Ren
     This reads the backlog of both consumers, or the whole topics if the former name may have skipped events.
     Raises Refused if a handler would then receive events from before its start.
     """
-    ours, theirs = read_positions(receiver, plan.own_groups), read_positions(receiver, plan.readers)
+    ours, theirs = (read_positions(receiver, conn, groups) for groups in (plan.own_groups, plan.readers))
     starts_at_end = receiver._offset_rules.starts_at_end(is_new=not plan.own_groups)
     if not (plan.is_split or plan.own_groups or starts_at_end):
         return Resumption(theirs)
@@ -100,7 +102,53 @@ def find_resumption(receiver: Consumer, conn: psycopg.Connection[Any], plan: Ren
     return result
 
 
-def read_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> dict[Partition, int]:
+def resume(
+    receiver: Consumer, conn: psycopg.Connection[Any], plan: RenamePlan, resumption: Resumption
+) -> None:
+    """Move the consumer's group to its new positions, with the debts that it inherits. Does not commit."""
+    if plan.is_split:
+        for topic in {topic for topic, _ in plan.taken_over}:
+            cancel_debts(conn, receiver.table, plan.former_name, _types_in(topic, plan.taken_over), [topic])
+
+    with open_topics(receiver) as topics:
+        saved = SavedPositions(receiver.table, topics.key_of(receiver.name))
+        stored = saved.read(conn, resumption.positions)
+
+        positions = {}
+        for partition, offset in resumption.positions.items():
+            topic_id = topics.topic_ids[partition[0]]
+            position = _inheriting_debts(Position(topic_id, offset), partition, plan)
+            before = stored.get(partition)
+            is_unmoved = before is not None and (before.topic_id, before.offset) == (topic_id, offset)
+            positions[partition] = position.moved_to(offset, before.epoch if before and is_unmoved else None)
+
+        saved.release_other_groups(conn, {topic for topic, _ in positions})
+        topics.move(conn, saved, positions, "nothing was changed")
+
+
+def _inheriting_debts(position: Position, partition: Partition, plan: RenamePlan) -> Position:
+    """Add the debts of both names, except those for events that the other name has had a handler for."""
+    topic, _ = partition
+    taken_over = _types_in(topic, plan.taken_over)
+    for group in plan.own_groups:
+        debts = group.debts_in(partition, position.topic_id)
+        position = position.owing_also({name: debts[name] for name in debts.keys() - taken_over})
+
+    handled = _types_in(topic, current_events(plan.own_groups))
+    for group in plan.readers:
+        debts = group.debts_in(partition, position.topic_id)
+        inherited = debts.keys() & taken_over if plan.is_split else debts.keys() - handled
+        position = position.owing_also({name: debts[name] for name in inherited})
+    return position
+
+
+def _types_in(topic: str, pairs: Collection[TopicAndType]) -> set[str]:
+    return {stored_name(event_type.encode()) for its_topic, event_type in pairs if its_topic == topic}
+
+
+def read_positions(
+    receiver: Consumer, conn: psycopg.Connection[Any], groups: Sequence[StoredGroup]
+) -> dict[Partition, int]:
     """Return the lowest offsets at which `groups` would resume reading the consumer's topics.
 
     Topics that the groups have never read are omitted. The groups must all belong to the same consumer name.
@@ -113,11 +161,12 @@ def read_positions(receiver: Consumer, groups: Sequence[StoredGroup]) -> dict[Pa
         with open_consumer_topics(settings, receiver.topics) as topics:
             if not group.reads(topics.listing.cluster_id, topics.topic_ids):
                 continue
-            found = topics.read_positions(group.starts)
+            found = topics.read_positions(conn, SavedPositions(receiver.table, group.key), group.starts)
 
-        for partition, offset in found.items():
+        for partition, position in found.items():
             if partition[0] not in group.starts:
                 continue
+            offset = position.offset
             if not group.is_reader_of(partition[0]):  # records that expired after it left are no loss
                 offset = max(offset, topics.offsets[partition].start)
             positions[partition] = min(offset, positions.get(partition, offset))

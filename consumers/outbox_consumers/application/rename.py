@@ -21,7 +21,7 @@ from psycopg.types.json import Jsonb
 from outbox_connectors.errors import Failed, Refused, nearest
 from outbox_consumers import durable, sql
 from outbox_consumers.application import Application
-from outbox_consumers.application.positions import Resumption, find_resumption, read_positions
+from outbox_consumers.application.positions import Resumption, find_resumption, read_positions, resume
 from outbox_consumers.application.topics import group_of, open_topics, receiver_of
 from outbox_consumers.consumer import Consumer
 from outbox_consumers.failures.dead_letter import storable
@@ -29,6 +29,7 @@ from outbox_consumers.inbox import retention, row_security
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.consumer_name import MERGED_SUFFIX, EventsByName
 from outbox_consumers.loop.handled_events import ALL_TYPES, TopicAndType
+from outbox_consumers.loop.position import stored_name
 from outbox_consumers.loop.stored_groups import (
     StoredGroup,
     current_events,
@@ -38,7 +39,6 @@ from outbox_consumers.loop.stored_groups import (
     read_groups,
     write_history,
 )
-from outbox_consumers.loop.unknown_types import stored_name
 
 # The parameters `topics` and `types` of a statement, which select dead letters, parked events and jobs.
 RowSelection: TypeAlias = Mapping[str, list[str] | None]
@@ -169,7 +169,8 @@ def compare_handlers(
 def may_have_skipped(groups: Sequence[StoredGroup], events: Collection[TopicAndType]) -> bool:
     """Return whether the groups have run without a handler for some of these events."""
     was_removed = any(handler.was_removed for pair, handler in history_of(groups).items() if pair in events)
-    return was_removed or any(kind.encode() in group.unknown_types for group in groups for _, kind in events)
+    passed = {kind for group in groups for kind in (*group.unknown_types, *group.owed_types)}
+    return was_removed or any(kind.encode() in passed for _, kind in events)
 
 
 def read_all_groups(app: Application, conn: psycopg.Connection[Any], former_name: str) -> list[StoredGroup]:
@@ -241,7 +242,7 @@ def count_rows(
 
 @contextmanager
 def taking_over(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> Iterator[Resumption]:
-    """Run the block in a transaction without time limits. Then set the group's offsets, and commit.
+    """Run the block in a transaction without time limits. Then move the group's positions, and commit.
 
     Only the rows of the two names are locked. Raises Refused, and leaves the inbox as it was, if a process
     runs under either name, or if a handler would receive events from before its start.
@@ -260,8 +261,7 @@ def taking_over(app: Application, conn: psycopg.Connection[Any], plan: RenamePla
 
         refuse_running(app, conn, plan)
         if receiver and resumption.positions:
-            with open_topics(receiver) as topics:
-                topics.commit(resumption.positions, "nothing was changed")
+            resume(receiver, conn, plan, resumption)
 
 
 def refuse_running(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
@@ -363,7 +363,7 @@ def _is_level(
         if count_rows(receiver, conn, name, select_rows(conn, common, own)).unfinished:
             return False
 
-    ours, theirs = (read_positions(receiver, groups) for groups in (own, former))
+    ours, theirs = (read_positions(receiver, conn, groups) for groups in (own, former))
     topics = {topic for topic, _ in common}
     return all(
         offset == theirs.get(partition) for partition, offset in ours.items() if partition[0] in topics
@@ -388,7 +388,7 @@ def _merge_groups(
 
 
 def _move_groups(app: Application, conn: psycopg.Connection[Any], plan: RenamePlan) -> None:
-    """Move the locked `<inbox>_group` rows to the new name, and record the former names in them."""
+    """Move the locked `<inbox>_group` rows and their positions to the new name, and record former names."""
     former_names = {plan.former_name}
     for group in (*plan.former_groups, *plan.own_groups):
         former_names.update(group.former_names)
@@ -404,5 +404,5 @@ def _move_groups(app: Application, conn: psycopg.Connection[Any], plan: RenamePl
         "old_group": replaced.group_id if replaced else None,
         "new_group": group_of(receiver) if receiver else None,
     }
-    for step in ("rename_drop_groups", "rename_groups"):
+    for step in ("rename_drop_groups", "rename_groups", "rename_positions"):
         cursor_of(conn).execute(sql.of(app.table)[step], values)

@@ -18,6 +18,7 @@ from typing import Any, Final
 from uuid import UUID
 
 import psycopg
+from confluent_kafka import TopicPartition
 
 from outbox_connectors.errors import Failed, Refused
 from outbox_consumers import sql
@@ -32,9 +33,11 @@ from outbox_consumers.inbox.key_order import queue_of
 from outbox_consumers.inbox.sampling import WHOLE_TABLE
 from outbox_consumers.loop import unknown_types
 from outbox_consumers.loop.consumer_topics import ConsumerTopics
-from outbox_consumers.loop.group_member import Partition
+from outbox_consumers.loop.position import Partition
+from outbox_consumers.loop.saved_positions import SavedPositions
 
 _IDS_PER_STATEMENT: Final = 50_000
+_UNCHANGED: Final = "nothing was changed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +65,6 @@ class RewindPlan:
     too_old: int  # events that may have been applied, but whose ids may have expired
     too_old_to_forget: int  # known events that would be stale without their ids
     inbox_since: datetime | None  # set if the inbox has removed the ids of events after `moment`
-    lost_since: datetime | None  # set if the consumer has found lost commits, and waits for a rewind
-
-    @property
-    def gives_up_lost_events(self) -> bool:
-        return self.lost_since is not None and self.lost_since < self.moment
 
 
 def plan_rewind(
@@ -112,33 +110,32 @@ def plan_rewind(
         len(tally.too_old),
         len(tally.too_old_to_forget),
         _read_inbox_since(consumer, conn, moment),
-        _read_loss(consumer, topics, conn),
     )
 
 
 def rewind(
     consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any], plan: RewindPlan
 ) -> int:
-    """Commit the planned offsets, delete the planned ids from the inbox, and return the number deleted.
+    """Move the group to the planned offsets, delete the planned ids, and return the number deleted.
 
-    A consumer that was halted by lost commits can then handle events again. Unknown types are no longer
-    reported if the rewind delivers their events to a handler. Raises Refused if a member has joined the group
-    meanwhile.
+    Unknown types are no longer reported if the rewind delivers their events to a handler. Raises Refused, and
+    changes nothing, if a member has joined the group meanwhile.
     """
     targets = {(move.topic, move.partition): move.target for move in plan.moves}
-    topics.commit(targets, "nothing was changed")
+    saved = SavedPositions(consumer.table, topics.key_of(consumer.name))
+    with conn.transaction():
+        forgotten = forget(consumer, conn, plan)
+        unknown_types.remove_rewound(conn, consumer.table, consumer.name, consumer._routes, plan.moment)
 
-    forgotten = 0
-    if plan.to_forget or plan.to_read_again:
-        with conn.transaction():
-            forgotten = forget(consumer, conn, plan)
-        # A member that started in between has skipped these events as duplicates.
-        topics.commit(targets, "the event ids were deleted, but the events may not be redelivered")
-
-    unknown_types.remove_rewound(conn, consumer.table, consumer.name, consumer._routes, plan.moment)
-    if plan.lost_since is not None:
-        with conn.transaction():
-            cursor_of(conn).execute(sql.of(consumer.table)["clear_group_loss"], _group_key(consumer, topics))
+        starts = _read_starts(consumer, topics, conn)
+        if starts is None:  # such as an application's own loop, which has no saved positions
+            topics.commit([TopicPartition(*at, target) for at, target in targets.items()], _UNCHANGED)
+        else:
+            current = topics.read_positions(conn, saved, starts)
+            moved = {
+                at: current[at].moved_to(min(target, current[at].offset)) for at, target in targets.items()
+            }
+            topics.move(conn, saved, moved, _UNCHANGED)
     return forgotten
 
 
@@ -166,28 +163,28 @@ def _forget_ids(
     return forgotten
 
 
-def _group_key(consumer: Consumer, topics: ConsumerTopics) -> dict[str, str]:
-    return {"consumer": consumer.name, "cluster": topics.listing.cluster_id, "group": group_of(consumer)}
-
-
-def _read_loss(consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]) -> datetime | None:
-    statement = sql.of(consumer.table)["read_group_loss"]
-    row = cursor_of(conn).execute(statement, _group_key(consumer, topics)).fetchone()
-    return None if row is None or row[0] is None else datetime.fromtimestamp(row[0], UTC)
+def _read_starts(
+    consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
+) -> Mapping[str, Any] | None:
+    key = topics.key_of(consumer.name).parameters
+    row = cursor_of(conn).execute(sql.of(consumer.table)["read_group"], key).fetchone()
+    return None if row is None else row[0]
 
 
 def _read_current_offsets(
     consumer: Consumer, topics: ConsumerTopics, conn: psycopg.Connection[Any]
 ) -> dict[Partition, int]:
-    group = group_of(consumer)
-    key = _group_key(consumer, topics)
-    recorded = cursor_of(conn).execute(sql.of(consumer.table)["read_group"], key).fetchone()
-    if recorded is None and all(place.offset < 0 for place in topics.read_committed()):
+    starts = _read_starts(consumer, topics, conn)
+    if starts is None and all(committed.offset < 0 for committed in topics.read_committed().values()):
         raise Failed(
-            f"group {group} has never read these topics, so there is nothing to rewind",
+            f"group {topics.group} has never read these topics, so there is nothing to rewind",
             remedy="check the consumer's name and group.id, or start it",
         )
-    return topics.read_positions(recorded[0] if recorded else {})
+
+    positions = topics.read_positions(
+        conn, SavedPositions(consumer.table, topics.key_of(consumer.name)), starts
+    )
+    return {partition: position.offset for partition, position in positions.items()}
 
 
 def _read_events(

@@ -44,6 +44,7 @@ from outbox_consumers.handlers.routes import (
     DEFAULT_JOB_ATTEMPTS,
     AsyncHandler,
     Handler,
+    PayloadVersion,
     Route,
     Routes,
     U,
@@ -168,7 +169,7 @@ class DurableInbox(JobApplication):
         *,
         max_attempts: int | None = None,
         timeout: float | None = None,
-        version: int | None = None,
+        version: PayloadVersion = None,
         distinct_from: Collection[str] = (),
     ) -> Callable[[H], H]:
         """Register a function `(conn, event)` as the handler for an event type or payload class.
@@ -178,6 +179,9 @@ class DurableInbox(JobApplication):
         - It returns or raises `Skip`: the job is done.
         - It raises `Reject`: the job is marked as dead, which means that it is kept but not retried.
         - It raises another exception: the job is retried after the delay of the RetryStrategy.
+
+        If a job's payload has another version or does not fit the class, the handler is not called. The job
+        and the later jobs with its key wait until a release can read it, and no attempt is counted.
 
         :param max_attempts: After this many failures, the job is marked as dead and the next job with its key
             can run. The default is the RetryStrategy's limit, or 10 if it has none.

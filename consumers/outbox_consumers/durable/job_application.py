@@ -110,6 +110,12 @@ class MonitoredWorker:
             self.name,
             None if renewal is None else renewal.dead_jobs,
         )
+        yield stored_count(
+            "outbox_durable_incompatible_jobs",
+            "Jobs whose version or payload their handler cannot read; all workers report the same value",
+            self.name,
+            None if renewal is None else renewal.incompatible_jobs,
+        )
 
         for name, number, text in (
             ("healthy", float(health.healthy), "1 while the worker holds its lease and makes progress"),

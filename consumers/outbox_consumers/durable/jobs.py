@@ -121,6 +121,7 @@ class LeasedJob:
     priority: int
     event: Event
     queue: bytes | None = None  # of its key
+    was_incompatible: bool = False  # the code of its last attempt could not read it
 
 
 def leased_job(row: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
@@ -135,6 +136,7 @@ def leased_job(row: dict[str, Any], layout: RecordLayout | None) -> LeasedJob:
         row["priority"],
         event,
         row.get("queue"),
+        row.get("incompatible", False),
     )
 
 

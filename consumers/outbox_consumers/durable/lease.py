@@ -179,7 +179,8 @@ class LeaseRenewal:
 
         self.conn: psycopg.Connection[Any] | None = None  # for the watchdog
         self.label = ""  # the application_name of its handlers' transactions
-        self.dead_jobs: int | None = None  # of all workers; counted at each renewal
+        self.dead_jobs: int | None = None  # of all workers, like the next; counted at each renewal
+        self.incompatible_jobs: int | None = None
         self._worker: int | None = None
         self._expires_at = 0.0
         self._extend_at = self._check_at = 0.0
@@ -250,7 +251,7 @@ class LeaseRenewal:
             if self._clock() >= self._extend_at:
                 self._extend(conn)
                 self._extend_at = self._clock() + self._lease.interval
-                self._count_dead_jobs(conn)
+                self._count_failed_jobs(conn)
 
             if self._clock() >= self._check_at:
                 self._rescue_jobs(conn)
@@ -275,9 +276,10 @@ class LeaseRenewal:
                     log.warning("the lease of worker %d has expired; its jobs go to other workers", worker)
                     self.set_worker(None)
 
-    def _count_dead_jobs(self, conn: psycopg.Connection[Any]) -> None:
+    def _count_failed_jobs(self, conn: psycopg.Connection[Any]) -> None:
         values = {"consumer": self._consumer}
-        ((self.dead_jobs,),) = cursor_of(conn).execute(self._sql["durable_count_dead"], values, prepare=False)
+        (counts,) = cursor_of(conn).execute(self._sql["durable_count_failed"], values, prepare=False)
+        self.dead_jobs, self.incompatible_jobs = counts
 
     def _rescue_jobs(self, conn: psycopg.Connection[Any]) -> None:
         values = {"consumer": self._consumer}

@@ -103,9 +103,12 @@ class JobQueue(KeyQueues):
         attempts: int,
         error: str,
         delay: float,
+        *,
+        incompatible: bool = False,
     ) -> bool:
         """Schedule a retry in `delay` seconds. Return False if this worker no longer holds the job."""
-        values = _fence(worker, job) | {"attempts": attempts, "error": storable(error, conn), "delay": delay}
+        failure = {"attempts": attempts, "error": storable(error, conn), "incompatible": incompatible}
+        values = _fence(worker, job) | failure | {"delay": delay}
         return cursor_of(conn).execute(self._sql["durable_fail"], values).rowcount == 1
 
     def mark_dead(

@@ -18,13 +18,18 @@ from outbox_consumers.durable.jobs import WorkCounters, missing
 from outbox_consumers.durable.lease import JobsInProgress, Lease, LeaseRenewal
 from outbox_consumers.durable.queue import JobQueue
 from outbox_consumers.errors import ReadOnlyDatabase
-from outbox_consumers.handlers.database import BookkeepingConnection, Database, connect, outage_as_unreachable
+from outbox_consumers.handlers.database import (
+    BookkeepingConnection,
+    Database,
+    connect,
+    explaining_vanished_tables,
+    outage_as_unreachable,
+)
 from outbox_consumers.handlers.orm import Orm
 from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, is_transient
 from outbox_consumers.handlers.watchdog import Backlog, Watchdog
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.embedded import Host
-from outbox_consumers.loop.recent_commits import explaining_vanished_tables
 from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
@@ -177,6 +182,7 @@ class RegisteredWorker(ABC):
             if self._former_id:
                 cursor.execute(self._sql["durable_unregister"], {"worker": self._former_id})
             row = cursor.execute(self._sql["durable_register"], values).fetchone()
+            self._queue.recheck_incompatible(conn)
         except errors.UndefinedTable:
             raise missing(self._settings.database.table) from None
         self._bookkeeping.commit()

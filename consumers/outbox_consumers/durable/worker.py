@@ -48,6 +48,7 @@ from outbox_consumers.failures.classification import (
     FailurePolicy,
     classify_attempt_or_raise,
     decide,
+    recheck_seconds,
 )
 from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
 from outbox_consumers.failures.process_crashes import CrashedTooOften
@@ -333,6 +334,10 @@ class JobWorker(RegisteredWorker):
             kind = FailureKind.EVENT
         else:
             kind = classify_attempt_or_raise(error).kind
+        if kind is FailureKind.INCOMPATIBLE:
+            self._defer_incompatible(job, error)
+            return
+
         policy = FailurePolicy("dead_letter", attempt.route.max_attempts, self._settings.retry)
         decision = decide(kind, FailureHistory(job.attempts), policy, datetime.now(UTC), random.random())
         attempts = decision.history.attempts
@@ -405,6 +410,20 @@ class JobWorker(RegisteredWorker):
         self._counters.unknown += 1
         self._note_progress()
         self._give_back([job], UNKNOWN_SECONDS)
+
+    def _defer_incompatible(self, job: LeasedJob, error: Exception) -> None:
+        """Leave a job that this code cannot read at the head of its queue. No attempt is counted."""
+        if not job.was_incompatible:
+            text = "%r waits until a release can read it; later jobs with its key wait too: %s"
+            log.error(text, job.event, describe(error), extra=log_fields(job.event))
+        self._note_progress()
+
+        reason, delay = stored_error(error), recheck_seconds(self.renewal.incompatible_jobs or 0)
+        self._write(
+            lambda conn: self._queue.fail(
+                conn, self._worker_id, job, job.attempts, reason, delay, incompatible=True
+            )
+        )
 
     def _release_waiting(self, but: LeasedJob | None = None) -> None:
         self._unsubmitted.clear()

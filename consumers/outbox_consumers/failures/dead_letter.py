@@ -45,6 +45,8 @@ MAX_ERROR_CHARACTERS: Final = 8192
 # comes before the events of its key that are parked, all of which arrived later. If it fails again, it gets
 # its old position back, so the dead letters of a key stay in order however often they are retried.
 RETRY_SHIFT: Final = 10**15
+_COUNTED: Final = "became dead letters, or were parked because their handler cannot read them"
+_FIX_AND_RESTART: Final = "fix the handler or its dependencies, then restart the consumer; no event is lost"
 _RECORD_KEY: Final = "outbox_record_key"
 _EXACT_TYPE: Final = "outbox_exact_type"
 
@@ -85,14 +87,11 @@ class DeadLetterLimiter:
     def check(self) -> None:
         """Raise TooManyDeadLetters if the limit on consecutive dead letters, or on their ratio, is hit."""
         if self._in_a_row >= self._limit.in_a_row:
-            raise TooManyDeadLetters(
-                f"{self._in_a_row} events in a row became dead letters",
-                remedy="fix the handler or its dependencies, then restart the consumer; no event is lost",
-            )
+            raise TooManyDeadLetters(f"{self._in_a_row} events in a row {_COUNTED}", remedy=_FIX_AND_RESTART)
         if len(self._recent) > self._limit.ratio * self.WINDOW:
             raise TooManyDeadLetters(
-                f"more than {self._limit.ratio:.0%} of the last {self.WINDOW} events became dead letters",
-                remedy="fix the handler or its dependencies, then restart the consumer; no event is lost",
+                f"more than {self._limit.ratio:.0%} of the last {self.WINDOW} events {_COUNTED}",
+                remedy=_FIX_AND_RESTART,
             )
 
     def note_dead_letter(self) -> None:
@@ -124,12 +123,12 @@ class DeadLetters:
         copies: DeadLetterCopy | None,
         counters: ConsumerCounters,
     ) -> None:
-        self._limiter = limiter
+        self.limiter = limiter
         self._counters = counters
         self._consumer = consumer
         self._copies = copies
-        self._add = sql.compose("add_dead_letter", table, position=DEFAULT)
-        self._add_again = sql.compose("add_dead_letter", table, position=Placeholder("position"))
+        self._add = sql.compose("add_dead_letter", table, number=DEFAULT)
+        self._add_again = sql.compose("add_dead_letter", table, number=Placeholder("position"))
 
     def add(
         self,
@@ -148,7 +147,7 @@ class DeadLetters:
         The event is not claimed here. If the event is already a dead letter, the existing row is kept, but
         the copy is still sent.
         """
-        self._limiter.check()
+        self.limiter.check()
         values = row(self._consumer, event, history, stored_error(error), cursor.connection) | {
             "position": position
         }
@@ -159,14 +158,11 @@ class DeadLetters:
     def note_added(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Count and log a dead letter. Call this after its transaction has committed."""
         self._counters.dead_letters += 1
-        self._limiter.note_dead_letter()
+        self.limiter.note_dead_letter()
         log.error(
             "dead letter %r after %d attempts: %s", event, history.attempts, describe(error),
             exc_info=exc_info(error), extra=log_fields(event, history.attempts),
         )  # fmt: skip
-
-    def note_handled(self, events: int) -> None:
-        self._limiter.note_handled(events)
 
 
 def row(

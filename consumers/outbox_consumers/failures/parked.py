@@ -22,6 +22,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_connectors.shared.clients.drivers import Rows, Steps
 from outbox_consumers import sql
+from outbox_consumers.errors import IncompatiblePayload
 from outbox_consumers.event import Event
 from outbox_consumers.failures.dead_letter import (
     NO_FAILURES,
@@ -56,6 +57,7 @@ class ParkedEvent:
     crashes: int
     event: Event
     history: FailureHistory
+    was_incompatible: bool = False  # the code of its last attempt could not read it
 
     @property
     def letter(self) -> int | None:
@@ -110,6 +112,7 @@ class Parked:
         values = row(self._name, event, history, text, transaction) | {
             "queue": queue_of(event),
             "delay": delay,
+            "incompatible": isinstance(error, IncompatiblePayload),
         }
         values["headers"] = json.dumps(cast(Jsonb, values["headers"]).obj)
         transaction.execute(self._sql["parked_add"], values, prepare=True)
@@ -137,7 +140,7 @@ class Parked:
         event._attempt = row["attempts"] + 1
         # Transient failures are not stored, so the delay after them does not grow for a parked event.
         history = FailureHistory(row["attempts"], 0, row["created_at"])
-        return ParkedEvent(row["position"], row["taken"] - 1, event, history)
+        return ParkedEvent(row["position"], row["taken"] - 1, event, history, row["incompatible"])
 
     def renew(self, statements: Statements, taken: Sequence[ParkedEvent]) -> None:
         """Renew the leases of taken events, and bind them to this session."""
@@ -151,10 +154,14 @@ class Parked:
 
     def count(self, statements: Statements) -> ParkedCount:
         """Count the parked events and the dead letters of all processes of the consumer."""
-        ((events, oldest_seconds, dead_letters),) = self._run(
+        ((events, oldest_seconds, incompatible, dead_letters),) = self._run(
             statements, "parked_count", plain_name=self._consumer
         )
-        return ParkedCount(events, time.monotonic() - oldest_seconds, dead_letters)
+        return ParkedCount(events, time.monotonic() - oldest_seconds, dead_letters, incompatible)
+
+    def recheck_incompatible(self, conn: psycopg.Connection[Any]) -> None:
+        """Make the events due that wait for code which can read them."""
+        self._queues.recheck_incompatible(conn)
 
     def ensure_identified(self, stored: Event) -> Event:
         """Return a parked event ready for handling.
@@ -182,16 +189,18 @@ class Parked:
         return bool(removed)
 
     def postpone(
-        self, transaction: Statements, parked: ParkedEvent, attempts: int, error: str, delay: float
+        self, transaction: Statements, parked: ParkedEvent, attempts: int, error: Exception, delay: float
     ) -> None:
         """Schedule a taken event for a retry in `delay` seconds. Later events with its key keep waiting.
 
         This resets the event's crash count. Does nothing if the event has since been leased again.
         """
-        text = storable(error, transaction)
-        self._run(
-            transaction, "parked_postpone", attempts=attempts, error=text, delay=delay, **_fence(parked)
-        )
+        failure = {
+            "attempts": attempts,
+            "error": storable(stored_error(error), transaction),
+            "incompatible": isinstance(error, IncompatiblePayload),
+        }
+        self._run(transaction, "parked_postpone", delay=delay, **failure, **_fence(parked))
 
     def give_back(self, transaction: Statements, parked: ParkedEvent) -> None:
         """Release an event after an interrupted attempt, so that the attempt does not count as a crash.

@@ -117,13 +117,13 @@ class Database:
         settings = self.connection_settings(purpose)
         return psycopg.connect("", autocommit=True, prepare_threshold=None, **settings)
 
-    def begin(self, cursor: psycopg.Cursor[Any]) -> None:
-        """Begin a READ COMMITTED transaction.
+    def begin(self, cursor: psycopg.Cursor[Any], check: str = "") -> None:
+        """Begin a READ COMMITTED transaction, and execute the statement `check` in the same round trip.
 
         Behind a pooler, also set its time-outs and synchronous commit. Without a pooler, these settings are
         applied to the session instead.
         """
-        cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+        cursor.execute(f"BEGIN ISOLATION LEVEL READ COMMITTED;{check}".removesuffix(";"), prepare=False)
         if self.pooler:
             cursor.execute(sql.get("set_transaction"), self.timeouts)
 
@@ -168,13 +168,20 @@ class BookkeepingConnection:
                 self._on_connect(self._conn)
         return self._conn
 
+    def check_again(self) -> None:
+        """Treat the open connection as a new one, because the database behind it has changed."""
+        conn = self.connection()
+        _set_up_session(conn, self.database)
+        if self._on_connect is not None:
+            self._on_connect(conn)
+
     @contextmanager
-    def transaction(self) -> Iterator[OwnStatements]:
-        """Commit the statements of the block, or roll back if it raises."""
+    def transaction(self, check: str = "") -> Iterator[OwnStatements]:
+        """Commit the statements of the block, or roll back if it raises. The statement `check` runs first."""
         statements = OwnStatements(self.connection())
         try:
             if statements.cursor.connection.autocommit:  # on a job worker's, psycopg sends the BEGIN
-                self.database.begin(statements.cursor)
+                self.database.begin(statements.cursor, check)
             yield statements
             self.commit()
         finally:
@@ -278,6 +285,22 @@ def outage_as_unreachable() -> Iterator[None]:
         if is_database_error(error) and is_transient(error):
             raise _unreachable(error) from error
         raise
+
+
+@contextmanager
+def explaining_vanished_tables() -> Iterator[None]:
+    """If the inbox tables disappear during the block, raise an error that names the likely cause."""
+    try:
+        yield
+    except (InboxUnusable, psycopg.errors.UndefinedTable) as error:
+        if isinstance(error, InboxDenied):
+            raise
+        problem = error.problem if isinstance(error, InboxUnusable) else error.diag.message_primary
+        raise InboxUnusable(
+            f"the inbox has vanished or changed while it was in use: {problem}",
+            remedy="if a backup is being restored, start again when the restore is complete. "
+            "If the tables are still missing then, run outboxctl inbox init",
+        ) from error
 
 
 def _unreachable(error: Exception) -> Unreachable:

@@ -29,6 +29,7 @@ AsyncBatchHandler: TypeAlias = Callable[[Any, list[Event]], Awaitable[object]]
 Upcast: TypeAlias = Callable[[Any], Any]
 U = TypeVar("U", bound=Upcast)
 OnFailure: TypeAlias = Literal["block", "park", "dead_letter", "stop"]
+PayloadVersion: TypeAlias = int | Literal["any"] | None
 
 # The default number of attempts, for handlers that are not retried forever.
 DEFAULT_ATTEMPTS: Final = 5
@@ -49,7 +50,7 @@ class Route:
     batch_of: int = 0  # maximum number of events per call; 0: the function takes one event, not a list
     on_failure: OnFailure = "block"
     # Used by both.
-    version: int | None = None  # of the payload that the function takes; None: any, after all upcasts
+    version: PayloadVersion = "any"  # as declared; None: the version that the upcasts reach
     upcasts: Mapping[int, Upcast] = field(default_factory=dict)  # by the version they start from
     distinct_from: Collection[str] = ()  # consumers that apply the same events with another effect
     payload_class: type | None = None  # of `event.data`; None: parsed JSON
@@ -58,17 +59,26 @@ class Route:
     max_attempts: int = DEFAULT_JOB_ATTEMPTS
     timeout: float | None = None  # seconds for one call
     seconds: float = _NOT_CALLED  # estimated duration of a call
+    expected_version: int | None = field(init=False)  # of the payload that the function takes; None: any
     asynchronous: bool = field(init=False)  # its calls are tasks; also set once it has returned a coroutine
     borrows_first: bool = field(init=False, default=False)  # set by ConnectionBusy
 
     def __post_init__(self) -> None:
         self.asynchronous = is_asynchronous(self.function)
+        self.set_upcasts(self.upcasts)
+
+    def set_upcasts(self, upcasts: Mapping[int, Upcast]) -> None:
+        self.upcasts = upcasts
+        if self.version is None:
+            self.expected_version = max(upcasts, default=0) + 1
+        else:
+            self.expected_version = None if self.version == "any" else self.version
 
     def prepare(self, events: Sequence[Event]) -> None:
         """Bind the first event of a call to this route. With a payload class, bind and decode every event.
 
-        The other events of a batch were bound when they were read. A payload that does not fit the class
-        raises UnreadablePayload here, before the handler is called.
+        The other events of a batch were bound when they were read. A payload with another version, or one
+        that does not fit the class, raises IncompatiblePayload here, before the handler is called.
         """
         events[0]._route = self
         if self.payload_class is not None:
@@ -76,6 +86,9 @@ class Route:
                 event._route = self
                 event._forget_data()
                 _ = event.data
+        elif self.expected_version is not None:
+            for event in events:
+                event._require_version(self)
 
     def note_duration(self, seconds: float) -> None:
         """Update the estimated duration of this route's handler after a call that took `seconds`.
@@ -98,8 +111,9 @@ class Routes:
 
     Events whose type is in `ignored` are skipped, regardless of `fallback`.
 
-    Two flags change these rules:
+    Three flags change these rules:
 
+    - If `defers_unknown` is true, skipped events of an unknown type are owed to its first handler.
     - If `trusts_stale` is true, old events go to the normal handler for their type.
     - If `stops_untyped` is true, a record without a type stops the consumer, unless a record with a
       type has been seen. This catches a misconfigured name for the type header.
@@ -113,9 +127,10 @@ class Routes:
         self._middleware: list[Middleware] = []
         self._tracing: list[Middleware] = []  # surrounds the application's middleware
 
-        self.fallback = _FOR_UNKNOWN[policies.unknown]
-        self.untyped = _FOR_UNTYPED[policies.unknown if policies.untyped == "stop" else policies.untyped]
-        self.stops_untyped = policies.untyped == "stop" and policies.unknown == "skip"
+        self.fallback = _FOR_UNKNOWN.get(policies.unknown)
+        self.untyped = _FOR_UNTYPED.get(policies.unknown if policies.untyped == "stop" else policies.untyped)
+        self.stops_untyped = policies.untyped == "stop" and self.fallback is None
+        self.defers_unknown = policies.unknown == "defer"
         self.trusts_stale = policies.stale == "process"
         self.stale = REJECT_STALE if policies.stale == "dead_letter" else None
 
@@ -141,6 +156,8 @@ class Routes:
         if not route.event_type:
             raise UsageError("a handler needs an event type", remedy='use handler("OrderPlaced")')
         require_choice("on_failure", route.on_failure, OnFailure)
+        if route.version not in (None, "any") and type(route.version) is not int:
+            raise UsageError(f"version={route.version!r} is not valid", remedy='use a number, or "any"')
         if route.max_attempts < 1:
             raise UsageError(f"max_attempts={route.max_attempts}: must be at least 1")
         if route.timeout is not None and route.timeout <= 0:
@@ -163,7 +180,7 @@ class Routes:
         for middleware in self._middleware:
             _check_can_surround(middleware, route)
 
-        route.upcasts = self._upcasts[route.event_type]  # not a copy: later upcasts appear in it
+        route.set_upcasts(self._upcasts[route.event_type])
         route.middleware = (*self._tracing, *self._middleware)
         self.by_type[key] = route
 
@@ -193,6 +210,8 @@ class Routes:
             if from_version in self._upcasts[event_type]:
                 raise UsageError(f"two upcasts of {event_type} from version {from_version}")
             self._upcasts[event_type][from_version] = function
+            if route := self.by_type.get(event_type.encode()):
+                route.set_upcasts(self._upcasts[event_type])
             return function
 
         return register
@@ -317,15 +336,16 @@ def _rejecting(reason: str) -> Route:
 def _fail_unknown(conn: Connection[Any], event: Event) -> None:
     """Stop the consumer at this event, without a retry: UnknownEventType is a kind of Stopped."""
     raise UnknownEventType(
-        f"no handler for {event!r}", remedy='add a handler, or set Policies(unknown="skip")'
+        f"no handler for {event!r}", remedy="add a handler, or add the type to app.ignore(...)"
     )
 
 
 _FAIL_UNKNOWN: Final = Route("", _fail_unknown)
 _REJECT_UNKNOWN: Final = _rejecting(NO_HANDLER)
 _REJECT_UNTYPED: Final = _rejecting("the record has no event type")
-_FOR_UNKNOWN: Final = {"skip": None, "dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}  # by policy
-_FOR_UNTYPED: Final = {"skip": None, "dead_letter": _REJECT_UNTYPED, "fail": _FAIL_UNKNOWN}
+# By policy. The policies that are not listed skip the record.
+_FOR_UNKNOWN: Final = {"dead_letter": _REJECT_UNKNOWN, "fail": _FAIL_UNKNOWN}
+_FOR_UNTYPED: Final = {"dead_letter": _REJECT_UNTYPED, "fail": _FAIL_UNKNOWN}
 REJECT_UNREADABLE: Final = _rejecting("the headers of the record cannot be read: a header name is not UTF-8")
 REJECT_STALE: Final = _rejecting(
     "the event is older than the inbox's retention window: it may have been handled before"

@@ -7,7 +7,7 @@ from typing import Literal, TypeAlias, get_args
 
 from outbox_consumers.errors import UsageError
 
-Unknown: TypeAlias = Literal["skip", "dead_letter", "fail"]
+Unknown: TypeAlias = Literal["defer", "skip", "dead_letter", "fail"]
 Untyped: TypeAlias = Literal["stop", "skip", "dead_letter"]
 Stale: TypeAlias = Literal["dead_letter", "process", "skip"]
 Expired: TypeAlias = Literal["stop", "continue"]
@@ -16,6 +16,8 @@ Expired: TypeAlias = Literal["stop", "continue"]
 @dataclass(frozen=True, slots=True)
 class DeadLetterLimit:
     """Dead letter thresholds at which the consumer assumes a systemic failure and stops.
+
+    An event that is parked because its handler cannot read its payload counts as a dead letter here.
 
     :param in_a_row: The maximum number of consecutive dead letters.
     :param ratio: The maximum fraction of dead letters among the last thousand events, so with 0.5 the
@@ -32,11 +34,13 @@ class Policies:
 
         Consumer(..., policies=Policies(unknown="dead_letter"))
 
-    :param unknown: For a type that has no handler and is not ignored: "skip" (with one warning for each
-        type), "dead_letter" or "fail", which stops a consumer at that event.
+    :param unknown: For a type that has no handler and is not ignored. With "defer", the first handler that is
+        deployed for the type receives these events, and with "skip" it does not. Both log one warning for
+        each type. The other policies are "dead_letter" and "fail", which stops a consumer at that event.
     :param untyped: For a record without a type: "stop", "skip" or "dead_letter". With "stop", the consumer
         stops if no record so far has had a type, because the name of the type header is probably wrong. The
-        `unknown` policy applies instead if it is not "skip", or once a record with a type has been read.
+        `unknown` policy applies instead if it is "dead_letter" or "fail". Otherwise, such a record is skipped
+        once a record with a type has been read.
     :param stale: For an event so old that the inbox no longer remembers its id: "dead_letter", "process" or
         "skip".
     :param expired: For records that Kafka has deleted before the group read them: "stop" or "continue".
@@ -44,7 +48,7 @@ class Policies:
     :raises UsageError: For any other value.
     """
 
-    unknown: Unknown = "skip"
+    unknown: Unknown = "defer"
     untyped: Untyped = "stop"
     stale: Stale = "dead_letter"
     expired: Expired = "stop"

@@ -40,6 +40,7 @@ from outbox_consumers.identity import IdentityRules, is_placeholder, packed_uuid
 from outbox_consumers.inbox.missing_await import refuses_truth_test
 from outbox_consumers.inbox.own_pipelines import own_pipeline
 from outbox_consumers.inbox.retention import MARGIN, first_id, is_stale
+from outbox_consumers.inbox.server_run import RunCheck
 from outbox_consumers.inbox.shared_name import warn_of_shared_name
 from outbox_consumers.records.mapped_event import as_message, read_event
 from outbox_consumers.records.record_layout import RecordLayout, foreign_layout
@@ -469,9 +470,10 @@ class Inbox:
             return events
         return first_occurrences(events, {row[0] for row in rows})
 
-    def claim_one_statement(self, event: Event) -> str:
+    def claim_one_statement(self, event: Event, check: RunCheck | None = None) -> str:
         """Return a statement without parameters that claims an event, and fails if it is a duplicate."""
-        values = {"consumer": self._quoted_consumer, "id": f"'{event._packed_id.hex()}'"}
+        consumer = check.around(self._quoted_consumer) if check else self._quoted_consumer
+        values = {"consumer": consumer, "id": f"'{event._packed_id.hex()}'"}
         return self._sql["claim_one"].decode() % values
 
     def claim_all_statement(self, events: Sequence[Event]) -> tuple[bytes, Values]:

@@ -127,6 +127,10 @@ class KeyQueues:
         """Mark up to ACTIVATE_AT_ONCE jobs as ready if their delay has elapsed."""
         self._run(cursor_of(conn), "durable_make_due_ready", limit=ACTIVATE_AT_ONCE)
 
+    def recheck_incompatible(self, conn: psycopg.Connection[Any]) -> None:
+        """Make the jobs due that wait for code which can read them. A starting process may have that code."""
+        self._run(cursor_of(conn), "durable_make_incompatible_due")
+
     def advance_steps(self, queues: Sequence[bytes | None]) -> Steps[None]:
         """Let the next job in each of these queues run.
 

@@ -21,16 +21,18 @@ from outbox_consumers.errors import InboxUnusable, UsageError
 from outbox_consumers.inbox.claims import claim, cursor_of
 from outbox_consumers.inbox.schema import Step
 
-_SUFFIXES: Final = ("", "_dead_letter", "_job", "_journal", "_member", "_attempt", "_group")
+_SUFFIXES: Final = ("", "_dead_letter", "_job", "_journal", "_member", "_attempt", "_group", "_position")
 # The statements that restrict a role, by the prefix of the policy's name.
 _USUAL_POLICIES: Final = {"": "create_consumer_policy"}
+_READABLE_BY_ALL: Final = {
+    "": "create_group_policy",
+    "update_": "create_group_update_policy",
+    "delete_": "create_group_delete_policy",
+}
 _POLICIES_BY_SUFFIX: Final = {
     "_journal": {"": "create_journal_policy"},
-    "_group": {
-        "": "create_group_policy",
-        "update_": "create_group_update_policy",
-        "delete_": "create_group_delete_policy",
-    },
+    "_group": _READABLE_BY_ALL,
+    "_position": _READABLE_BY_ALL,
 }
 
 
@@ -41,8 +43,9 @@ def steps(table: str, roles: Sequence[str], consumers: Sequence[str], *, jobs: b
     earlier. If `jobs` is true, the table of workers is restricted too. Returns no steps if
     `consumers` is empty.
 
-    Two tables have different rules. In the journal, a role sees its own entries and all entries about expired
-    ids. In the table of groups, it can read all rows, so that a renamed consumer can find its former name.
+    Three tables have different rules. In the journal, a role sees its own entries and all entries about
+    expired ids. In the tables of groups and positions, it can read all rows, so that a renamed consumer can
+    find its former name.
     """
     if not consumers:
         return ()

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import psycopg
 from psycopg import errors
-from psycopg.sql import Composable, Identifier
+from psycopg.sql import SQL, Composable, Identifier
 
 from outbox_connectors.shared.clients import table_upgrades
 from outbox_connectors.shared.clients.table_upgrades import AddedColumn
@@ -31,6 +31,7 @@ INDEXES: Final = {
     "later": "durable_create_later_index",
     "leased": "durable_create_leased_index",
     "ended": "durable_create_ended_index",
+    "incompatible": "durable_create_incompatible_index",
 }
 # PostgreSQL truncates names to 63 bytes; two truncated names could be the same.
 _MAX_BASE_BYTES: Final = 40
@@ -63,6 +64,7 @@ def steps(
         Step("table", f"{table}_member", _filled("create_member", table)),
         Step("table", f"{table}_attempt", _filled("create_attempt", table)),
         Step("table", f"{table}_group", _filled("create_group", table)),
+        Step("table", f"{table}_position", _position_table(table)),
         *(
             Step("rights", f"of {role} on {table}", _filled("grant_inbox", table, role=sql.role(role)))
             for role in roles
@@ -135,6 +137,12 @@ def index_name(table: str, suffix: str) -> str:
 
 def _filled(name: str, table: str, /, **parts: Composable) -> str:
     return sql.compose(name, table, **parts).decode()
+
+
+def _position_table(table: str) -> str:
+    names = {f"{kind}_name": sql.table_name(f"{table}_{kind}") for kind in ("group", "position")}
+    create = SQL(sql.get("create_position").rstrip()).format(**sql.tables(table))
+    return _filled("create_position_with_rights", table, create=create, **names)
 
 
 def _journal_rights(table: str, role: str) -> str:

@@ -1,13 +1,13 @@
-"""The consumer loop: fetch records, handle them in a transaction, store offsets and retry failures.
+"""The consumer loop: fetch records, handle them in a transaction, save positions and retry failures.
 
 `loop` polls Kafka, `schedule` chooses the next event, and `dispatcher` starts its attempt and acts on the
 outcome. `consumer_name` decides whether a consumer may start, and `handler_history` records what it has
-handled. `recent_commits` detects that the database has lost commits, and `maintenance` removes expired ids
-from the inbox.
+handled. `progress` decides where each partition continues, and saves the positions. `maintenance` removes
+expired ids from the inbox.
 
 A consumer has these threads:
 
-- The thread that calls `run` polls Kafka, handles failures and stores offsets. With `concurrency=1` it also
+- The thread that calls `run` polls Kafka, handles failures and saves positions. With `concurrency=1` it also
   calls synchronous handlers. It owns the Kafka clients and the consumer's own connection to PostgreSQL.
   `run_async` and `running` start a new thread for this work (see `embedded`).
 - `outbox handler N` calls synchronous handlers, and `outbox tasks` (or the application's event loop) runs

@@ -1,9 +1,10 @@
-"""Build the outboxctl commands that a running consumer suggests in its messages."""
+"""Build the outboxctl commands that messages about a consumer suggest."""
 
 from __future__ import annotations
 
 import os
 import sys
+from datetime import datetime
 
 from outbox_connectors.shared.text.shell import ShellVariable, as_invoked, command
 
@@ -21,6 +22,14 @@ def reference_to(application: object) -> str | None:
 def application_argument(reference: str | None) -> str | ShellVariable:
     """Return MODULE:APP, or a shell variable for the user to set if the reference is unknown."""
     return reference or ShellVariable("APP", "the application as module:name")
+
+
+def rewind_command(moment: datetime, reference: str | None) -> str:
+    """Return the command that rewinds a consumer to a time in UTC. `reference` is MODULE:APP or None."""
+    step = command(
+        "outboxctl rewind {} --to {}", application_argument(reference), f"{moment:%Y-%m-%dT%H:%M:%SZ}"
+    )
+    return with_django_settings(step)
 
 
 def with_django_settings(step: str) -> str:

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 import psycopg
-from psycopg.types.json import Jsonb
 
 from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import ShellVariable, command
@@ -33,7 +32,6 @@ from outbox_consumers.loop.handled_events import (
 from outbox_consumers.loop.stored_groups import (
     StoredGroup,
     current_events,
-    encoded,
     groups_of,
     history_of,
     read_groups,
@@ -80,13 +78,6 @@ class ConsumerName:
         self._require_awaited_handlers(groups_of(self.name, groups))
         if obstacles := self.find_obstacles(groups, topics):
             raise self._refusal(obstacles, groups)
-
-    def examine_if_changed(self, conn: psycopg.Connection[Any], topics: Collection[str]) -> None:
-        """Call `examine` if the history has lost one of the running consumer's handlers for `topics`."""
-        handlers: dict[str, object] = {encoded(event_type): {} for event_type in self.handled.types}
-        values = {"consumer": self.name, "history": Jsonb(dict.fromkeys(map(encoded, topics), handlers))}
-        if cursor_of(conn).execute(sql.of(self.table)["find_history"], values).fetchone() is None:
-            self.examine(conn)
 
     def find_obstacles(self, groups: Sequence[StoredGroup], topics: Collection[str] = ()) -> EventsByName:
         """Return the other names that keep this consumer from starting, each with the events in question."""

@@ -1,4 +1,4 @@
-"""Read a consumer's topics, and read or set its group's offsets, without joining the group."""
+"""Read a consumer's topics, and read or move its group's positions, without joining the group."""
 
 from __future__ import annotations
 
@@ -9,23 +9,25 @@ from datetime import datetime
 from typing import Any, Final
 
 import confluent_kafka
+import psycopg
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from outbox_connectors.errors import Refused
+from outbox_connectors.shared.clients.committed_offsets import CommittedOffset, copy_of_position
 from outbox_connectors.shared.clients.kafka_refusals import missing_acl
 from outbox_consumers.errors import MissingTopic
-from outbox_consumers.loop.group_member import Partition, partition_of
+from outbox_consumers.loop.group_member import partition_of
 from outbox_consumers.loop.kafka_settings import connection_settings
 from outbox_consumers.loop.offsets import (
     REQUEST_SECONDS,
     commit,
     first_offset,
-    is_committed_in,
     read_committed_offsets,
     read_held_offsets,
     read_offsets_at,
-    with_topic_id,
 )
+from outbox_consumers.loop.position import Partition, Position, choose_position
+from outbox_consumers.loop.saved_positions import GroupKey, SavedPositions
 from outbox_consumers.loop.topic_listing import TopicListing
 from outbox_consumers.records.subscription import includes_topic
 
@@ -108,58 +110,73 @@ class ConsumerTopics:
             elif ends and time.monotonic() > deadline:
                 raise self.listing.unreachable(last_error)
 
-    def read_committed(self) -> Sequence[TopicPartition]:
-        """Return the group's committed offset for each partition, or a negative value if there is none."""
-        return read_committed_offsets(self.client, [TopicPartition(*partition) for partition in self.offsets])
+    def key_of(self, consumer: str) -> GroupKey:
+        return GroupKey(consumer, self.listing.cluster_id, self.group)
 
-    def read_positions(self, starts: Mapping[str, Any]) -> dict[Partition, int]:
-        """Return where the group would resume reading, even if its committed offsets have expired.
+    def read_committed(self) -> Mapping[Partition, CommittedOffset]:
+        """Return the group's committed offset for each partition."""
+        return read_committed_offsets(self.client, self.offsets)
 
-        `starts` holds the group's start offsets, as stored in `<inbox>_group`.
+    def read_positions(
+        self, conn: psycopg.Connection[Any], saved: SavedPositions, starts: Mapping[str, Any] | None
+    ) -> dict[Partition, Position]:
+        """Return where the group would resume reading.
+
+        `starts` holds the group's start offsets from `<inbox>_group`, and is None if it has no row there.
         """
-        positions = {}
-        for current in self.read_committed():
-            topic_id = self.topic_ids[current.topic]
-            if is_committed_in(current, topic_id):
-                offset = current.offset
-            elif current.topic in starts:
-                offset = first_offset(starts[current.topic], topic_id, current.partition)
+        stored, positions = saved.read(conn, self.offsets), {}
+        for partition, committed in self.read_committed().items():
+            topic, number = partition
+            topic_id = self.topic_ids[topic]
+            if starts is not None and topic in starts:
+                start = first_offset(starts[topic], topic_id, number)
             else:
-                offset = self.offsets[current.topic, current.partition].start
-            positions[current.topic, current.partition] = offset
+                start = self.offsets[partition].start
+
+            position = choose_position(committed, stored.get(partition), topic_id, is_new=starts is None)
+            positions[partition] = position or Position(topic_id, start)
         return positions
 
-    def commit(self, positions: Mapping[Partition, int], consequence: str) -> None:
-        """Set the group's offsets. If it has members, raises Refused with `consequence` in the message."""
-        targets = [
-            with_topic_id(topic, partition, offset, self.topic_ids[topic])
-            for (topic, partition), offset in positions.items()
-        ]
+    def move(
+        self,
+        conn: psycopg.Connection[Any],
+        saved: SavedPositions,
+        positions: Mapping[Partition, Position],
+        consequence: str,
+    ) -> None:
+        """Save positions that were read through `saved`, and commit them to Kafka. The caller commits `conn`.
+
+        If the group has members, raises Refused with `consequence` in the message.
+        """
+        if saved.save(conn, positions).rejected:
+            raise self._joined(consequence)
+        copies = [copy_of_position(one, at.topic_id, at.offset, at.epoch) for one, at in positions.items()]
+        self.commit(copies, consequence)
+
+    def commit(self, offsets: list[TopicPartition], consequence: str) -> None:
+        """Set the group's offsets in Kafka only. See `move`."""
         try:
-            commit(self.client, targets)
+            commit(self.client, offsets)
         except KafkaException as error:
             if error.args[0].code() not in _GROUP_HAS_MEMBERS:
                 raise
-            raise Refused(
-                f"members have joined group {self.group}; {consequence}", remedy=_STOP_THEM
-            ) from None
+            raise self._joined(consequence) from None
+
+    def _joined(self, consequence: str) -> Refused:
+        return Refused(f"members have joined group {self.group}; {consequence}", remedy=_STOP_THEM)
 
     def refuse_members(self, group: str) -> None:
         """Raise Refused if a group has members."""
         try:
-            members = self.listing.describe_group(group, REQUEST_SECONDS).members
+            hosts = self.listing.find_member_hosts(group, REQUEST_SECONDS)
         except KafkaException as error:
-            if error.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
-                return
             if error.args[0].code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
                 raise missing_acl("READ", f"group {group}", self.listing.where) from None
             raise
 
-        if members:
-            hosts = ", ".join(sorted({member.host.lstrip("/") for member in members}))
-            raise Refused(
-                f"group {group} has {len(members)} running member(s), on {hosts}", remedy=_STOP_THEM
-            )
+        if hosts:
+            problem = f"group {group} has {len(hosts)} running member(s), on {', '.join(sorted(set(hosts)))}"
+            raise Refused(problem, remedy=_STOP_THEM)
 
 
 @contextmanager

@@ -27,6 +27,7 @@ from typing import Final
 
 import psycopg
 
+from outbox_connectors.shared.text.formatting import count
 from outbox_consumers.errors import NotDelivered, Stopped
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import (
@@ -51,12 +52,13 @@ from outbox_consumers.handlers.executor import (
     HandlerCancelled,
     ThreadHasNoConnection,
 )
-from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy
+from outbox_consumers.handlers.retry import TRANSIENT, RetryStrategy, unwrapped
 from outbox_consumers.handlers.routes import Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.inbox.claims import OwnStatements
-from outbox_consumers.loop.group_member import Partition
+from outbox_consumers.inbox.server_run import RunCheck, is_other_run
 from outbox_consumers.loop.inbox_tables import InboxTables, Lookup
+from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.schedule import EventQueue, Schedule
 from outbox_consumers.loop.unpark import TakenEvent, Unparker
 from outbox_consumers.processes.counters import ConsumerCounters
@@ -111,7 +113,9 @@ class Outage:
         self._attempts += 1
         delay = TRANSIENT.delay(self._attempts, random.random())
         self.retry_at = time.monotonic() + delay
-        log.warning("no database connection, trying again in %.1f s: %s", delay, " ".join(str(error).split()))
+        if not is_other_run(unwrapped(error)):  # that is logged when the consumer goes back
+            reason = " ".join(str(error).split())
+            log.warning("no database connection, trying again in %.1f s: %s", delay, reason)
 
     def end(self) -> None:
         self._attempts = 0
@@ -144,7 +148,6 @@ class Dispatcher:
         # More calls than can run are submitted, so that one begins as soon as another ends.
         self._max_calls = 2 * self.concurrency - 1
         self.counters = tables.counters
-        self.commits = tables.commits
         self.unknown_types = tables.unknown_types
         self.schedule = Schedule(by_key=self.concurrency > 1)
         self.outage = Outage(tables.counters)
@@ -166,22 +169,21 @@ class Dispatcher:
         self._lookups_valid_from = 0.0  # a failed attempt makes earlier lookups outdated
         self._next_unpark = 0.0
         self._next_parked_update = 0.0
-        self.parked_count = ParkedCount()
 
     def open(self, stopping: Callable[[], bool]) -> None:
-        """Check for crashed processes and for lost commits. Waits for the database until `stopping()`.
+        """Check for crashed processes, and make incompatible events due. Waits for the database.
 
         The registrations of crashed processes are deleted, and this process then looks for the event that
-        caused the crash (see `_start_after_crash`). Lost commits raise no error, but set `commits.loss`.
+        caused the crash (see `_start_after_crash`).
         """
         self._stopping = stopping
         while not stopping():
             try:
                 self._crashes.find_crashed(self._bookkeeping.connection())
-                self.commits.check_for_loss()
+                self._tables.parked.recheck_incompatible(self._bookkeeping.connection())
                 return
             except Exception as error:
-                self._back_off_or_raise(error)
+                self.back_off_or_raise(error)
                 time.sleep(self.outage.seconds_until_retry())
 
     def close(self) -> None:
@@ -193,6 +195,10 @@ class Dispatcher:
             for work in self._work.values():
                 self._clear_crash_count(work)
             self._crashes.leave(self._bookkeeping.connection())
+
+    @property
+    def parked_count(self) -> ParkedCount:
+        return self._unparker.count
 
     @property
     def busy(self) -> bool:
@@ -254,22 +260,19 @@ class Dispatcher:
     def start_calls(self) -> None:
         """Submit calls until the executor is full.
 
-        With `concurrency=1`, a synchronous handler runs and commits before this returns. Nothing is submitted
-        once the database is found to have lost commits.
+        With `concurrency=1`, a synchronous handler runs and commits before this returns.
         """
         if self.outage.waiting() or self._stopping() or self._isolated_call_runs():
             return
 
         try:
-            if self.commits.check_for_loss():
-                return
             self.unknown_types.update()
             self._update_parked()
             parked_event_waits = self._start_parked()
             if not parked_event_waits:
                 self._start_scheduled()
         except Exception as error:
-            self._back_off_or_raise(error)
+            self.back_off_or_raise(error)
 
     def _isolated_call_runs(self) -> bool:
         return self._isolated_call in self._executor.calls
@@ -282,7 +285,7 @@ class Dispatcher:
         statements = OwnStatements(self._bookkeeping.connection())
         if self._unparking:
             self._tables.parked.renew(statements, [taken.parked for taken in self._unparking.values()])
-        self.parked_count = self._tables.parked.count(statements)
+        self._unparker.count = self._tables.parked.count(statements)
         self.outage.end()
 
         # If no event is parked, there is nothing to search for until the next count.
@@ -461,25 +464,30 @@ class Dispatcher:
 
     def _submit(self, work: _Work) -> Call:
         route: Route = work.attempts[0][0]._route
-        call = self._executor.submit(partial(self._make_attempts, work), asynchronous=route.asynchronous)
+        # The check is chosen now, so that a call which is still running after a failover cannot commit.
+        attempts = partial(self._make_attempts, work, self._tables.run.check)
+        call = self._executor.submit(attempts, asynchronous=route.asynchronous)
         self._work[call] = work
         return call
 
-    async def _make_attempts(self, work: _Work, call: Call) -> None:
+    async def _make_attempts(self, work: _Work, check: RunCheck, call: Call) -> None:
         end = time.monotonic() + MAX_CALL_SECONDS
         for events in work.attempts:
-            await self._attempts.make(call, events[0]._route, events, partial(self._claim, events))
+            await self._attempts.make(call, events[0]._route, events, partial(self._claim, events, check))
             work.committed_attempts += 1
-            self.commits.note(events)
             self._tables.note_handled(events)
             if call.withdrawn or call.cancelled or time.monotonic() > end or self._stopping():
                 return
 
-    async def _claim(self, events: Sequence[Event], transaction: HandlerTransaction) -> None:
-        """Insert the events' ids into the inbox. A duplicate fails the transaction. Runs in the executor."""
+    async def _claim(self, events: Sequence[Event], check: RunCheck, transaction: HandlerTransaction) -> None:
+        """Insert the events' ids into the inbox. Runs in the executor.
+
+        A duplicate fails the transaction. So does another run of the server, which may lack earlier events.
+        """
         if len(events) == 1:
-            transaction.send_with_commit(self._tables.inbox.claim_one_statement(events[0]))
+            transaction.send_with_commit(self._tables.inbox.claim_one_statement(events[0], check))
         else:
+            transaction.send_with_commit(check.statement)
             await transaction.execute_last(*self._tables.inbox.claim_all_statement(events))
 
     # -- Ending
@@ -542,7 +550,7 @@ class Dispatcher:
             try:
                 self._unparker.conclude(taken, error)
             except Exception as problem:
-                self._back_off_or_raise(problem)
+                self.back_off_or_raise(problem)
         else:
             self._conclude_work(self._work.pop(call), error if isinstance(error, Exception) else None)
 
@@ -593,7 +601,7 @@ class Dispatcher:
                 if self._tables.is_any_claimed(events):
                     return AT_ONCE
             except Exception as error:
-                self._back_off_or_raise(error)
+                self.back_off_or_raise(error)
                 return AT_ONCE
 
         # It is not known which event of a batch caused the error, so the failure counts for none of them.
@@ -640,7 +648,7 @@ class Dispatcher:
 
         if decision.disposition is Disposition.STOP:
             raise Stopped(
-                f"{event!r} failed {history.attempts} times: {_describe(error, event)}",
+                f"{event!r} failed {count(history.attempts, 'time')}: {_describe(error, event)}",
                 remedy="fix the cause and start again: the consumer continues with this event",
             ) from error
 
@@ -666,7 +674,7 @@ class Dispatcher:
         )  # fmt: skip
         return Retry(time.monotonic() + delay, history)
 
-    def _back_off_or_raise(self, error: Exception) -> None:
+    def back_off_or_raise(self, error: Exception) -> None:
         """Back off after an error that is unrelated to any event, or re-raise it if it is not temporary.
 
         Any transient error, even a deadlock or a lock time-out, counts as an outage here.

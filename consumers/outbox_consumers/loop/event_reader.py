@@ -7,7 +7,7 @@ event type, and the `untyped` policy is to stop, UntypedRecords is raised.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -29,6 +29,7 @@ from outbox_consumers.records.record_layout import RecordLayout
 
 log = logging.getLogger("outbox_consumers")
 
+_FIRST_VERSION: Final = ("event_version", b"1")
 _MOST_NAMES: Final = 20
 _LONGEST_NAME: Final = 80
 _LONGEST_NUMBER: Final = 20  # digits; a sequence has no longer numbers
@@ -44,13 +45,14 @@ class RecordBatch:
     A record without a handler produces no event, so `events` can be shorter than `records`. To link
     the two, `event._index` holds the index of the event's record in `records`. `untyped` holds the indexes
     of the records that were skipped because they have no type, and `unhandled` the indexes and types of
-    those that have no handler.
+    those that have no handler. `reread` counts the records that were finished before, and are left out.
     """
 
     records: Sequence[Message]
     events: list[Event]
     untyped: list[int]
     unhandled: list[tuple[int, bytes]] = field(default_factory=list)
+    reread: int = 0
 
     def before(self, index: int) -> RecordBatch:
         """Return the part of the batch that precedes the record at `index`."""
@@ -58,6 +60,16 @@ class RecordBatch:
         unhandled = [(i, raw_type) for i, raw_type in self.unhandled if i < index]
         untyped = [i for i in self.untyped if i < index]
         return RecordBatch(self.records[:index], events, untyped, unhandled)
+
+    def keeping_only(self, is_wanted: Callable[[Event], bool], partitions: Container[object]) -> RecordBatch:
+        """Return the batch without the records of these partitions, except for the wanted events."""
+        left_out = {i for i, one in enumerate(self.records) if (one.topic(), one.partition()) in partitions}
+        left_out -= {event._index for event in self.events if event._index in left_out and is_wanted(event)}
+
+        events = [event for event in self.events if event._index not in left_out]
+        unhandled = [(i, raw_type) for i, raw_type in self.unhandled if i not in left_out]
+        untyped = [i for i in self.untyped if i not in left_out]
+        return RecordBatch(self.records, events, untyped, unhandled, len(left_out))
 
 
 class EventReader:
@@ -124,6 +136,8 @@ class EventReader:
                     event._index = index
                     event._packed_id = packed = packed_uuid(id_text)
                     event._route = route
+                    if len(headers) > 2 and headers[2] == _FIRST_VERSION:
+                        event._version = 1
                     if packed > NIL:  # empty if the text is not a UUID
                         events.append(event)
                         continue
@@ -155,9 +169,10 @@ class EventReader:
 
     def count_skipped(self, batch: RecordBatch) -> None:
         self._counters.untyped += len(batch.untyped)
-        self._counters.skipped += len(batch.records) - len(batch.events) - len(batch.untyped)
+        self._counters.skipped += len(batch.records) - len(batch.events) - len(batch.untyped) - batch.reread
+        ignored, defers = self._routes.ignored, self._routes.defers_unknown
         for index, raw_type in batch.unhandled:
-            self._counters.skipped_types.note(batch.records[index], raw_type, self._routes.ignored)
+            self._counters.skipped_types.note(batch.records[index], raw_type, ignored, defers=defers)
 
     def accepts_stale(self, event: Event) -> bool:
         """Apply the `stale` policy to an event whose id may have expired. Returns whether to keep it.

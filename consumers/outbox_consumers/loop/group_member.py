@@ -1,4 +1,4 @@
-"""Take part in a Kafka consumer group: fetch records, store offsets and track partition assignments.
+"""Take part in a Kafka consumer group: fetch records, copy positions to Kafka and track assignments.
 
 Only one thread uses the Kafka client. The exception is closing the client, which happens in a
 separate thread.
@@ -6,8 +6,8 @@ separate thread.
 The client runs this module's callbacks inside `poll`, `consume` and `close`. The callbacks never
 raise. If a callback raised, the client would lose the records that it had already taken from its queue.
 
-The start offset of a partition is chosen when the partition is assigned (see `offsets`). To change it later,
-the member leaves the group and joins it again.
+`progress` decides where a partition is read. The client cannot seek in a partition after Kafka has rejected
+its offset, so the member then leaves the group and joins it again.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from threading import Thread
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import psycopg
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
@@ -26,17 +26,19 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Topic
 from outbox_connectors.errors import OutboxError
 from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.kafka_refusals import Bootstrap, missing_acl
-from outbox_consumers.errors import Failed, FencedConsumer, MissingTopic, ReadOnlyDatabase, Unreachable
+from outbox_consumers.errors import Failed, FencedConsumer, MissingTopic, Unreachable
 from outbox_consumers.failures.dead_letter import describe
+from outbox_consumers.handlers.retry import is_transient
 from outbox_consumers.loop.kafka_log import KafkaLog
-from outbox_consumers.loop.offsets import Offsets
+from outbox_consumers.loop.offsets import commit
+from outbox_consumers.loop.position import Partition
+from outbox_consumers.loop.progress import GroupProgress, PositionChanged, RefusedOffset
+from outbox_consumers.loop.saved_positions import SaveResult
 from outbox_consumers.loop.topic_listing import TopicListing, refused_client
 from outbox_consumers.processes.counters import ConsumerCounters
 from outbox_consumers.records.subscription import includes_topic
 
 log = logging.getLogger("outbox_consumers")
-
-Partition: TypeAlias = tuple[str, int]
 
 POLL_SECONDS: Final = 0.25  # how long a fetch waits for a record
 OPEN_SECONDS: Final = 10.0
@@ -52,6 +54,7 @@ SECOND_ROUND_SECONDS: Final = 5.0
 # How long a static member waits for the broker to release its id. With group.protocol=consumer, that
 # happens when the last session times out, by default after 45 s (group.consumer.session.timeout.ms).
 RELEASE_SECONDS: Final = 90.0
+SILENT_SECONDS: Final = 2.0  # a resumed partition is checked if it has delivered nothing for this long
 NEW_CLIENT_SECONDS: Final = 2.0  # how long the loop waits for the new client's first response
 
 # Error codes of librdkafka that mean missing rights. Other errors are only logged.
@@ -118,10 +121,10 @@ class GroupMember:
         settings: dict[str, Any],
         topics: Sequence[str],
         counters: ConsumerCounters,
-        offsets: Offsets,
+        progress: GroupProgress,
         commit_timeout: float = 45.0,
     ) -> None:
-        # Called inside `fetch`, while offsets can still be stored for the partitions that are being revoked.
+        # Called inside `fetch`, before the positions of the partitions that are being revoked are saved.
         self.before_revoking: Callable[[Collection[Partition]], None] | None = None
         self._consumer_protocol = settings.get("group.protocol") == "consumer"
         self._commit_watch = CommitWatch(
@@ -141,7 +144,7 @@ class GroupMember:
         self._paused: set[Partition] = set()
         self._paused_before: set[Partition] = set()  # every partition that was ever paused
         self._to_resume: set[Partition] = set()
-        self._offsets = offsets
+        self.progress = progress
         self._listing: TopicListing  # set by `open`
         self._incremental = self._consumer_protocol or "cooperative" in settings.get(
             "partition.assignment.strategy", ""
@@ -152,17 +155,19 @@ class GroupMember:
         self._check_owners_at = math.inf  # see `_finish_interrupted_rebalance`
         self._id_held_since = math.inf  # see `_wait_for_instance_id`
         self._fetching = False  # stays true after an exception, which may have lost records
-        self._fatal: Failed | None = None  # set in a callback, raised by the next fetch
+        self._fatal: OutboxError | None = None  # set in a callback, raised by the next fetch
         self._next_check = 0.0
         self._connection_watch = ConnectionWatch()
         self._existing_topic: str | None = None  # a request about a missing topic could create it
         self._deleted: set[str] = set()  # topics missing at the last check; they may be recreated
         self._first_topics: list[str] = []  # checked while no partition is assigned
         self._rejoin_at = math.inf
-        self._stored: dict[Partition, int] = {}  # the offset, or -1, of each partition that may be read
         self._unstored: dict[Partition, Message] = {}  # the last record returned, until it is stored
-        # With the offset that Kafka refused, or None if the partition is checked only because it was resumed.
-        self._maybe_out_of_range: dict[Partition, int | None] = {}
+        self._refused: dict[Partition, RefusedOffset] = {}
+        self._to_seek: dict[
+            Partition, float
+        ] = {}  # with the time at which to give up; its records are dropped
+        self._resumed_at: dict[Partition, float] = {}  # until it delivers a record
 
     def check_settings(self) -> None:
         """Raise Failed if the client rejects a property. Needs no broker."""
@@ -175,8 +180,8 @@ class GroupMember:
     def open(self) -> None:
         """Join the group. Raises Unreachable if no broker responds, and Failed if a topic is missing.
 
-        This also stores the group's start offsets for new topics in the database. Partitions are
-        assigned later, inside `fetch`.
+        This also registers the group in the database, which may raise RenamedConsumer or GroupInUse.
+        Partitions are assigned later, inside `fetch`.
         """
         self._listing = TopicListing(self._settings, OPEN_SECONDS)
         known = self._listing.read_names(self._topics)
@@ -210,7 +215,7 @@ class GroupMember:
         self._check_owners_at = math.inf
         try:
             if topics is not None:
-                self._offsets.open(client, self._listing, self._settings["group.id"], topics)
+                self.progress.open(client, self._listing, self._settings["group.id"], topics)
             self._subscribe(client)
         except BaseException as error:
             self.close()
@@ -233,7 +238,7 @@ class GroupMember:
         assignment of the first round and starts no rebalance (KIP-345). With group.protocol=consumer the
         broker drives the rounds itself.
         """
-        topics = {*self._first_topics, *(topic for topic, _ in self._stored)}
+        topics = {*self._first_topics, *(topic for topic, _ in self.progress.partitions)}
         try:
             unowned = self._listing.find_unowned(self._settings["group.id"], topics, RETRY_SECONDS)
         except (KafkaException, OutboxError) as error:
@@ -250,8 +255,8 @@ class GroupMember:
 
     def _rejoin(self) -> None:
         """Replace the client, because it cannot seek in a partition after Kafka has rejected its offset."""
-        self._forget([*self._stored])
         self.close()
+        self._forget([*self.progress.partitions])
         self._rejoin_at = math.inf
         self._paused = set()
         self._paused_before = set()
@@ -276,6 +281,7 @@ class GroupMember:
         if time.monotonic() >= self._check_owners_at and self.reachable:
             self._finish_interrupted_rebalance(client)
 
+        self._seek(client, [*self._to_seek])
         self._fetching = True
         first = client.poll(poll_seconds)
         self._resume_assigned()
@@ -287,10 +293,14 @@ class GroupMember:
 
         if any(error is not None for error in map(Message.error, messages)):
             messages = self._handle_errors(messages)
+        if self._to_seek:
+            messages = [message for message in messages if partition_of(message) not in self._to_seek]
 
         partitions: Any = zip(map(Message.topic, messages), map(Message.partition, messages), strict=True)
         last_records = dict(zip(partitions, messages, strict=True))
         self._unstored |= last_records
+        for partition in self._resumed_at.keys() & last_records.keys():
+            del self._resumed_at[partition]
         self._fetching = False
 
         if time.monotonic() >= self._next_check or any(topic in self._deleted for topic, _ in last_records):
@@ -298,21 +308,21 @@ class GroupMember:
         self._rejoin_if_stuck(client)
 
         # Leave out the records of partitions that this member has given up.
-        if last_records.keys() <= self._stored.keys():
+        readable = self.progress.partitions
+        if last_records.keys() <= readable:
             return messages
-        return [message for message in messages if partition_of(message) in self._stored]
+        return [message for message in messages if partition_of(message) in readable]
 
     def _check_topics_and_offsets(self, client: Consumer) -> None:
         """Rejoin the group if a topic was recreated, or if an offset no longer exists in Kafka.
 
-        If the offset no longer exists, `Offsets.reset` commits the partition's first offset. If records
-        expired before they were read, Stopped is raised instead, unless the `expired` policy is "continue".
+        Raises Stopped if records expired before they were read, unless the `expired` policy is "continue".
         """
         self._next_check = time.monotonic() + CHECK_SECONDS
         try:
-            self._store_positions(client)
+            self._advance_idle_partitions(client)
 
-            assigned = {topic for topic, _ in self._stored}
+            assigned = {topic for topic, _ in self.progress.partitions}
             topics = self._listing.describe(assigned or self._first_topics[:1], CHECK_SECONDS * 2)
             self._kafka_log.note_response()
             self._existing_topic = next(iter(topics), None)
@@ -320,17 +330,19 @@ class GroupMember:
             # A topic with another id was deleted and created again, so its offsets mean nothing now.
             self._deleted = assigned - topics.keys()
             recreated = {
-                name for name in assigned & topics.keys() if topics[name][0] != self._offsets.topic_ids[name]
+                name for name in assigned & topics.keys() if topics[name][0] != self.progress.topic_ids[name]
             }
-            self._rejoin_for([p for p in self._stored if p[0] in recreated])
+            self._rejoin_for([p for p in self.progress.partitions if p[0] in recreated])
 
-            to_check = [p for p in self._maybe_out_of_range if p[0] in topics and p not in self._unstored]
-            for partition in to_check:
-                refused = self._maybe_out_of_range[partition]
-                current = TopicPartition(*partition, self._stored[partition] if refused is None else refused)
-                if self._offsets.reset(client, current, refused=refused is not None):
-                    self._rejoin_for([partition])
-                self._maybe_out_of_range.pop(partition, None)
+            idle = {p for p in self.progress.partitions if p[0] in topics and p not in self._unstored}
+            for partition in idle & self._refused.keys():
+                self._reset(client, partition)
+
+            # Pausing empties a partition's queue, which may have held the error about its offset.
+            for partition in idle & self._resumed_at.keys():
+                if time.monotonic() >= self._resumed_at[partition] + SILENT_SECONDS:
+                    del self._resumed_at[partition]
+                    self._plan_seek([partition])
         except KafkaException as error:
             self._kafka_log.note_failed_check(error.args[0].str())
             self._next_check = time.monotonic() + RETRY_SECONDS
@@ -345,14 +357,36 @@ class GroupMember:
                 log.warning("the client has not reconnected to %s; rejoining with a new client", self._where)
                 self._rejoin_at = time.monotonic()
 
-    def _store_positions(self, client: Consumer) -> None:
-        """Store offsets past transaction markers and aborted records, which the client never returns."""
-        idle = [TopicPartition(*p) for p in self._stored if p not in self._unstored]
-        if not idle:
-            return
-        for position in client.position(idle):
-            if position.offset > self._stored[position.topic, position.partition]:
-                self._store((position.topic, position.partition), position.offset, position.leader_epoch)
+    def _reset(self, client: Consumer, partition: Partition) -> None:
+        self.progress.reset(client, partition, self._refused[partition])
+        self._save_if_possible(client)
+        commit_now = self.progress.copies([partition])
+        self._rejoin_for([partition])
+        with suppress(KafkaException):
+            commit(client, commit_now)  # the client's own commits never go back
+
+    def _advance_idle_partitions(self, client: Consumer) -> None:
+        """Advance past transaction markers and aborted records, which the client never returns."""
+        idle = self.progress.partitions - self._unstored.keys() - self._to_seek.keys()
+        for current in client.position([TopicPartition(*p) for p in idle]) if idle else ():
+            self._advance((current.topic, current.partition), current.offset, current.leader_epoch)
+
+    def _plan_seek(self, partitions: Iterable[Partition]) -> None:
+        self._to_seek |= dict.fromkeys(partitions, time.monotonic() + RETRY_SECONDS)
+
+    def _seek(self, client: Consumer, partitions: Iterable[Partition]) -> None:
+        """Continue at the first unfinished record of each partition.
+
+        Only a seek makes the client check the leader epoch of an offset (librdkafka#5158). It fails until the
+        client has started to fetch the partition, and also after Kafka has rejected its offset.
+        """
+        for partition in partitions:
+            try:
+                client.seek(self.progress.next_to_read(partition))
+                del self._to_seek[partition]
+            except KafkaException:
+                if partition not in self._refused and time.monotonic() >= self._to_seek[partition]:
+                    self._rejoin_for([partition])
 
     def _rejoin_for(self, partitions: list[Partition], delay: float = 0.0) -> None:
         """Stop reading these partitions, and rejoin the group in `delay` seconds to reset their offsets."""
@@ -361,9 +395,13 @@ class GroupMember:
             self._rejoin_at = min(self._rejoin_at, time.monotonic() + delay)
 
     def _forget(self, partitions: list[Partition]) -> None:
+        self.progress.forget(partitions)
+        self._discard_fetched(partitions)
+
+    def _discard_fetched(self, partitions: list[Partition]) -> None:
         self._changed.extend(partitions)
         for partition in partitions:
-            for state in (self._stored, self._unstored, self._maybe_out_of_range):
+            for state in (self._unstored, self._refused, self._to_seek, self._resumed_at):
                 state.pop(partition, None)
 
     def take_changed_partitions(self) -> list[Partition]:
@@ -376,35 +414,71 @@ class GroupMember:
         return changed
 
     def store(self, messages: Iterable[Message]) -> None:
-        """Mark records as processed, so that the Kafka client commits their offsets later.
+        """Mark records as processed, so that the next save includes them.
 
         Pass only the last processed record of each partition.
 
-        If this consumer has lost a partition, that partition's offset is not stored, and the `fenced`
+        If this consumer has lost a partition, that partition's position does not advance, and the `fenced`
         counter is incremented. The partition's new owner receives the events again and skips them as
         duplicates.
         """
         for message in messages:
             partition = partition_of(message)
             offset = message.offset() or 0
+            if partition not in self.progress.partitions or partition in self._changed:
+                self._counters.fenced += 1
+                continue
+
             if (last := self._unstored.get(partition)) is not None and last.offset() == offset:
                 del self._unstored[partition]
+            self._advance(partition, offset + 1, message.leader_epoch())
 
-            owned = partition in self._stored
-            if not owned or not self._store(partition, offset + 1, message.leader_epoch()):
-                self._counters.fenced += 1
+    def _advance(self, partition: Partition, offset: int, epoch: int | None) -> None:
+        has_caught_up = self.progress.advance(partition, offset, epoch)
+        if has_caught_up:
+            self._discard_fetched([partition])
+            self._plan_seek([partition])
 
-    def _store(self, partition: Partition, offset: int, epoch: int | None) -> bool:
-        """Store an offset for the next commit. Returns False if the partition is no longer assigned."""
+    def save_positions(self) -> None:
+        """Save the positions and give them to Kafka. If the server has changed, go back to its positions.
+
+        Database errors propagate. Raises RenamedConsumer if the consumer was renamed or split meanwhile.
+        """
+        client = self._require_client()
+        result = self._save(client)
+        if result.run_id != self.progress.run.id:
+            self.progress.follow_server()
+            self._take(client, [], again=[*self.progress.partitions])
+            return
+
+        self.progress.verify_group(result)
+        if rejected := sorted(result.rejected):
+            log.warning("the saved position of %s has changed; rejoining the group", rejected)
+            self._rejoin_for(rejected)
+
+    def _save(self, client: Consumer) -> SaveResult:
+        result, copies = self.progress.save()
+        if result.run_id == self.progress.run.id:
+            self._counters.fenced += len(result.rejected)
+        for copy in copies:
+            self._store_offset(client, copy)
+        return result
+
+    def _save_if_possible(self, client: Consumer) -> None:
+        """Save the positions unless the database is down. Unsaved progress is merely read again."""
+        if self.progress.partitions and self.progress.bookkeeping.usable():
+            with suppress(psycopg.Error, KafkaException):
+                self._save(client)
+
+    def _store_offset(self, client: Consumer, offset: TopicPartition) -> None:
+        """Give the client an offset for its next commit, unless the partition is no longer assigned."""
         try:
-            self._require_client().store_offsets(offsets=[self._offsets.marked(*partition, offset, epoch)])
+            client.store_offsets(offsets=[offset])
+            self._commit_watch.stored()
         except KafkaException as error:
             if error.args[0].code() != KafkaError._STATE:
                 raise
-            return False
-        self._stored[partition] = offset
-        self._commit_watch.stored()
-        return True
+            self._counters.fenced += 1
 
     def pause(self, wanted: Collection[Partition]) -> None:
         """Pause these partitions and resume all others. Resuming takes up to a second."""
@@ -428,14 +502,18 @@ class GroupMember:
         """
         client = self._require_client()
         behind = {}
-        for position in client.position(client.assignment()):
-            _, end = client.get_watermark_offsets(position, cached=True)
-            if position.offset >= 0 and end >= 0:
-                behind[(position.topic, position.partition)] = max(0, end - position.offset)
+        for current in client.position(client.assignment()):
+            partition = current.topic, current.partition
+            _, end = client.get_watermark_offsets(current, cached=True)
+            if partition in self.progress.partitions and end >= 0:
+                # The client has no position between a seek and the next record.
+                behind[partition] = max(
+                    0, end - max(current.offset, self.progress.next_to_read(partition).offset)
+                )
         return behind
 
     def close(self) -> None:
-        """Commit the stored offsets and leave the group. Waits up to LEAVE_SECONDS.
+        """Save the positions, commit them and leave the group. Waits up to LEAVE_SECONDS.
 
         If a broker does not respond, closing the Kafka client can hang:
 
@@ -444,14 +522,14 @@ class GroupMember:
           to 1 of 150 members whose broker was killed.
 
         The client is therefore closed in a background thread, which is abandoned after LEAVE_SECONDS. The
-        group then removes this member when its session times out. Events whose offsets were not committed are
-        redelivered, and the inbox detects them as duplicates.
+        group then removes this member when its session times out.
         """
         if self._client is None:
             return
         if not self._fetching:
             with suppress(KafkaException):
-                self._store_positions(self._client)
+                self._advance_idle_partitions(self._client)
+        self._save_if_possible(self._client)
 
         client = self._client
         self._client = None
@@ -492,9 +570,8 @@ class GroupMember:
             raise self._denied(error, message.topic())
 
         if code in (KafkaError._AUTO_OFFSET_RESET, KafkaError._LOG_TRUNCATION):
-            if partition_of(message) in self._stored:
-                offset = message.offset()
-                self._maybe_out_of_range[partition_of(message)] = -1 if offset is None else offset
+            if partition_of(message) in self.progress.partitions:
+                self._refused[partition_of(message)] = RefusedOffset.of(message, error)
             return
 
         if code == KafkaError._MAX_POLL_EXCEEDED:
@@ -534,11 +611,7 @@ class GroupMember:
         )
 
     def _on_assign(self, client: Consumer, partitions: list[TopicPartition]) -> None:
-        """Decide where to begin reading the assigned partitions.
-
-        If that fails, the member joins the group again after a pause. Only Kafka errors and database outages
-        are retried in this way. Any other error makes the next `fetch` raise Failed.
-        """
+        """Begin to read the assigned partitions."""
         # A partition that was paused when it was revoked is assigned paused (librdkafka), so it is resumed
         # once the client has finished assigning it.
         names = [(p.topic, p.partition) for p in partitions]
@@ -551,44 +624,60 @@ class GroupMember:
         self._check_owners_at = time.monotonic() + SECOND_ROUND_SECONDS if may_be_repeated else math.inf
         self._was_assigned = True
         self._id_held_since = math.inf
+        self._note_resumed(self.progress.partitions)  # the client pauses all partitions in a rebalance
         if not names:
             return
 
-        try:
-            self._set_start_offsets(client, partitions)
-        except Exception as error:
-            log.warning(
-                "cannot determine the start offsets of %s; rejoining the group: %s", names, describe(error)
+        with self._rejoining_after_errors(names):
+            self._take(
+                client, names, again=[*self.progress.partitions] if self.progress.follow_server() else []
             )
-            self._rejoin_for(names, RETRY_SECONDS)
-            if not isinstance(error, KafkaException | psycopg.OperationalError | ReadOnlyDatabase):
-                self._fatal = Failed(
-                    f"cannot determine the start offsets: {describe(error)}", where=str(self._where)
-                )
         log.info("assigned %s", names)
 
-    def _set_start_offsets(self, client: Consumer, partitions: list[TopicPartition]) -> None:
-        """Begin to track the assigned partitions.
+    def _take(self, client: Consumer, assigned: list[Partition], again: list[Partition]) -> None:
+        """Read partitions from their positions: those of a new assignment, and `again` some that we have."""
+        partitions = list(dict.fromkeys([*assigned, *again]))
+        self._forget(partitions)
+        if not partitions:
+            return
 
-        A partition without a usable committed offset is positioned at the start that `decide_starts` chooses,
-        and that offset is committed. `decide_starts` queries Kafka, and records new topics in the database.
+        with self._rejoining_after_errors(partitions):
+            lacking = self.progress.take(client, self._listing, partitions, quiet=bool(again))
+            self._plan_seek(set(again).difference(assigned))
+            if assigned:
+                assign = client.incremental_assign if self._incremental else client.assign
+                assign([self.progress.next_to_read(partition) for partition in assigned])
+                to_check = list(filter(self.progress.has_epoch, assigned))
+                self._plan_seek(to_check)
+                self._seek(client, to_check)
+
+            if lacking:
+                client.store_offsets(offsets=lacking)  # committed later if the group is rebalancing now
+                with suppress(KafkaException):
+                    commit(client, lacking)  # the client's own commits never go back
+
+    @contextmanager
+    def _rejoining_after_errors(self, partitions: list[Partition]) -> Iterator[None]:
+        """If the block fails, give the partitions up, and join the group again after a pause.
+
+        Only Kafka errors and database outages are retried in this way. Any other error is raised by the next
+        `fetch`.
         """
-        self._forget([(p.topic, p.partition) for p in partitions])
-        starts = self._offsets.decide_starts(client, self._listing, partitions)
-        assignment = {(p.topic, p.partition): p for p in (*partitions, *starts)}
-        self._stored |= {name: max(-1, assigned.offset) for name, assigned in assignment.items()}
-
-        if starts:
-            if self._incremental:
-                client.incremental_assign(list(assignment.values()))
-            else:
-                client.assign(list(assignment.values()))
-            client.store_offsets(offsets=starts)  # committed later if the group is rebalancing now
-            with suppress(KafkaException):
-                client.commit(offsets=starts, asynchronous=False)  # the client's own commits never go back
+        try:
+            yield
+        except Exception as error:
+            reason = describe(error)
+            log.warning(
+                "cannot determine the start offsets of %s; rejoining the group: %s", partitions, reason
+            )
+            self._rejoin_for(partitions, RETRY_SECONDS)
+            if isinstance(error, KafkaException | PositionChanged) or is_transient(error):
+                return
+            failure = Failed(f"cannot determine the start offsets: {reason}", where=str(self._where))
+            self._fatal = error if isinstance(error, OutboxError) else failure
 
     def _on_revoke(self, client: Consumer, partitions: list[TopicPartition]) -> None:
-        """Call `before_revoking`, which may wait for running handlers, and forget the partitions."""
+        """Call `before_revoking`, which may wait for running handlers, save, and forget the partitions."""
         # Also called for lost partitions, because neither callback reliably indicates the current owner.
         names = [(p.topic, p.partition) for p in partitions]
         if self._client not in (None, client):
@@ -597,6 +686,7 @@ class GroupMember:
         if self.before_revoking is not None and client is self._client:
             with suppress(KafkaException):
                 self.before_revoking(names)
+            self._save_if_possible(client)
 
         self._forget(names)
         self._counters.revoked += len(names)
@@ -620,10 +710,10 @@ class GroupMember:
 
     def _resume(self, partitions: Collection[Partition]) -> None:
         self._require_client().resume([TopicPartition(*p) for p in partitions])
-        # Pausing empties a partition's queue, which may have held the error about its offset.
-        for partition in partitions:
-            if partition in self._stored:
-                self._maybe_out_of_range.setdefault(partition, None)
+        self._note_resumed(self.progress.partitions & set(partitions))
+
+    def _note_resumed(self, partitions: Iterable[Partition]) -> None:
+        self._resumed_at |= dict.fromkeys(partitions, time.monotonic())
 
     def _request_commit(self, client: Consumer) -> None:
         """Start an asynchronous offset commit to test whether this consumer is still in its group.

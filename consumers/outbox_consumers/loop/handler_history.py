@@ -2,19 +2,18 @@
 
 A handler's start in a partition is the lowest offset at which a process with that handler was assigned the
 partition. A rolling deployment, a rewind with any tool and a move therefore need no special treatment. The
-starts never keep an event from its handler. They only tell `audit` and `inbox rename` which events were
-passed over on purpose.
+starts tell `audit` and `inbox rename` which events were passed over on purpose. They also limit how far a
+consumer goes back if it has lost its position.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 from typing import Any
 
 import psycopg
-from confluent_kafka import TopicPartition
 from psycopg.types.json import Jsonb
 
 from outbox_consumers import sql
@@ -22,7 +21,9 @@ from outbox_consumers.event import Event
 from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.claims import cursor_of
 from outbox_consumers.loop.consumer_name import ConsumerName
+from outbox_consumers.loop.position import Partition, Position, stored_name
 from outbox_consumers.loop.stored_groups import (
+    NOT_STARTED,
     HandlerHistory,
     History,
     encoded,
@@ -44,6 +45,8 @@ class HistoryRecorder:
         self.name = name
         self._bookkeeping = bookkeeping
         self._types = name.handled.types
+        self._stored_names = {event_type: stored_name(event_type.encode()) for event_type in self._types}
+        self.stored_types = frozenset(self._stored_names.values())  # the names of their debts
         self._history: History = {}
         topic, *other_topics = name.handled.topics
         self._has_one_topic = not other_topics and not topic.startswith("^")
@@ -51,8 +54,8 @@ class HistoryRecorder:
     def record_start(
         self,
         conn: psycopg.Connection[Any],
-        group_key: Mapping[str, str],
-        topics: Sequence[str],
+        group_key: Mapping[str, object],
+        topics: Collection[str],
         new_starts: Mapping[str, Any],
     ) -> None:
         """Store the topics and handlers with which the group starts, in the transaction of `admit`.
@@ -80,17 +83,38 @@ class HistoryRecorder:
         write_history(conn, self.name.table, self.name.name, history)
         self._history = history
 
-    def record_assignment(self, positions: Iterable[TopicPartition], topic_ids: Mapping[str, str]) -> None:
-        """Record that all handlers start at these offsets, and commit."""
-        offsets: dict[str, dict[int, int]] = {}
-        for position in positions:
-            offsets.setdefault(position.topic, {})[position.partition] = position.offset
+    def reload(self, topics: Collection[str]) -> bool:
+        """Read the stored history again, and return whether it still has all handlers for these topics."""
+        history = self._read(self._bookkeeping.connection())
+        if (self._history.keys() & product(topics, self._types)) - history.keys():
+            return False
+        self._history = history
+        return True
+
+    def starts_in(self, partition: Partition, topic_id: str) -> dict[str, int]:
+        """Return the start of each present handler that has read the partition, by the name of its debts."""
+        topic, number = partition
+        starts = {
+            name: self._history.get((topic, event_type), HandlerHistory()).first_offset(topic_id, number)
+            for event_type, name in self._stored_names.items()
+        }
+        return {name: start for name, start in starts.items() if start != NOT_STARTED}
+
+    def record_assignment(self, positions: Mapping[Partition, Position]) -> None:
+        """Record that each handler starts at these positions, or at its first owed event, and commit."""
+        by_topic: dict[str, dict[int, Position]] = {}
+        for (topic, number), position in positions.items():
+            by_topic.setdefault(topic, {})[number] = position
 
         def lower(history: History) -> History:
             lowered = {}
-            for topic, event_type in product(offsets, self._types):
+            for (topic, of_topic), (event_type, name) in product(
+                by_topic.items(), self._stored_names.items()
+            ):
+                offsets = {number: position.first_unfinished(name) for number, position in of_topic.items()}
+                topic_id = next(iter(of_topic.values())).topic_id
                 handler = history.get((topic, event_type), HandlerHistory())
-                lowered[topic, event_type] = handler.reading_from(topic_ids[topic], offsets[topic])
+                lowered[topic, event_type] = handler.reading_from(topic_id, offsets)
             return lowered
 
         self._update(lower)
@@ -112,6 +136,9 @@ class HistoryRecorder:
 
     def _lock_history(self, conn: psycopg.Connection[Any]) -> History:
         self.name.lock_groups(conn)
+        return self._read(conn)
+
+    def _read(self, conn: psycopg.Connection[Any]) -> History:
         return history_of(groups_of(self.name.name, read_groups(conn, self.name.table)))
 
     def _update(self, changed: Callable[[History], History]) -> None:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 
+from outbox_consumers.errors import IncompatiblePayload
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import Failure, FailureKind
 from outbox_consumers.failures.dead_letter import DeadLetters, FailureHistory, describe
@@ -14,8 +15,8 @@ from outbox_consumers.failures.parked import Parked
 from outbox_consumers.failures.tracebacks import exc_info
 from outbox_consumers.handlers.database import BookkeepingConnection
 from outbox_consumers.inbox.claims import Inbox, OwnStatements
+from outbox_consumers.inbox.server_run import ServerRun
 from outbox_consumers.loop.handler_history import HistoryRecorder
-from outbox_consumers.loop.recent_commits import RecentCommits
 from outbox_consumers.loop.unknown_types import UnknownTypes
 from outbox_consumers.processes.counters import ConsumerCounters
 
@@ -37,14 +38,14 @@ class InboxTables:
 
     `accepts_stale` decides whether to handle a *stale* event, which is so old that its id may have been
     removed from the inbox. *Claiming* an event adds its id to the inbox. A claim waits for any open
-    transaction that has claimed the same id.
+    transaction that has claimed the same id. It fails if the server is no longer on `run`.
     """
 
     bookkeeping: BookkeepingConnection
     inbox: Inbox
     parked: Parked
     dead_letters: DeadLetters
-    commits: RecentCommits
+    run: ServerRun
     unknown_types: UnknownTypes
     history: HistoryRecorder
     counters: ConsumerCounters
@@ -82,28 +83,41 @@ class InboxTables:
 
     def park_behind(self, events: Sequence[Event]) -> None:
         """Claim events, and park them behind the parked events with the same key."""
-        with self.bookkeeping.transaction() as transaction:
+        with self.bookkeeping.transaction(self.run.check.statement) as transaction:
             claimed = self.inbox.claim(transaction, events)
             for event in claimed:
                 self.parked.park(transaction, event)
 
-        if claimed:
-            self.commits.note(claimed)
         self.counters.parked += len(claimed)
         self.counters.duplicates += len(events) - len(claimed)
 
     def park(self, event: Event, history: FailureHistory, error: BaseException, delay: float) -> None:
-        """Claim and park a failed event, to be retried in `delay` seconds. Does nothing for a duplicate."""
-        with self.bookkeeping.transaction() as transaction:
+        """Claim and park a failed event, to be retried in `delay` seconds. Does nothing for a duplicate.
+
+        Raises TooManyDeadLetters if an incompatible event would exceed the limit on dead letters.
+        """
+        is_incompatible = isinstance(error, IncompatiblePayload)
+        with self.bookkeeping.transaction(self.run.check.statement) as transaction:
             if not self.inbox.claim(transaction, [event]):
                 return
+            if is_incompatible:
+                self.dead_letters.limiter.check()
             self.parked.park(transaction, event, history, error, delay)
 
-        self.commits.note([event])
         self.counters.parked += 1
+        if is_incompatible:
+            self.note_incompatible(event, error)
+            return
+
         text = "parked %r, trying again in %.1f s; later events with its key wait: %s"
         extra = log_fields(event, history.attempts)
         log.error(text, event, delay, describe(error), exc_info=exc_info(error), extra=extra)
+
+    def note_incompatible(self, event: Event, error: BaseException) -> None:
+        """Count and log a parked event that this code cannot read. Call this once for each event."""
+        self.dead_letters.limiter.note_dead_letter()
+        text = "parked %r until a release can read it; later events with its key wait: %s"
+        log.error(text, event, describe(error), extra=log_fields(event))
 
     def add_dead_letter(self, event: Event, history: FailureHistory, error: BaseException) -> None:
         """Claim an event and store it as a dead letter. Does nothing for a duplicate.
@@ -111,25 +125,24 @@ class InboxTables:
         Raises TooManyDeadLetters if the limit on dead letters is exceeded, and NotDelivered if the event
         cannot be copied to the dead letter topic. The commit waits for Kafka to acknowledge that copy.
         """
-        with self.bookkeeping.transaction() as transaction:
+        with self.bookkeeping.transaction(self.run.check.statement) as transaction:
             if not self.inbox.claim(transaction, [event]):
                 return
             self.dead_letters.add(transaction.cursor, event, history, error)
-        self.commits.note([event])
         self.dead_letters.note_added(event, history, error)
 
     def note_handled(self, events: Sequence[Event]) -> None:
         """Update the counters and the dead letter limit after a commit. Runs on the handler's thread."""
         count = len(events)  # not within `+=`: a call there lets threads switch, which loses counts
         self.counters.latencies.note(events, time.time())
-        self.dead_letters.note_handled(count)
+        self.dead_letters.limiter.note_handled(count)
         self.counters.batches += 1
         self.counters.processed += count
 
     def count_failure(self, failure: Failure) -> None:
         if failure.kind is FailureKind.TRANSIENT:
             self.counters.transient += 1
-        elif failure.kind is FailureKind.REJECTED:
+        elif failure.kind in (FailureKind.REJECTED, FailureKind.INCOMPATIBLE):
             self.counters.rejected += 1
         elif failure.kind is FailureKind.EVENT:
             self.counters.failures += 1

@@ -118,7 +118,7 @@ def checked(
 
     fixed = {key: value for key, (value, _) in _FIXED.items()}
     wrapped = {key: logging_errors(key, given[key]) for key in _CALLBACKS if given.get(key)}
-    no_reset = {"auto.offset.reset": "error"}  # the module `offsets` decides where to read instead
+    no_reset = {"auto.offset.reset": "error"}  # the module `progress` decides where to read instead
     return base | given | fixed | no_reset | wrapped
 
 

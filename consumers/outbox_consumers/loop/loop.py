@@ -1,6 +1,6 @@
-"""The consumer's loop: fetch records from Kafka, dispatch their events, and store their offsets.
+"""The consumer's loop: fetch records from Kafka, dispatch their events, and save the positions.
 
-    fetch --> schedule --> dispatcher: look into the inbox, attempt, failure policy --> store offsets
+    fetch --> schedule --> dispatcher: look into the inbox, attempt, failure policy --> save positions
 
 The loop runs in one thread, which owns the Kafka client and the consumer's own connection. Events that wait
 for a retry are kept in memory, in order, and the loop keeps polling meanwhile.
@@ -8,7 +8,6 @@ for a retry are kept in memory, in order, and the loop keeps polling meanwhile.
 
 from __future__ import annotations
 
-import logging
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Collection
@@ -20,23 +19,20 @@ from typing import Any, Final
 import psycopg
 from confluent_kafka import Message
 
-from outbox_consumers.errors import OutboxError
-from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory, describe
+from outbox_consumers.failures.dead_letter import NO_FAILURES, FailureHistory
 from outbox_consumers.handlers.executor import CHECK_SECONDS
 from outbox_consumers.handlers.watchdog import Backlog
 from outbox_consumers.loop.dispatcher import Dispatcher
 from outbox_consumers.loop.event_reader import EventReader, RecordBatch
-from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember, Partition
-from outbox_consumers.loop.recent_commits import LOOK_SECONDS
+from outbox_consumers.loop.group_member import POLL_SECONDS, GroupMember
+from outbox_consumers.loop.position import Partition
+from outbox_consumers.loop.progress import SAVE_SECONDS
 from outbox_consumers.loop.undecoded import UndecodedRecords
 from outbox_consumers.processes.health import ProcessState
-
-log = logging.getLogger("outbox_consumers")
 
 FINISH_SECONDS: Final = 20.0  # for running handlers, at a stop and when their partition is revoked
 BUSY_POLL_SECONDS: Final = 0.01  # between two polls while some handlers run and more could
 LAG_SECONDS: Final = 1.0  # between two updates of the lag
-REPORT_SECONDS: Final = 60.0  # between two reports of lost commits
 
 
 class Loop:
@@ -67,6 +63,7 @@ class Loop:
         self._pause_above_size = 2 * self._resume_at_size
         self._undecoded = UndecodedRecords()
         self._paused: set[Partition] = set()
+        self._saved_at = 0.0
         self._next_lag_update = 0.0
         self._unfetched: dict[Partition, int] = {}
 
@@ -79,10 +76,8 @@ class Loop:
         self._member.before_revoking = self._finish
         try:
             self._dispatcher.open(stopping)
-            while not stopping() and self._dispatcher.commits.loss is None:
+            while not stopping():
                 self._run_once()
-            if self._dispatcher.commits.loss is not None:
-                self._wait_for_rewind(stopping)
         finally:
             self._state.polled_at = 0.0  # tells the health check that the loop is not running
             try:
@@ -114,43 +109,26 @@ class Loop:
 
     def _run_once(self) -> None:
         self._poll_if_due()
+        self._save_if_due()
         self._dispatcher.start_calls()  # with concurrency=1, a synchronous handler runs inside this
         self._dispatcher.collect_calls(BUSY_POLL_SECONDS if self._dispatcher.wants_events else CHECK_SECONDS)
         self._state.database = not self._dispatcher.outage.active
         self._state.parked = self._dispatcher.parked_count
         self._state.unknown_types = self._dispatcher.unknown_types.count
 
-    def _wait_for_rewind(self, stopping: Callable[[], bool]) -> None:
-        """Report lost commits until the process is stopped. No events are handled in the meantime.
+    def _save_if_due(self) -> None:
+        """Save the positions once a second, and first of all after an outage, which may be a failover."""
+        now, outage = time.monotonic(), self._dispatcher.outage
+        if outage.waiting() or max(now - SAVE_SECONDS, outage.retry_at) < self._saved_at:
+            return
 
-        The process keeps running, because a restart would not help. The loss is stored repeatedly, because a
-        restore that is still in progress may replace the table.
-        """
-        self._state.database = False
-        self._store_loss()
-        self._finish()
-
-        next_report = 0.0
-        next_store = time.monotonic() + LOOK_SECONDS
-        while not stopping():
-            now = time.monotonic()
-            if now >= next_store:
-                next_store = now + LOOK_SECONDS
-                self._store_loss()
-            if now >= next_report:
-                next_report = now + REPORT_SECONDS
-                log.critical("%s", self._state.problem)
-            self._poll(limit=self._batch_size, wait=POLL_SECONDS)
-
-    def _store_loss(self) -> None:
+        self._advance_positions()
         try:
-            self._dispatcher.commits.store_loss()
-        except (psycopg.Error, OutboxError) as error:
-            log.warning(
-                "cannot record the lost commits, so they may go unnoticed after a restart: %s",
-                describe(error),
-            )
-        self._state.problem = self._dispatcher.commits.loss
+            self._member.save_positions()
+            self._saved_at = now
+        except Exception as error:
+            self._dispatcher.back_off_or_raise(error)
+        self._drop_changed_partitions()
 
     def _poll_if_due(self) -> None:
         now = time.monotonic()
@@ -167,23 +145,20 @@ class Loop:
             self._poll(limit=self._batch_size, wait=wait)
 
     def _poll(self, *, limit: int, wait: float) -> None:
-        """Store the finished offsets, fetch records, and add their events to the schedule.
+        """Advance the positions, fetch records, and add their events to the schedule.
 
         This method fetches up to `limit` records, and waits up to `wait` seconds for the first record. It
         also drops the events of reassigned partitions, retries records that could not be decoded, and pauses
         partitions with too many unfinished events. In a rebalance, the fetch calls `_finish`, and so waits
         for the handlers of the revoked partitions.
         """
-        self._store_offsets()
+        self._advance_positions()
         messages = self._member.fetch(limit, wait)
         now = time.monotonic()
         self._state.polled_at = now
         self._state.kafka = self._member.reachable
 
-        if changed := self._member.take_changed_partitions():
-            self._undecoded.drop(changed)
-            self._dispatcher.drop(changed)
-
+        self._drop_changed_partitions()
         self._read(messages)
         for held in self._undecoded.take_due(now):
             self._read(held.messages[:1], held.history)  # the failures are those of the first record
@@ -197,6 +172,11 @@ class Loop:
         self._pause_full_partitions(unfinished)
         self._report_backlog(unfinished)
 
+    def _drop_changed_partitions(self) -> None:
+        if changed := self._member.take_changed_partitions():
+            self._undecoded.drop(changed)
+            self._dispatcher.drop(changed)
+
     def _read(self, messages: list[Message], history: FailureHistory = NO_FAILURES) -> None:
         """Add records to the schedule. A record that cannot be decoded yet holds back its partition."""
         while messages := self._undecoded.hold_or_return(messages):
@@ -206,6 +186,10 @@ class Loop:
                 batch = batch.before(event._index)
                 retry = self._dispatcher.note_undecoded(event, error, history)
                 self._undecoded.hold(event.message, retry.due, retry.history)
+
+            progress = self._member.progress
+            if progress.catching_up:
+                batch = batch.keeping_only(progress.is_owed, progress.catching_up)
 
             self._reader.count_skipped(batch)
             self._dispatcher.unknown_types.note(batch)
@@ -246,17 +230,17 @@ class Loop:
         }
         self._state.held = self._schedule.held() + sum(self._undecoded.sizes().values())
 
-    def _store_offsets(self) -> None:
+    def _advance_positions(self) -> None:
         if self._dispatcher.unknown_types.has_unstored:  # a crash would leave no trace of skipped events
             return
         if finished := self._schedule.advance():
             self._member.store(finished)
 
     def _finish(self, partitions: Collection[Partition] | None = None) -> None:
-        """Wait for the running handlers of `partitions` (all if None), and store the offsets.
+        """Wait for the running handlers of `partitions` (all if None), and advance the positions.
 
         Asynchronous handlers that do not end in time are cancelled, and synchronous ones are left running.
-        The offsets are only given to the Kafka client, which commits them later.
+        The member saves the positions afterwards.
         """
         self._dispatcher.finish(partitions, min(FINISH_SECONDS, self._poll_budget))
-        self._store_offsets()
+        self._advance_positions()

@@ -8,8 +8,7 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
-from datetime import UTC, datetime
+from dataclasses import dataclass, field, replace
 from itertools import product
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote, unquote, unquote_to_bytes
@@ -22,6 +21,8 @@ from outbox_connectors.connector.config_view import matches
 from outbox_consumers import sql
 from outbox_consumers.inbox.claims import cursor_of, inbox_incomplete
 from outbox_consumers.loop.handled_events import TopicAndType
+from outbox_consumers.loop.position import Debt, Partition, Position
+from outbox_consumers.loop.saved_positions import GroupKey
 
 NOT_STARTED: Final = sys.maxsize  # the first offset of a handler that has not read a partition yet
 MAX_PATTERN_CHARACTERS: Final = 10_000
@@ -83,10 +84,28 @@ class StoredGroup:
     history: History  # the same in all groups of a consumer; without the events that were split off
     sends_webhooks: bool
     former_names: Sequence[str]
-    unknown_types: Mapping[bytes, int]  # by type: the lowest timestamp of a skipped record, in milliseconds
+    unknown_types: Mapping[bytes, int]  # skipped by unknown="skip": the lowest timestamp, in milliseconds
     ignored_types: frozenset[bytes]  # as of the last start
-    lost_since: datetime | None  # set while the group has halted because its database lost commits
+    owing: Mapping[Partition, Position]  # the positions that have debts
     matcher: PatternMatcher = field(default_factory=PatternMatcher, compare=False)
+
+    @property
+    def key(self) -> GroupKey:
+        return GroupKey(self.consumer, self.cluster_id, self.group_id)
+
+    @property
+    def owed_types(self) -> dict[bytes, int]:
+        """The types that are owed to a handler, each with the lowest timestamp of such a record."""
+        since: dict[bytes, int] = {}
+        for position in self.owing.values():
+            for name, debt in position.owed.items():
+                event_type = unquote_to_bytes(name)
+                since[event_type] = min(debt.since, since.get(event_type, debt.since))
+        return since
+
+    def debts_in(self, partition: Partition, topic_id: str) -> Mapping[str, Debt]:
+        position = self.owing.get(partition)
+        return position.owed if position is not None and position.topic_id == topic_id else {}
 
     def reads(self, cluster_id: str, topics: Collection[str]) -> bool:
         """Return whether the group has read one of these topics."""
@@ -158,11 +177,51 @@ def read_groups(conn: psycopg.Connection[Any], table: str) -> list[StoredGroup]:
 
 def write_history(conn: psycopg.Connection[Any], table: str, consumer: str, history: History) -> None:
     """Store a consumer's history in the rows of all its groups. The caller must have locked them."""
-    stored: dict[str, dict[str, object]] = {}
-    for (topic, event_type), handler in history.items():
-        fields = asdict(handler) | {"taken_from": encoded(handler.taken_from)}
-        stored.setdefault(encoded(topic), {})[encoded(event_type)] = fields
-    cursor_of(conn).execute(sql.of(table)["write_history"], {"consumer": consumer, "history": Jsonb(stored)})
+    values = {"consumer": consumer, "history": Jsonb(pack_history(history))}
+    cursor_of(conn).execute(sql.of(table)["write_history"], values)
+
+
+def pack_history(history: History) -> dict[str, Any]:
+    """Return a history in its stored form, which does not grow with the product of topics and types.
+
+    A consumer has each handler for all of its topics, and handlers that were deployed together have the same
+    starts. Such handlers share one entry. A pair of topic and type is listed only if it has occurred.
+    """
+    rows: defaultdict[str, list[tuple[Any, ...]]] = defaultdict(list)  # by type
+    occurring: defaultdict[str, list[str]] = defaultdict(list)
+    for (topic, event_type), handler in sorted(history.items()):
+        starts = tuple(sorted(handler.starts.items()))
+        rows[event_type].append((topic, handler.topic_id, starts, handler.was_removed, handler.taken_from))
+        if handler.has_events:
+            occurring[encoded(topic)].append(encoded(event_type))
+
+    alike: defaultdict[tuple[Any, ...], list[str]] = defaultdict(list)
+    for event_type, of_type in rows.items():
+        alike[tuple(of_type)].append(encoded(event_type))
+
+    handlers = []
+    for of_types, types in alike.items():
+        topics = {
+            encoded(topic): [topic_id, dict(starts), was_removed, encoded(taken_from)]
+            for topic, topic_id, starts, was_removed, taken_from in of_types
+        }
+        handlers.append({"types": types, "topics": topics})
+    return {"handlers": handlers, "occurring": occurring}
+
+
+def unpack_history(stored: Mapping[str, Any]) -> History:
+    """Reverse `pack_history`."""
+    history: History = {}
+    for entry in stored["handlers"]:
+        types = [unquote(event_type) for event_type in entry["types"]]
+        for topic, (topic_id, starts, was_removed, taken_from) in entry["topics"].items():
+            handler = HandlerHistory(topic_id, _starts_from(starts), False, was_removed, unquote(taken_from))
+            history |= dict.fromkeys(product([unquote(topic)], types), handler)
+
+    for topic, types in stored["occurring"].items():
+        for pair in product([unquote(topic)], map(unquote, types)):
+            history[pair] = replace(history[pair], has_events=True)
+    return history
 
 
 def encoded(name: str) -> str:
@@ -171,7 +230,7 @@ def encoded(name: str) -> str:
 
 
 def _group_from(row: dict[str, Any]) -> StoredGroup:
-    for column in ("starts", "handlers", "history", "unknown_types"):
+    for column in ("starts", "handlers", "history", "handler_history", "unknown_types", "owing"):
         row[column] = json.loads(row[column] or "null")
     row["starts"] = {
         topic: [topic_id, list(map(int, offsets))] for topic, (topic_id, offsets) in row["starts"].items()
@@ -182,24 +241,36 @@ def _group_from(row: dict[str, Any]) -> StoredGroup:
         unquote_to_bytes(name): at for name, at in row["unknown_types"].items() if isinstance(at, int)
     }
     row["ignored_types"] = frozenset(unquote_to_bytes(str(name)) for name in row["ignored_types"])
-    if row["lost_since"] is not None:
-        row["lost_since"] = datetime.fromtimestamp(row["lost_since"], UTC)
+    row["owing"] = {
+        (topic, number): Position.of_row(topic_id, offset, None, owed)
+        for topic, number, topic_id, offset, owed in row["owing"] or ()
+    }
 
-    if row["history"] is None:  # the column was added by an upgrade, and the group has not started since
-        pairs = product(row["starts"], row["handlers"])
-        row["history"] = {
-            pair: replace(history_since(row["starts"][pair[0]]), has_events=True) for pair in pairs
-        }
-    else:
-        row["history"] = {
-            (unquote(topic), unquote(event_type)): _handler_from(stored)
-            for topic, by_type in row["history"].items()
-            for event_type, stored in by_type.items()
-        }
+    # A process of an earlier release can still write the former column. It may know further handlers.
+    packed = row.pop("handler_history")
+    former = _former_history(row) if packed is None or row["history"] is not None else {}
+    row["history"] = former if packed is None else former | unpack_history(packed)
     return StoredGroup(**row)
 
 
-def _handler_from(stored: Mapping[str, Any]) -> HandlerHistory:
-    starts = {int(number): int(offset) for number, offset in stored["starts"].items()}
-    taken_from = unquote(stored["taken_from"])
-    return HandlerHistory(stored["topic_id"], starts, stored["has_events"], stored["was_removed"], taken_from)
+def _former_history(row: Mapping[str, Any]) -> History:
+    """Read the column `history`, in which earlier releases have an entry for each topic and type."""
+    if row["history"] is None:  # the group has not started since an upgrade added the column
+        pairs = product(row["starts"], row["handlers"])
+        return {pair: replace(history_since(row["starts"][pair[0]]), has_events=True) for pair in pairs}
+
+    return {
+        (unquote(topic), unquote(event_type)): HandlerHistory(
+            stored["topic_id"],
+            _starts_from(stored["starts"]),
+            stored["has_events"],
+            stored["was_removed"],
+            unquote(stored["taken_from"]),
+        )
+        for topic, by_type in row["history"].items()
+        for event_type, stored in by_type.items()
+    }
+
+
+def _starts_from(stored: Mapping[str, Any]) -> dict[int, int]:
+    return {int(number): int(offset) for number, offset in stored.items()}

@@ -125,6 +125,15 @@ class TopicListing:
             admin.poll(0)  # runs the error callback
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
 
+    def find_member_hosts(self, group: str, seconds: float) -> list[str]:
+        """Return the host of each member of a group. Raises the errors of `describe_group`."""
+        try:
+            return [member.host.lstrip("/") for member in self.describe_group(group, seconds).members]
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.GROUP_ID_NOT_FOUND:
+                raise
+            return []
+
     def find_unowned(self, group: str, topics: Collection[str], seconds: float) -> list[tuple[str, int]]:
         """Return the partitions of `topics` that the group's last rebalance left unassigned.
 

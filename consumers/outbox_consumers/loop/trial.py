@@ -19,9 +19,9 @@ from outbox_connectors.event import record_of
 from outbox_connectors.record import OutboxEvent
 from outbox_connectors.shared.clients.drivers import run_async, sqlstate_of
 from outbox_consumers import sql
-from outbox_consumers.errors import Reject, UsageError
+from outbox_consumers.errors import UsageError
 from outbox_consumers.event import Event
-from outbox_consumers.failures.classification import Disposition, FailureKind, FailurePolicy, decide
+from outbox_consumers.failures.classification import Disposition, FailurePolicy, decide, kind_of_handler_error
 from outbox_consumers.failures.dead_letter import NO_FAILURES
 from outbox_consumers.handlers.attempt import Attempts
 from outbox_consumers.handlers.executor import Call, Executor, HandlerCancelled, run_blocking
@@ -43,7 +43,8 @@ class Result:
 
     :param processed: Its handler returned or raised `Skip`.
     :param duplicates: Its id was in the inbox already, so no handler was called.
-    :param parked: Its handler failed with `on_failure="park"`, or an earlier event with its key is parked.
+    :param parked: Its handler failed with `on_failure="park"` or cannot read its payload, or an earlier event
+        with its key is parked.
     :param dead: Its handler raised `Reject`.
     :param failed: Its handler raised another exception. It is not retried.
     :param skipped: No handler is registered for its type.
@@ -176,10 +177,9 @@ async def _read_table_schemas(transaction: HandlerTransaction) -> dict[str, str]
 
 
 def _disposition(route: Route, error: Exception) -> Disposition:
-    """Return the outcome of an event's first failure, assuming no limit on attempts."""
-    kind = FailureKind.REJECTED if isinstance(error, Reject) else FailureKind.EVENT
-    policy = FailurePolicy(route.on_failure, None, RetryStrategy())
-    return decide(kind, NO_FAILURES, policy, datetime.now(UTC), 0.0).disposition
+    """Return the outcome of an event's first failure."""
+    policy = FailurePolicy.of_event(route.on_failure, RetryStrategy())
+    return decide(kind_of_handler_error(error), NO_FAILURES, policy, datetime.now(UTC), 0.0).disposition
 
 
 def _delivered(event: Event | OutboxEvent) -> Event:

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from confluent_kafka import Message
 
 from outbox_consumers.failures.dead_letter import FailureHistory
-from outbox_consumers.loop.group_member import Partition, partition_of
+from outbox_consumers.loop.group_member import partition_of
+from outbox_consumers.loop.position import Partition
 
 
 @dataclass(slots=True)

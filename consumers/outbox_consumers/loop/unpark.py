@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from outbox_connectors.shared.clients.drivers import run, run_async
-from outbox_consumers.errors import Reject
+from outbox_consumers.errors import IncompatiblePayload, Reject
 from outbox_consumers.event import Event, log_fields
 from outbox_consumers.failures.classification import (
     Disposition,
@@ -16,8 +16,9 @@ from outbox_consumers.failures.classification import (
     FailurePolicy,
     classify_attempt_or_raise,
     decide,
+    recheck_seconds,
 )
-from outbox_consumers.failures.dead_letter import FailureHistory, describe, stored_error
+from outbox_consumers.failures.dead_letter import FailureHistory, describe
 from outbox_consumers.failures.parked import ParkedEvent
 from outbox_consumers.failures.process_crashes import crashed_too_often
 from outbox_consumers.failures.tracebacks import exc_info
@@ -27,6 +28,7 @@ from outbox_consumers.handlers.retry import RetryStrategy
 from outbox_consumers.handlers.routes import NO_HANDLER, Route, Routes
 from outbox_consumers.handlers.transaction import HandlerTransaction
 from outbox_consumers.loop.inbox_tables import InboxTables
+from outbox_consumers.processes.health import ParkedCount
 
 log = logging.getLogger("outbox_consumers")
 
@@ -55,6 +57,7 @@ class Unparker:
         self._attempts = attempts
         self._routes = routes
         self._retry = retry
+        self.count = ParkedCount()  # of all processes; the dispatcher keeps it current
         self.taken: list[TakenEvent] = []  # and not yet concluded; another thread may copy it
         self._to_give_back: list[ParkedEvent] = []  # taken, without a result; must not count as crashes
 
@@ -134,15 +137,17 @@ class Unparker:
     def _find_route(self, parked: ParkedEvent) -> TakenEvent:
         """Find the event's handler. If that fails, use a substitute handler that raises the error.
 
-        If the error is Reject, the event becomes a dead letter. A record without a type is decoded again,
-        which may wait for a schema registry.
+        If the error is Reject, the event becomes a dead letter. An event of an unknown type waits for its
+        handler if such events are deferred. A record without a type is decoded again, which may wait for a
+        schema registry.
         """
         try:
             event = self._parked.ensure_identified(parked.event)
             if event.raw_type is None:
                 raise Reject("the record has no readable event type")
             if (route := self._routes.find(event.raw_type)) is None:
-                raise Reject(f"{NO_HANDLER} any more")
+                is_deferred = self._routes.defers_unknown and event.raw_type not in self._routes.ignored
+                raise IncompatiblePayload(NO_HANDLER) if is_deferred else Reject(f"{NO_HANDLER} any more")
         except Exception as error:
             return TakenEvent(parked, parked.event, _raising(error))
         return TakenEvent(parked, event, route)
@@ -160,14 +165,22 @@ class Unparker:
             self._add_dead_letter(parked, decision.history, error)
             return
 
+        is_incompatible = failure.kind is FailureKind.INCOMPATIBLE
+        delay = recheck_seconds(self.count.incompatible or 0) if is_incompatible else decision.delay
         with self._bookkeeping.transaction() as transaction:
-            self._parked.postpone(transaction, parked, attempts, stored_error(error), decision.delay)
+            self._parked.postpone(transaction, parked, attempts, error, delay)
+        if is_incompatible and parked.was_incompatible:
+            return
+
         self._tables.count_failure(failure)
-        log.error(
-            "parked %r failed, attempt %d, trying again in %.1f s: %s",
-            parked.event, attempts, decision.delay, describe(error),
-            exc_info=exc_info(error), extra=log_fields(parked.event, attempts),
-        )  # fmt: skip
+        if is_incompatible:
+            self._tables.note_incompatible(parked.event, error)
+        else:
+            log.error(
+                "parked %r failed, attempt %d, trying again in %.1f s: %s",
+                parked.event, attempts, delay, describe(error),
+                exc_info=exc_info(error), extra=log_fields(parked.event, attempts),
+            )  # fmt: skip
 
     def _add_dead_letter(self, parked: ParkedEvent, history: FailureHistory, error: Exception) -> None:
         """Turn a leased event into a dead letter, and commit. If its row cannot be deleted, release it.

@@ -102,7 +102,7 @@ class ConsumerCounters:
     skipped: int = 0  # no handler for the type
     untyped: int = 0  # skipped, since the record has no type
     stale: int = 0  # older than the inbox's retention window
-    rejected: int = 0  # the handler raised Reject
+    rejected: int = 0  # the handler raised Reject, or cannot read the payload
     dead_letters: int = 0  # rejected, or failed too often
     parked: int = 0  # put into the queue of their aggregate
     unparked: int = 0  # parked events that were handled

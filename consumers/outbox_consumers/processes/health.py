@@ -55,7 +55,9 @@ class ParkedCount:
 
     events: int = 0
     since: float = 0.0
-    dead_letters: int | None = None  # counted along with them; None before the first count
+    # These are counted along with them, and are None before the first count.
+    dead_letters: int | None = None
+    incompatible: int | None = None  # parked events that wait for code which can read them
 
     def oldest_seconds(self) -> float:
         return max(0.0, time.monotonic() - self.since) if self.events else 0.0
@@ -199,9 +201,16 @@ class MonitoredConsumer:
             self.state.parked.dead_letters,
         )
         yield stored_count(
+            "outbox_consumer_incompatible_events",
+            "Parked events whose version or payload their handler cannot read; all processes report the same "
+            "value",
+            self.name,
+            self.state.parked.incompatible,
+        )
+        yield stored_count(
             "outbox_consumer_unknown_types",
-            "Event types skipped for lack of a handler; a type is counted until it is ignored, or until a "
-            "rewind or an inbox rename accounts for its events; all processes report the same value",
+            'Event types that have no handler and are not ignored; with unknown="skip", a type is counted '
+            "until a rewind or an inbox rename accounts for its events",
             self.name,
             self.state.unknown_types,
         )

@@ -29,21 +29,29 @@ class SkippedTypes:
         """Return the number of skipped events, keyed by (event type, whether the type is ignored)."""
         return dict(self._counts)
 
-    def note(self, record: Message, event_type: bytes, ignored: Collection[bytes]) -> None:
-        """Count a skipped record, and warn on the first record of a type that is not ignored."""
+    def note(
+        self, record: Message, event_type: bytes, ignored: Collection[bytes], *, defers: bool = False
+    ) -> None:
+        """Count a skipped record, and warn on the first record of a type that is not ignored.
+
+        `defers` is true if such events are owed to their first handler.
+        """
         name = excerpt(event_type.decode("utf-8", "backslashreplace"), MAX_NAME_BYTES)
         declared = event_type in ignored
         if not declared and (name, False) not in self._counts:
             if len(self._counts) >= MAX_TYPES + len(ignored):
                 name = OTHER_TYPES
             if (name, False) not in self._counts:
-                _warn(name, record)
+                _warn(name, record, defers=defers)
         self._counts[name, declared] += 1
 
 
-def _warn(name: str, record: Message) -> None:
+def _warn(name: str, record: Message, *, defers: bool) -> None:
+    afterwards = (
+        "which will then receive them" if defers else "and redeliver the events with outboxctl rewind"
+    )
     log.warning(
         "no handler for %s: skipping such events, starting at record %s/%s/%s. If that is intended, add the "
-        "type to app.ignore(...). Otherwise add a handler, and redeliver the events with outboxctl rewind",
-        name, record.topic(), record.partition(), record.offset(),
+        "type to app.ignore(...). Otherwise add a handler, %s",
+        name, record.topic(), record.partition(), record.offset(), afterwards,
     )  # fmt: skip

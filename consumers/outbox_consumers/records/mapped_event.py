@@ -9,7 +9,7 @@ from typing import Any
 from confluent_kafka import Message
 
 from outbox_connectors.event.payload_classes import to_json
-from outbox_consumers.errors import Reject, UnreadablePayload, UsageError
+from outbox_consumers.errors import IncompatiblePayload, Reject, UnreadablePayload, UsageError
 from outbox_consumers.event import Event, decoded_text
 from outbox_consumers.identity import IdentityRules, identity_of, unless_blank
 from outbox_consumers.records.record_fields import RecordFields, parse_time
@@ -80,7 +80,7 @@ class MappedEvent(Event):
         try:
             return int(text or 1)
         except ValueError:
-            raise UnreadablePayload(f"the version is not a number: {text!r}") from None
+            raise IncompatiblePayload(f"the version is not a number: {text!r}") from None
 
     @property
     def occurred_at(self) -> datetime | None:

@@ -26,6 +26,11 @@ def compose(name: str, inbox: str, /, **parts: sql.Composable) -> bytes:
     return sql.SQL(get(name)).format(**tables(inbox) | for_jobs | parts).as_bytes(None)
 
 
+def server_run(inbox: str) -> sql.Composed:
+    """Return an expression that identifies the present run of the server (see `inbox.server_run`)."""
+    return sql.SQL(get("server_run")).format(position_name=table_name(f"{inbox}_position"))
+
+
 class _Composed(dict[str, bytes]):
     def __init__(self, inbox: str) -> None:
         self._inbox = inbox
@@ -54,6 +59,11 @@ def table(name: str) -> sql.Identifier:
     return sql.Identifier(*name.split(".", 1))
 
 
+def table_name(name: str) -> sql.Literal:
+    """Return the quoted name of a table as a string, which is what `to_regclass` takes."""
+    return sql.Literal(table(name).as_string(None))
+
+
 def role(name: str) -> sql.Identifier:
     """Quote the name of a role."""
     return sql.Identifier(name)
@@ -61,5 +71,5 @@ def role(name: str) -> sql.Identifier:
 
 def tables(inbox: str) -> dict[str, sql.Identifier]:
     """Return the quoted names of an inbox's tables, keyed by their SQL placeholder names."""
-    kinds = ("dead_letter", "job", "journal", "member", "attempt", "group")
+    kinds = ("dead_letter", "job", "journal", "member", "attempt", "group", "position")
     return {"inbox": table(inbox)} | {kind: table(f"{inbox}_{kind}") for kind in kinds}

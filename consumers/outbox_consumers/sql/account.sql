@@ -24,6 +24,13 @@ WHERE NOT EXISTS (
 )
 GROUP BY consumer, state
 
+-- name: account_count_incompatible
+-- Count each consumer's parked events and jobs that wait for code which can read them.
+SELECT CASE WHEN right(consumer, length(%(suffix)s)) = %(suffix)s THEN left(consumer, -length(%(suffix)s)) ELSE consumer END, count(*)
+FROM {job}
+WHERE incompatible AND state NOT IN ('done', 'dead')
+GROUP BY 1
+
 -- name: account_find_restriction
 -- Find a restrictive policy that hides rows of a table from this session.
 SELECT polname

@@ -63,8 +63,13 @@ END $finish_job$
 CREATE UNIQUE INDEX IF NOT EXISTS {index} ON {job} (consumer, queue)
 WHERE state IN ('ready', 'later', 'leased') AND queue IS NOT NULL
 
+-- name: durable_create_incompatible_index
+-- Index the jobs and parked events that wait for code which can read them.
+CREATE INDEX IF NOT EXISTS {index} ON {job} (consumer) WHERE incompatible AND state NOT IN ('done', 'dead')
+
 -- name: durable_create_job
 -- Create the table of jobs and parked events. Needs CREATE on the schema.
+-- `incompatible` is true if the last attempt was made by code that cannot read the payload.
 -- Each page keeps free space, so that an updated row can stay on its page.
 -- Vacuum starts after a fixed number of dead rows, whatever the size of the table.
 CREATE TABLE IF NOT EXISTS {job} (
@@ -89,7 +94,9 @@ CREATE TABLE IF NOT EXISTS {job} (
     key bytea,
     payload bytea,
     headers jsonb NOT NULL,
-    error text
+    error text,
+    -- An upgrade adds the following columns to an existing table.
+    incompatible boolean NOT NULL DEFAULT false
 ) WITH (
     fillfactor = 70,
     autovacuum_vacuum_scale_factor = 0,

@@ -18,9 +18,10 @@ WHERE position = ANY(ARRAY(
     FROM unnest(%(queues)b::bytea[]) AS ended(queue)
 ))
 
--- name: durable_count_dead
--- Count the dead jobs of a consumer.
-SELECT count(*) FROM {job} WHERE consumer = %(consumer)s AND state = 'dead'
+-- name: durable_count_failed
+-- Count the dead jobs of a consumer, and those that wait for code which can read them.
+SELECT (SELECT count(*) FROM {job} WHERE consumer = %(consumer)s AND state = 'dead'),
+       (SELECT count(*) FROM {job} WHERE consumer = %(consumer)s AND incompatible AND state NOT IN ('done', 'dead'))
 
 -- name: durable_count_workers
 -- Count the workers of each consumer whose lease has not expired.
@@ -71,7 +72,7 @@ UPDATE {worker} SET alive_until = '-infinity' WHERE consumer = %(consumer)s AND 
 -- Schedule another attempt for a job that this worker holds; the job stays the head of its queue.
 UPDATE {job}
 SET state = 'later', due_at = now() + make_interval(secs => %(delay)s), attempts = %(attempts)s,
-    error = %(error)s, suspect = false, worker = NULL
+    error = %(error)s, incompatible = %(incompatible)s, suspect = false, worker = NULL
 WHERE position = %(position)s AND taken = %(token)s AND worker = %(worker)s
 
 -- name: durable_find_heads
@@ -147,6 +148,17 @@ WHERE position = ANY(ARRAY(
     WHERE consumer = %(consumer)s AND state = 'later' AND due_at <= now()
     ORDER BY due_at
     LIMIT %(limit)s
+    FOR UPDATE SKIP LOCKED
+))
+
+-- name: durable_make_incompatible_due
+-- Make the jobs or parked events due now that the code of their last attempt could not read.
+UPDATE {job}
+SET due_at = now()
+WHERE position = ANY(ARRAY(
+    SELECT position
+    FROM {job}
+    WHERE consumer = %(consumer)s AND incompatible AND state NOT IN ('done', 'dead') AND state <> 'leased'
     FOR UPDATE SKIP LOCKED
 ))
 
@@ -297,7 +309,7 @@ WHERE position = ANY(ARRAY(
     LIMIT %(limit)s
     FOR UPDATE SKIP LOCKED
 ))
-RETURNING position, taken, attempts, suspect, priority, queue, uuid_send(event_id) AS event_id, event_type, topic,
+RETURNING position, taken, attempts, suspect, incompatible, priority, queue, uuid_send(event_id) AS event_id, event_type, topic,
           partition, "offset", key, payload, headers
 
 -- name: durable_take_due

@@ -1,9 +1,5 @@
 -- The names of consumers: which events each handles, and renaming, splitting or merging them.
 
--- name: find_history
--- Return a row if a consumer's history still contains these topics and types.
-SELECT 1 FROM {group} WHERE consumer = %(consumer)s AND history @> %(history)s LIMIT 1
-
 -- name: lock_groups
 -- Make processes that start under these names, and a renaming, wait until the transaction ends.
 SELECT FROM {group} WHERE consumer = ANY(%(names)s::text[]) ORDER BY consumer, cluster_id, group_id FOR UPDATE
@@ -15,11 +11,16 @@ SELECT pg_advisory_xact_lock(hashtextextended(to_regclass(%(inbox)s)::oid::text,
 -- name: read_groups
 -- List the groups of all consumers. Other roles write them too, so malformed rows are left out.
 -- JSON is returned as text, so that a value which Python cannot parse affects only its own row.
-SELECT consumer, cluster_id, group_id, starts::text, topics, handlers::text, history::text, former_names,
+SELECT consumer, cluster_id, group_id, starts::text, topics, handlers::text, history::text, handler_history::text, former_names,
        jsonb_path_query_array(handlers, '$.keyvalue() ? (@.value.awaited == true).key', silent => true) AS awaited_types,
        handlers -> '*' ->> 'path' IS NOT DISTINCT FROM %(webhooks)s AS sends_webhooks, unknown_types::text, ignored_types,
-       CASE WHEN rewind_to BETWEEN '1969-01-01' AND '9999-01-01' THEN extract(epoch FROM rewind_to)::float8 END AS lost_since
-FROM {group}
+       (
+           SELECT json_agg(json_build_array(topic, partition, topic_id, "offset", owed))::text
+           FROM {position} AS saved
+           WHERE (saved.consumer, saved.cluster_id, saved.group_id) = (stored.consumer, stored.cluster_id, stored.group_id)
+             AND owed <> jsonb_build_object()
+       ) AS owing
+FROM {group} AS stored
 WHERE jsonb_typeof(starts) = 'object' AND jsonb_typeof(handlers) = 'object' AND jsonb_typeof(unknown_types) = 'object'
 ORDER BY consumer, cluster_id, group_id
 
@@ -59,11 +60,10 @@ WITH released AS (
     UPDATE {group} SET former_names = array_remove(former_names, %(new)s::text), handlers = handlers || %(passed_on)s
     WHERE consumer = %(old)s
 )
-INSERT INTO {group} AS known (consumer, cluster_id, group_id, starts, topics, rewind_to)
-SELECT %(new)s, %(cluster)s, %(group)s, %(starts)s, %(subscription)s::text[], min(rewind_to) FROM {group} WHERE consumer = %(old)s
+INSERT INTO {group} AS known (consumer, cluster_id, group_id, starts, topics)
+VALUES (%(new)s, %(cluster)s, %(group)s, %(starts)s, %(subscription)s::text[])
 ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE
-SET starts = EXCLUDED.starts || known.starts, topics = known.topics || EXCLUDED.topics,
-    rewind_to = LEAST(known.rewind_to, EXCLUDED.rewind_to)
+SET starts = EXCLUDED.starts || known.starts, topics = known.topics || EXCLUDED.topics
 
 -- name: rename_await_handlers
 -- Record the event types that a group has taken over. The next start replaces these entries.
@@ -100,7 +100,7 @@ SET starts = (
         FROM (SELECT * FROM jsonb_each(dropped.starts) UNION ALL SELECT * FROM jsonb_each(kept.starts)) AS both_starts
     ),
     handlers = dropped.handlers || kept.handlers, topics = dropped.topics || kept.topics,
-    unknown_types = dropped.unknown_types || kept.unknown_types, rewind_to = LEAST(dropped.rewind_to, kept.rewind_to)
+    unknown_types = dropped.unknown_types || kept.unknown_types
 FROM dropped
 WHERE kept.consumer = %(old)s AND kept.cluster_id = dropped.cluster_id AND kept.group_id = dropped.former_group
 
@@ -169,6 +169,17 @@ WHERE consumer IN (%(old)s, %(new)s)
 -- Let this transaction read and write a large inbox, and wait for Kafka, whatever the role's settings are.
 SELECT set_config('statement_timeout', '0', true), set_config('idle_in_transaction_session_timeout', '5min', true)
 
+-- name: rename_positions
+-- Move the old name's positions along with its groups. Where the new name has a position already, that one is kept.
+WITH moved AS (
+    DELETE FROM {position} WHERE consumer = %(old)s RETURNING *
+)
+INSERT INTO {position} (consumer, cluster_id, group_id, topic, partition, topic_id, "offset", leader_epoch, owed, revision)
+SELECT %(new)s, cluster_id, CASE WHEN (cluster_id, group_id) = (%(cluster)s, %(old_group)s) THEN %(new_group)s ELSE group_id END,
+       topic, partition, topic_id, "offset", leader_epoch, owed, revision + 1
+FROM moved
+ON CONFLICT DO NOTHING
+
 -- name: rename_rows
 -- Give the old name's rows to the new name.
 WITH letters AS (
@@ -231,4 +242,4 @@ UPDATE {worker} SET consumer = %(new)s WHERE consumer = %(old)s
 
 -- name: write_history
 -- Store the history of a consumer's handlers.
-UPDATE {group} SET history = %(history)s WHERE consumer = %(consumer)s
+UPDATE {group} SET handler_history = %(history)s, history = NULL WHERE consumer = %(consumer)s

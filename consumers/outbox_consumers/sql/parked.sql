@@ -4,18 +4,18 @@
 -- Park an event. A parked event uses `ended_at` for the end of its last attempt.
 INSERT INTO {job} (
     consumer, state, queue, priority, due_at, created_at, ended_at,
-    event_id, event_type, topic, partition, "offset", key, payload, headers, attempts, error
+    event_id, event_type, topic, partition, "offset", key, payload, headers, attempts, error, incompatible
 ) VALUES (
     %(consumer)s, CASE WHEN %(queue)s::bytea IS NULL THEN 'later' ELSE 'new' END, %(queue)s, 0,
     now() + make_interval(secs => %(delay)s), %(first_failed_at)s, now(), %(event_id)s, %(event_type)s,
     %(topic)s, %(partition)s, %(offset)s, %(key)s, %(payload)s, %(headers)s::text::jsonb,
-    %(attempts)s, %(error)s
+    %(attempts)s, %(error)s, %(incompatible)s
 )
 
 -- name: parked_count
 -- Count a consumer's parked events, and read the age of the oldest. Each condition on the state matches an index.
--- Its dead letters are counted too, to save a round trip.
-SELECT count(*), COALESCE(extract(epoch FROM now() - min(created_at)), 0)::float8,
+-- Its incompatible events and its dead letters are counted too, to save a round trip.
+SELECT count(*), COALESCE(extract(epoch FROM now() - min(created_at)), 0)::float8, count(*) FILTER (WHERE incompatible),
        (SELECT count(*) FROM {dead_letter} WHERE consumer = %(plain_name)s)
 FROM {job}
 WHERE consumer = %(consumer)s AND (state IN ('new', 'waiting') OR state = 'ready' OR state = 'later' OR state = 'leased')
@@ -70,7 +70,8 @@ WHERE consumer IN (%(consumer)s, %(parked)s) AND state NOT IN ('done', 'dead') A
 -- Record a failed attempt of a parked event and when the next one is due, unless it was taken again.
 UPDATE {job}
 SET state = CASE WHEN state IN ('leased', 'ready') THEN 'later' ELSE state END, worker = NULL, taken = 0,
-    attempts = %(attempts)s, error = %(error)s, ended_at = now(), due_at = now() + make_interval(secs => %(delay)s)
+    attempts = %(attempts)s, error = %(error)s, incompatible = %(incompatible)s,
+    ended_at = now(), due_at = now() + make_interval(secs => %(delay)s)
 WHERE position = %(position)s AND taken = %(token)s
 
 -- name: parked_remove
@@ -125,7 +126,7 @@ WHERE position = (
     LIMIT 1
     FOR UPDATE SKIP LOCKED
 )
-RETURNING position, taken, attempts, created_at, uuid_send(event_id) AS event_id, event_type, topic,
+RETURNING position, taken, attempts, incompatible, created_at, uuid_send(event_id) AS event_id, event_type, topic,
           partition, "offset", key, payload, headers
 
 -- name: parked_take_back

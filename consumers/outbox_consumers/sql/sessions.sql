@@ -33,11 +33,6 @@ SELECT pg_try_advisory_xact_lock(CAST(%(lock)s AS bigint)), CAST(current_databas
        current_setting('transaction_isolation'), current_setting('role'),
        EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege(oid, 'USAGE'))
 
--- name: identify_inbox
--- Read what changes when the server is restarted or replaced, or when the database or the inbox is restored.
-SELECT extract(epoch FROM pg_postmaster_start_time())::text, oid, to_regclass(%(inbox)s)::oid
-FROM pg_database WHERE datname = current_database()
-
 -- name: is_session_silent
 -- Check whether a session is gone or has long been idle, although its client is waiting for a response.
 -- A pooler gives its clients fake process ids. If our own id does not match, the result is therefore false.

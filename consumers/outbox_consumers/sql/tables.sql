@@ -6,14 +6,8 @@ INSERT INTO {group} AS known VALUES (%(consumer)s, %(cluster)s, %(group)s, %(sta
 ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE SET starts = EXCLUDED.starts || known.starts
 RETURNING starts
 
--- name: add_group_loss
--- Record how far a group has to be rewound, and return the earliest such time. The group's row may have been lost too.
-INSERT INTO {group} AS known VALUES (%(consumer)s, %(cluster)s, %(group)s, %(starts)s, %(rewind_to)s)
-ON CONFLICT (consumer, cluster_id, group_id) DO UPDATE SET rewind_to = LEAST(known.rewind_to, EXCLUDED.rewind_to)
-RETURNING extract(epoch FROM rewind_to)::float8
-
--- name: clear_group_loss
--- Record that a group has been rewound.
+-- name: clear_halt
+-- Remove the rewind time of a group that an earlier release has halted. Only a table of that release has the column.
 UPDATE {group} SET rewind_to = NULL WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
 
 -- name: count_blocks
@@ -43,18 +37,17 @@ END $index$
 -- name: create_group
 -- Create the table of consumer groups. Kafka forgets a group's offsets after a week without members, or with their topic.
 -- `starts` has for each topic its id and the offset at which the group began in each partition. Needs CREATE on the schema.
--- `rewind_to` is set when the group detects that the database has lost its commits, and cleared by a rewind.
--- `unknown_types` has each type that the group has skipped without ignoring it, with the lowest timestamp of such a record.
+-- `unknown_types` has each type that the group has skipped with unknown="skip", with the lowest timestamp of such a record.
 -- `ignored_types` has those that the consumer ignored at its last start, for an audit that does not have its code.
 -- `handlers` has a key for each event type of the last start, and `topics` has the subscription of that start.
 -- `outboxctl inbox rename` adds what a group takes over to both, and marks these types as awaited.
--- `history` has, by topic and type, each handler that the consumer has had, and the offsets at which it started.
+-- `handler_history` has each handler that the consumer has had, and the offsets at which it started in each topic.
+-- `history` has the same in the format of earlier releases, until the consumer starts and converts it.
 CREATE TABLE IF NOT EXISTS {group} (
     consumer text COLLATE "C" NOT NULL,
     cluster_id text NOT NULL,
     group_id text NOT NULL,
     starts jsonb NOT NULL,
-    rewind_to timestamptz,
     -- An upgrade adds the following columns to an existing table.
     unknown_types jsonb NOT NULL DEFAULT jsonb_build_object(),
     ignored_types text[] NOT NULL DEFAULT ARRAY[]::text[],
@@ -62,6 +55,7 @@ CREATE TABLE IF NOT EXISTS {group} (
     former_names text[] NOT NULL DEFAULT ARRAY[]::text[],
     topics text[] NOT NULL DEFAULT ARRAY[]::text[],
     history jsonb,
+    handler_history jsonb,
     PRIMARY KEY (consumer, cluster_id, group_id)
 )
 
@@ -172,7 +166,7 @@ ORDER BY 1
 -- name: grant_inbox
 -- Grant a role the rights to run consumers on the inbox and the tables that belong to it, except the journal.
 GRANT SELECT, INSERT, UPDATE, DELETE
-ON {inbox}, {dead_letter}, {job}, {member}, {attempt}, {group} TO {role}
+ON {inbox}, {dead_letter}, {job}, {member}, {attempt}, {group}, {position} TO {role}
 
 -- name: grant_journal
 -- Let a role read the journal and add entries.
@@ -182,9 +176,10 @@ GRANT SELECT, INSERT ON {journal} TO {role}
 -- Read where a consumer group began. A new group has no row.
 SELECT starts FROM {group} WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
 
--- name: read_group_loss
--- Read how far a group has to be rewound, in seconds since the epoch; NULL or no row if it has lost nothing.
-SELECT extract(epoch FROM rewind_to)::float8 FROM {group}
+-- name: read_halt
+-- Read the time, in milliseconds, since which a group has lost commits, if an earlier release has halted it for that.
+SELECT (1000 * extract(epoch FROM (to_jsonb(stored) ->> 'rewind_to')::timestamptz))::bigint
+FROM {group} AS stored
 WHERE consumer = %(consumer)s AND cluster_id = %(cluster)s AND group_id = %(group)s
 
 -- name: read_index_validity

@@ -15,6 +15,7 @@ from confluent_kafka import KafkaException, Message
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import AccessDenied, Failed, Unreachable
+from outbox_connectors.shared.clients.committed_offsets import CommittedOffset
 from outbox_consumers.application import account
 from outbox_consumers.application.account import (
     Account,
@@ -29,6 +30,8 @@ from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.failures.dead_letter import describe
 from outbox_consumers.inbox import retention
 from outbox_consumers.loop.offsets import first_offset
+from outbox_consumers.loop.position import Position, choose_position
+from outbox_consumers.loop.saved_positions import SavedPositions
 from outbox_consumers.loop.stored_groups import StoredGroup, current_events, groups_of, read_groups
 from outbox_consumers.records.subscription import Interest, Subscription
 from outbox_consumers.sql import WEBHOOKS_CONSUMER
@@ -60,9 +63,7 @@ class AuditedInbox:
         self._definition = definition
         self._lend_kafka = kafka_lender(definition)
         self._readers: dict[str, OffsetReader] = {}  # by group
-        with explaining_inbox_errors(conn, consumer.table):
-            groups = read_groups(conn, consumer.table)
-        self.groups = [group for group in groups if consumer.name in (None, group.consumer)]
+        self.groups = self._read_groups()
         if consumer.name and any(group.sends_webhooks for group in self.groups):
             self._consumer = replace(consumer, jobs_name=WEBHOOKS_CONSUMER)
 
@@ -70,6 +71,11 @@ class AuditedInbox:
         if consumer.reference is None and self.groups:  # no application, so use the types in the inbox
             stored = _with_stored_types(consumer.subscription, self.groups)
             self.subscription = replace(stored, ignored=stored.ignored - stored.types)
+
+    def _read_groups(self) -> list[StoredGroup]:
+        with explaining_inbox_errors(self._conn, self._consumer.table):
+            groups = read_groups(self._conn, self._consumer.table)
+        return [group for group in groups if self._consumer.name in (None, group.consumer)]
 
     def find_refusal(self) -> str | None:
         """Return the error that would prevent the application from starting, or None.
@@ -142,6 +148,9 @@ class AuditedInbox:
             self.offsets_problem = str(error)
             passed.clear()
 
+        # A running consumer may have passed further events of unknown types, which are owed by now.
+        self.groups = self._read_groups()
+        groups = [group for group in self.groups if name in (None, group.consumer)]
         with explaining_inbox_errors(self._conn, self._consumer.table):
             window_start = retention.read_window_start(self._conn, self._consumer.table, name)
         topic_ids = {topic: found.id for topic, found in described.items()}
@@ -175,21 +184,41 @@ class AuditedInbox:
         if group_id not in self._readers:
             self._readers[group_id] = OffsetReader(self._definition.kafka, group_id)
         partitions = [(name, number) for number in range(len(topic.starts))]
-        committed = self._readers[group_id].read_group_offsets(partitions)
+        committed = self._readers[group_id].read_committed(partitions)
         if began[0] != topic.id and not committed:
             return  # the group may read a copy of the topic in another cluster
+
+        stored = [group for group in groups if group.group_id == group_id]
+        saved = self._read_saved(stored, partitions, topic.id)
 
         # Only a consumer's first group skips events on purpose. Events skipped by a later group are lost.
         beginnings = [began, *(other.starts[name] for other in groups if name in other.starts)]
         for partition in partitions:
             number = partition[1]
             start = min(first_offset(beginning, topic.id, number) for beginning in beginnings)
-            yield partition, range(start, committed.get(partition, first_offset(began, topic.id, number)))
+            current = committed.get(partition, CommittedOffset())
+            position = choose_position(current, saved.get(partition), topic.id, is_new=not stored)
+            yield (
+                partition,
+                range(start, position.offset if position else first_offset(began, topic.id, number)),
+            )
+
+    def _read_saved(
+        self, groups: Sequence[StoredGroup], partitions: Sequence[Partition], topic_id: str
+    ) -> dict[Partition, Position]:
+        saved: dict[Partition, Position] = {}
+        with explaining_inbox_errors(self._conn, self._consumer.table):
+            for group in groups:
+                positions = SavedPositions(self._consumer.table, group.key).read(self._conn, partitions)
+                saved |= {partition: at for partition, at in positions.items() if at.topic_id == topic_id}
+        return saved
 
 
 def _with_stored_types(subscription: Subscription, groups: Sequence[StoredGroup]) -> Subscription:
     handled = {event_type.encode() for _, event_type in current_events(groups)}
-    unknown = frozenset(name for group in groups for name in group.unknown_types) - handled
+    unknown = (
+        frozenset(name for group in groups for name in (*group.unknown_types, *group.owed_types)) - handled
+    )
     ignored = frozenset.intersection(*(group.ignored_types for group in groups))
     return replace(subscription, unknown=unknown, ignored=ignored)
 

@@ -14,8 +14,7 @@ from outbox_connectors.shared.text.quantities import some_of
 from outbox_connectors.shared.text.shell import as_invoked, command
 from outbox_consumers.application.account import Account, EntryCount, EventState, StateReason
 from outbox_consumers.application.topics import type_text
-from outbox_consumers.loop.application_command import with_django_settings
-from outbox_consumers.loop.recent_commits import rewind_command
+from outbox_consumers.loop.application_command import rewind_command, with_django_settings
 from outbox_consumers.loop.stored_groups import StoredGroup
 from outbox_consumers.loop.unknown_types import rewind_time
 from outbox_pipeline.cli import status
@@ -58,8 +57,7 @@ class Repairs:
     refusal: str | None = None  # why the consumer's code would not start
 
     def of_account(self, account: Account) -> Iterator[Finding]:
-        """Yield findings about halted groups and about unapplied events, grouped by cause."""
-        yield from self._halted(lambda _: self.reference)
+        """Yield findings about unapplied events, grouped by cause."""
         is_shared = len({group.consumer for group in self.groups}) > 1
         for reason in StateReason:
             if account.counts[reason] and not reason.state.is_settled:
@@ -81,7 +79,6 @@ class Repairs:
 
         `find_reference` returns MODULE:APP for a consumer's name, if that is known.
         """
-        yield from self._halted(find_reference)
         for entries in counts:
             if entries.reason in (StateReason.DEAD_LETTER, StateReason.PARKED):
                 age = duration(entries.oldest_seconds)
@@ -98,16 +95,27 @@ class Repairs:
                 rewind = _rewind(since, [group], self.now, find_reference(group.consumer))
                 advice = _skipped_advice(group.unknown_types, [group])
                 yield _finding(StateReason.UNKNOWN_TYPE, cause, NextStep(advice, (rewind,)))
+            yield from self._owed(group)
 
-    def _halted(self, find_reference: Callable[[str], str | None]) -> Iterator[Finding]:
-        for group in self.groups:
-            if group.lost_since is not None:
-                cause = f"consumer {group.consumer} has halted, because its database has lost commits"
-                advice = (
-                    f"{_REWIND}. If the database was restored to an earlier time, rewind to that time instead"
-                )
-                rewind = _rewind(group.lost_since, [group], self.now, find_reference(group.consumer))
-                yield Finding("commits_lost", Severity.CRITICAL, cause, NextStep(advice, (rewind,)))
+    def of_incompatible(self, counts: Mapping[str, int]) -> Iterator[Finding]:
+        """Yield a finding for each consumer with events or jobs that its code cannot read."""
+        for consumer, events in sorted(counts.items()):
+            cause = (
+                f"consumer {consumer} cannot read {count(events, 'event')}, because of a version or a "
+                "payload that its handler does not take. Later events with the same keys wait"
+            )
+            advice = "deploy a release that can read them. The consumer's log shows why each event waits"
+            yield Finding("incompatible_events", Severity.WARNING, cause, NextStep(advice))
+
+    def _owed(self, group: StoredGroup) -> Iterator[Finding]:
+        """Yield a finding about owed events without a handler. A running consumer handles the others."""
+        owed = group.owed_types
+        unhandled = {name: since for name, since in owed.items() if type_text(name) not in group.handlers}
+        if unhandled:
+            first = f"{rewind_time(min(unhandled.values()), self.now):%Y-%m-%d %H:%M:%S} UTC"
+            names = some_of(sorted(map(type_text, unhandled)), TYPES_SHOWN)
+            cause = f"consumer {group.consumer} has deferred {names} events since {first}"
+            yield _finding(StateReason.UNKNOWN_TYPE, cause, NextStep(_owed_advice(unhandled)))
 
     def _step_for(self, reason: StateReason, account: Account) -> NextStep:
         if self.refusal and reason not in (StateReason.DEAD_LETTER, StateReason.PARKED):
@@ -131,8 +139,10 @@ class Repairs:
         affected = [group for group in self.groups if group.consumer in account.consumers[reason]]
         rewind = (_rewind(since, affected or self.groups, self.now, self.reference),)
         if reason is StateReason.UNKNOWN_TYPE:
-            advice = _skipped_advice(account.unknown_types, affected or self.groups)
-            return NextStep(advice, rewind if self.groups else ())
+            groups = affected or self.groups
+            if None not in account.unknown_types and not any(group.unknown_types for group in groups):
+                return NextStep(_owed_advice(account.unknown_types))
+            return NextStep(_skipped_advice(account.unknown_types, groups), rewind if groups else ())
 
         advice = f"{_REWIND}. The inbox skips the events that were already applied"
         if reason is StateReason.NOT_IN_THE_INBOX:
@@ -207,12 +217,10 @@ def rewind_reminder(
 
 
 def _rewind(since: datetime, groups: Iterable[StoredGroup], now: datetime, reference: str | None) -> str:
-    """Return a command that rewinds to `since`, or to an earlier skipped event or lost commit."""
+    """Return a command that rewinds to `since`, or to an earlier skipped event."""
     times = [since]
     for group in groups:
         times += [rewind_time(milliseconds, now) for milliseconds in group.unknown_types.values()]
-        if group.lost_since is not None:
-            times.append(group.lost_since)
     return rewind_command(min(times), reference)
 
 
@@ -236,14 +244,22 @@ def _skipped_advice(types: Collection[bytes | None], groups: Sequence[StoredGrou
             f"the events have a handler now, but are not redelivered automatically. To handle them, {_REWIND}"
         )
 
+    return f"{_ignore_advice(types)}. Otherwise, add a handler and deploy the change. Then {_REWIND}"
+
+
+def _owed_advice(types: Collection[bytes | None]) -> str:
+    return (
+        f"{_ignore_advice(types)}. Otherwise, deploy a handler before Kafka deletes their records. "
+        "It will receive the events without any further step"
+    )
+
+
+def _ignore_advice(types: Collection[bytes | None]) -> str:
     literals = sorted(json.dumps(type_text(name), ensure_ascii=False) for name in types if name is not None)
     declarations = [f"app.ignore({', '.join(literals[:TYPES_SHOWN])})"] if literals else []
     if None in types:
         declarations.append('Policies(untyped="skip")')
-    return (
-        f"if the events are not meant for this consumer, deploy it with {' and '.join(declarations)}. "
-        f"Otherwise, add a handler and deploy the change. Then {_REWIND}"
-    )
+    return f"if the events are not meant for this consumer, deploy it with {' and '.join(declarations)}"
 
 
 def finding_lines(findings: Iterable[Finding]) -> Lines:

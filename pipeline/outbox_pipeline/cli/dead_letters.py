@@ -163,9 +163,12 @@ def show(invocation: Invocation, selection: _Selection) -> CommandResult:
 def retry(selection: _Selection, rate: float, dry_run: bool) -> CommandResult:
     """Retry dead letters.
 
-    The events keep their ids and their order within each key. A running consumer or worker handles the
-    retried events within about a second. An event that fails again becomes a dead letter again. With
-    --parked, the events are retried immediately instead of at their next scheduled attempt.
+    Later events with the same key may have been applied meanwhile, so a retried event can overwrite newer
+    state. The events keep their ids, and those with the same key are retried oldest first.
+
+    A running consumer or worker handles the retried events within about a second. An event that fails again
+    becomes a dead letter again. With --parked, the events are retried immediately instead of at their next
+    scheduled attempt. No later event has passed a parked event.
     """
     if selection.parked:
         return _retry_parked(selection, rate, dry_run)

@@ -13,9 +13,11 @@ import click
 
 from outbox_connectors.definition import Definition
 from outbox_connectors.errors import ExitCode
+from outbox_connectors.shared.text import formatting
 from outbox_connectors.shared.text.shell import as_invoked
 from outbox_consumers.application import Application
 from outbox_consumers.application.check import Forecast, Rehearsal, examine_name, find_old_events, rehearse
+from outbox_consumers.application.owed import OwedEvents, count_owed
 from outbox_consumers.application.topics import receiver_of
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
@@ -40,7 +42,7 @@ _FORECASTS: Final = {
     Forecast.PARKED: (ExitCode.CRITICAL, "{share} would be parked"),
     Forecast.DEAD_LETTER: (ExitCode.CRITICAL, "{share} would become dead letters"),
     Forecast.UNREADABLE: (ExitCode.WARNING, "{share} would become dead letters if the handler reads data"),
-    Forecast.NO_HANDLER: (ExitCode.WARNING, "{type} has no handler: {count:,} would be skipped"),
+    Forecast.NO_HANDLER: (ExitCode.WARNING, "{type} has no handler: {count:,} would not be handled"),
     Forecast.TOPIC_NOT_READ: (ExitCode.WARNING, "{type} has a handler, but its topic is not read"),
     Forecast.NO_TYPE: (ExitCode.OK, "{count:,} {type} would be skipped"),
     Forecast.STILL_FAILS: (ExitCode.WARNING, "{dead_letters} would still fail ({type})"),
@@ -81,6 +83,8 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
             own = groups_of(app.name, read_groups(conn, app.table)) if has_inbox else []
             name = _examine_name(app, conn, reference) if has_inbox else None
             old_events = {} if name else find_old_events(app, own)
+            receiver = receiver_of(app)
+            owed = count_owed(receiver, conn, own) if receiver and not name else OwedEvents()
 
     findings = _findings(rehearsal)
     warnings = []
@@ -104,6 +108,10 @@ def check(invocation: Invocation, reference: str, last: int) -> CommandResult:
         "name": name,
         "findings": findings,
         "rewind": _needed_rewind(app, own, reference),
+        "owed": [
+            {"event_type": one, "events": owed.events[one], "partly_lost": one in owed.partly_lost}
+            for one in sorted({*owed.events, *owed.partly_lost})
+        ],
         "old_events": sum(map(len, old_events.values())),
         "warnings": warnings,
     }
@@ -208,10 +216,20 @@ def _lines(document: dict[str, Any], old_events: str | None) -> Lines:
         if finding["forecast"] == Forecast.TOPIC_NOT_READ:
             yield f"{'':11}{unread_topic_advice([reason['reason'] for reason in finding['reasons']])}"
 
+    for owed in document["owed"]:
+        yield Line(_describe_owed(**owed), "note     ", "yellow")
     if old_events:
         yield Line(old_events, "note     ", "yellow")
     if document["rewind"]:
         yield Line(document["rewind"], "to do    ", "yellow")
+
+
+def _describe_owed(event_type: str, events: int, partly_lost: bool) -> str:
+    earlier = formatting.count(events, "event")
+    text = f"the handler of {event_type} will first receive {earlier} from before its deployment"
+    if partly_lost:
+        return f"{text}. Kafka has deleted earlier ones: publish them again with outboxctl replay"
+    return text
 
 
 def _dead_letters(count: int) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -122,7 +122,7 @@ def init(
                 remedy=f"pass --table {other}.{table}",
             )
         existing = schema.find_existing(conn, table, todo)
-        todo = schema.find_missing_columns(conn, todo) + todo
+        columns = schema.find_missing_columns(conn, todo)
         todo += row_security.steps(
             table, roles, consumers, jobs=with_jobs or not durable.missing(conn, table)
         )
@@ -133,13 +133,16 @@ def init(
             if consumers:
                 row_security.check_roles(conn, table, roles)
 
+        tables = list(sql.tables(table).values())
         with _set_up_errors():
-            if not dry_run:
+            if not dry_run:  # the columns come first, because a new index may need one
+                add_columns = partial(schema.apply, conn, columns)
+                table_locks.run(conn, tables, add_columns, on_progress=output.print_progress)
                 schema.build_indexes(conn, table, todo, output.print_progress)
-            table_locks.run(conn, list(sql.tables(table).values()), set_up, on_progress=output.print_progress)
+            table_locks.run(conn, tables, set_up, on_progress=output.print_progress)
             if not dry_run:
                 discard_index.build(conn, table, output.print_progress)
-    return _initialized(todo, existing, dry_run)
+    return _initialized(columns + todo, existing, dry_run)
 
 
 @inbox.command()
@@ -147,11 +150,11 @@ def init(
 def status(target: InboxTarget) -> CommandResult:
     """Show the processing status of each consumer's events.
 
-    Lists dead letters, parked events, unknown types and halted consumers, with a suggested next step for
-    each. Also shows partitions, jobs, and how far back the inbox keeps event ids. If the table is larger than
-    64 MB, the numbers of applied events and finished jobs are estimated from a sample.
+    Lists dead letters, parked events, unknown types and events that the code cannot read, with a suggested
+    next step for each. Also shows partitions, jobs, and how far back the inbox keeps event ids. If the table
+    is larger than 64 MB, the numbers of applied events and finished jobs are estimated from a sample.
 
-    Exits 4 for a warning, such as a dead letter, and 5 if a consumer has halted. Use outboxctl audit --inbox
+    Exits 4 for a warning, such as a dead letter. Use outboxctl audit --inbox
     to find unread and missing events.
     """
     table = target.table
@@ -160,6 +163,7 @@ def status(target: InboxTarget) -> CommandResult:
         sample = choose_sample(conn, table, MIN_SAMPLE_BLOCKS)
         who = retention.read_receipt_times(conn, table, sample)
         counts = account.count_entries(conn, table, sample)
+        incompatible = account.count_incompatible(conn, table)
         lacks_index = not sample.is_whole and not discard_index.exists(conn, table)
         groups = read_groups(conn, table)
         window = retention.read_window_start(conn, table)
@@ -171,13 +175,15 @@ def status(target: InboxTarget) -> CommandResult:
     counts = [entries for entries in counts if target.includes(entries.consumer)]
     groups = [group for group in groups if target.includes(group.consumer)]
     find_reference = partial(consumer_database.find_reference, target)
-    findings = list(Repairs(target.options, groups, datetime.now(UTC)).of_tables(counts, find_reference))
+    incompatible = {name: events for name, events in incompatible.items() if target.includes(name)}
+    repairs = Repairs(target.options, groups, datetime.now(UTC))
+    findings = [*repairs.of_incompatible(incompatible), *repairs.of_tables(counts, find_reference)]
     document = {
         "table": table,
         "forgotten_before": retention.day_of(UUID(bytes=window)).isoformat() if window else None,
         "last_forgotten": forgotten,
         "percent_read": {"inbox": sample.percent, "jobs": job_sample.percent},
-        "consumers": _consumers(who, counts, groups),
+        "consumers": _consumers(who, counts, groups, incompatible),
         "partitions": [{"name": p.name, "day": p.day, "bytes": p.bytes, "rows": p.rows} for p in parts],
         "parked": _parked(counts),
         "queues": [queue for queue in _queues(states, workers) if target.includes(queue["consumer"])],
@@ -190,7 +196,12 @@ def status(target: InboxTarget) -> CommandResult:
     return CommandResult(document, lines, findings=findings)
 
 
-def _consumers(claims: Entries, counts: Sequence[EntryCount], groups: Sequence[StoredGroup]) -> Entries:
+def _consumers(
+    claims: Entries,
+    counts: Sequence[EntryCount],
+    groups: Sequence[StoredGroup],
+    incompatible: Mapping[str, int],
+) -> Entries:
     claimed = {row["consumer"]: row for row in claims}
     consumers = []
     for name in sorted({entries.consumer for entries in counts} | {group.consumer for group in groups}):
@@ -200,15 +211,16 @@ def _consumers(claims: Entries, counts: Sequence[EntryCount], groups: Sequence[S
                 states[entries.reason.state] += entries.events
 
         its_groups = [group for group in groups if group.consumer == name]
+        skipped = {type_text(one) for group in its_groups for one in group.unknown_types}
+        owed = {type_text(one) for group in its_groups for one in group.owed_types}
+        handled = {event_type for group in its_groups for event_type in group.handlers}
         consumers.append(
             {
                 "consumer": name,
                 "events": sum(states.values()),
                 "states": states,
-                "unknown_types": sorted(
-                    {type_text(one) for group in its_groups for one in group.unknown_types}
-                ),
-                "halted": any(group.lost_since for group in its_groups),
+                "unknown_types": sorted(skipped | (owed - handled)),
+                "incompatible": incompatible.get(name, 0),
                 "first_received": claimed.get(name, {}).get("first_received"),
                 "last_received": claimed.get(name, {}).get("last_received"),
             }

@@ -40,11 +40,10 @@ def rewind_(
 
     The command fails while the group has members. Offsets are never moved forward. After the next start, the
     inbox skips the events that were already applied. The consumer handles only the events that it skipped
-    earlier, for example because their type had no handler.
+    earlier, for example because their type was ignored.
 
-    The command asks for confirmation before --forget removes events from the inbox. It also asks in two other
-    cases: the inbox no longer has ids as old as the rewind time, or the consumer has detected that database
-    commits from before that time were lost.
+    The command asks for confirmation before --forget removes events from the inbox. It also asks if the
+    inbox no longer has ids as old as the rewind time.
     """
     since = moment(to, "--to")
     if since is None or since > datetime.now(UTC):
@@ -66,8 +65,6 @@ def rewind_(
         for text in warnings:
             output.print_warning(text)
         if not dry_run:
-            if plan.gives_up_lost_events:
-                invocation.confirm("Continue without the earlier lost events?", "this rewind", yes=yes)
             if event_type is not None:
                 question = f"Let {app.name} apply {forgotten:,} {event_type} events again?"
                 invocation.confirm(question, "rewind --forget", yes=yes)
@@ -120,12 +117,6 @@ def _plan_lines(plan: RewindPlan, event_type: str | None, forgotten: int) -> Lin
 
 
 def _warnings(consumer: Consumer, plan: RewindPlan) -> Iterator[str]:
-    if plan.gives_up_lost_events:
-        yield (
-            "the database has lost commits. To recover them, rewind to "
-            f"{plan.lost_since:%Y-%m-%dT%H:%M:%SZ}. Otherwise the consumer continues without the events "
-            "in between"
-        )
     truncated = [f"{move.topic}/{move.partition}" for move in plan.moves if move.truncated]
     if truncated:
         yield (

@@ -155,7 +155,7 @@ def _lacking(
 def _lacking_on_inboxes(
     found: Sequence[inboxes.InboxAccess], definition: Definition
 ) -> Iterator[tuple[str, sql.Composable, bool]]:
-    """Like `_lacking`, but for the privileges that are needed to count dead letters."""
+    """Like `_lacking`, but for the privileges that are needed to count dead letters and read positions."""
     schemas = {inbox.schema: inbox.owns_schema for inbox in found if not inbox.uses_schema}
     schemas.pop(definition.outbox.table.schema, None)
     for schema, is_owned in schemas.items():
@@ -163,9 +163,9 @@ def _lacking_on_inboxes(
         yield f"USAGE on schema {schema}", grant, is_owned
 
     for inbox in found:
-        if inbox.may_count:
-            continue
-        for table, columns in inbox.counted_columns.items():
+        lacking = {} if inbox.may_count else inbox.counted_columns
+        lacking |= {} if inbox.may_read_progress else inbox.progress_columns
+        for table, columns in lacking.items():
             names = sql.SQL(", ").join(map(sql.Identifier, columns))
             grant = sql.SQL("SELECT ({}) ON {}").format(names, sql.Identifier(table.schema, table.name))
             yield f"SELECT ({', '.join(columns)}) on {table}", grant, inbox.owns_tables
@@ -201,7 +201,8 @@ def drop_role(conn: Connection, definition: Definition, name: str) -> None:
         objects.append(sql.SQL("SCHEMA {}").format(sql.Identifier(schema)))
     for inbox in inboxes.find(conn, name):
         if inbox.owns_tables:
-            objects += [sql.Composed([sql.Identifier(one.schema, one.name)]) for one in inbox.counted_columns]
+            read_tables = inbox.counted_columns | inbox.progress_columns
+            objects += [sql.Composed([sql.Identifier(one.schema, one.name)]) for one in read_tables]
         if inbox.owns_schema:
             objects.append(sql.SQL("SCHEMA {}").format(sql.Identifier(inbox.schema)))
     objects.append(sql.SQL("DATABASE {}").format(sql.Identifier(definition.postgres.database)))

@@ -277,6 +277,15 @@ FROM pg_ls_waldir()
 SELECT g.group_id, g.consumer, (SELECT count(*) FROM (SELECT FROM {dead_letter} WHERE consumer = g.consumer LIMIT %(limit)s) AS d)
 FROM (SELECT DISTINCT group_id, consumer FROM {group} WHERE group_id = ANY (%(groups)s::text[])) AS g
 
+-- name: watch_count_inbox_incompatible
+-- Count a consumer's parked events and jobs that wait for code which can read them, up to `limit`. Reads nothing of an event.
+SELECT count(*)
+FROM (
+    SELECT FROM {job}
+    WHERE consumer IN (%(consumer)s, %(consumer)s || ' (parked)') AND incompatible AND state NOT IN ('done', 'dead')
+    LIMIT %(limit)s
+) AS waiting
+
 -- name: watch_find_inboxes
 -- Find the consumers' inboxes by their tables of groups and dead letters, and read a role's privileges on them.
 -- NULL stands for the current role, and a role that does not exist has the privileges of PUBLIC. Catalogs only.
@@ -287,7 +296,9 @@ SELECT
     bool_and(has_column_privilege(r.name, a.attrelid, a.attnum, 'SELECT')) AS may_count,
     has_table_privilege(r.name, d.oid, 'SELECT') AS may_list,
     pg_has_role(g.relowner, 'USAGE') AND pg_has_role(d.relowner, 'USAGE') AS owns_tables,
-    pg_has_role(n.nspowner, 'USAGE') AS owns_schema
+    pg_has_role(n.nspowner, 'USAGE') AS owns_schema,
+    progress.has_progress,
+    progress.may_read_progress
 FROM pg_class AS d
 JOIN pg_namespace AS n ON n.oid = d.relnamespace
 JOIN pg_class AS g ON g.relnamespace = n.oid AND g.relname = (left(d.relname, -length('_dead_letter')) || '_group')::name
@@ -296,7 +307,23 @@ JOIN pg_attribute AS a ON a.attrelid IN (d.oid, g.oid)
 CROSS JOIN (
     SELECT coalesce((SELECT rolname FROM pg_roles WHERE rolname = coalesce(%(role)s::text, current_user::text)), 'public')
 ) AS r (name)
+CROSS JOIN LATERAL (
+    SELECT count(*) = 8 AS has_progress, count(*) FILTER (WHERE has_column_privilege(r.name, c.oid, b.attnum, 'SELECT')) = 8 AS may_read_progress
+    FROM pg_class AS c
+    JOIN pg_attribute AS b ON b.attrelid = c.oid
+    WHERE c.relnamespace = n.oid AND c.relkind = 'r' AND (
+        c.relname = (left(g.relname, -length('_group')) || '_position')::name AND b.attname IN ('group_id', 'topic', 'partition', 'topic_id', 'offset')
+        OR c.relname = (left(g.relname, -length('_group')) || '_job')::name AND b.attname IN ('consumer', 'state', 'incompatible')
+    )
+) AS progress
 WHERE d.relname LIKE '%%\_dead\_letter' AND d.relkind = 'r' AND g.relkind = 'r' AND d.relpersistence <> 't'
-GROUP BY n.oid, n.nspname, n.nspowner, g.relname, g.relowner, d.oid, d.relowner, r.name
+GROUP BY n.oid, n.nspname, n.nspowner, g.relname, g.relowner, d.oid, d.relowner, r.name, progress.has_progress, progress.may_read_progress
 HAVING count(*) = 3
 ORDER BY 1, 2
+
+-- name: watch_read_inbox_positions
+-- Read the saved positions of these groups. If a retired consumer has used the same group, its position is the lower one.
+SELECT group_id, topic, partition, topic_id, max("offset")
+FROM {position}
+WHERE group_id = ANY (%(groups)s::text[])
+GROUP BY group_id, topic, partition, topic_id

@@ -246,11 +246,10 @@ def _warnings(facts: Facts) -> Iterator[str]:
 
 def _blind_spots(facts: Facts) -> Iterator[str]:
     """Yield notes about losses that could go undetected. The notes are shown only if there is no fault."""
-    for check in (connector.unknown_holder, connector.tolerated_errors, arrivals.unknown_topics):
+    of_publisher = (connector.unknown_holder, connector.tolerated_errors, arrivals.unknown_topics)
+    for check in (*of_publisher, groups.unchecked_dead_letters, groups.unread_positions):
         if note := check(facts):
             yield note
-    if note := groups.unchecked_dead_letters(facts):
-        yield note
     if facts.postgres is not None and facts.postgres.why_not_checked:
         yield f"the connector was not checked against its database: {facts.postgres.why_not_checked}"
     yield from facts.destination.notes

@@ -194,9 +194,9 @@ def test_after_a_documented_field_rename_old_and_new_payloads_are_both_handled(s
         assert conn.execute("TABLE invoice").fetchall() == [(6, Decimal("5.00")), (7, Decimal("9.90"))]
 
         rolled_back = bench.app("old")
-        rolled_back.handler("OrderPlaced", version=1)(lambda conn, event: event.data.get("total"))
+        rolled_back.handler("OrderPlaced")(lambda conn, event: event.data.get("total"))
         result = rolled_back.test(written(conn), conn)
-        assert (result.processed, result.dead) == (1, 1)
+        assert (result.processed, result.parked) == (1, 1)
 
 
 def test_topics_can_be_added_to_and_removed_from_a_consumer_as_documented(

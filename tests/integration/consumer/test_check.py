@@ -49,7 +49,9 @@ def forecasts(document: dict[str, Any]) -> dict[tuple[str, str], int]:
 def consume(app: Consumer, records: int) -> None:
     counters = app.counters
     with running(app):
-        until(lambda: counters.processed + counters.dead_letters + counters.skipped == records)
+        until(
+            lambda: counters.processed + counters.dead_letters + counters.parked + counters.skipped == records
+        )
 
 
 def test_check_command_predicts_which_events_a_new_consumer_version_will_fail_on(
@@ -59,7 +61,7 @@ def test_check_command_predicts_which_events_a_new_consumer_version_will_fail_on
         bench.send({"reference": number}, kind="OrderPaid")
     bench.flush()
     old = bench.app()
-    old.handler(OrderPaid)(done)
+    old.handler(OrderPaid, on_failure="dead_letter")(done)
     consume(old, 5)
     for number in range(900):
         bench.send({"amount" if number < 31 else "total": 1}, kind="OrderPlaced", key=str(number))
@@ -83,10 +85,10 @@ def test_check_command_predicts_which_events_a_new_consumer_version_will_fail_on
 
     deployed = new(done)
     consume(deployed, 995)
-    assert deployed.counters.dead_letters == predicted["dead_letter", "OrderPlaced"]
+    assert deployed.counters.parked == predicted["parked", "OrderPlaced"]
     assert deployed.counters.processed == predicted["passes", "OrderPlaced"]
     assert deployed.counters.skipped == predicted["no_handler", "OrderShipped"]
-    assert "31 dead letters would still fail (OrderPlaced)" in on_app(new(never), CHECK, 4)
+    assert "5 dead letters would still fail (OrderPaid)" in on_app(old, CHECK, 4)
 
 
 def test_check_command_joins_no_consumer_group_and_needs_only_read_access(
@@ -123,7 +125,7 @@ def test_check_command_examines_only_the_latest_committed_records(
     producer.flush(PATIENCE_SECONDS)
     producer.abort_transaction(PATIENCE_SECONDS)
     assert list(forecasts(on_app.document(app, f"{CHECK} --last 20"))) == [("passes", "OrderPlaced")]
-    assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 10
+    assert forecasts(on_app.document(app, CHECK, 5))["parked", "OrderPlaced"] == 10
 
 
 def test_check_command_predicts_what_a_consumer_would_do_with_each_failing_event(
@@ -146,7 +148,7 @@ def test_check_command_predicts_what_a_consumer_would_do_with_each_failing_event
         ("parked", "park"),
         ("dead_letter", "dead_letter"),
         ("stops", "stop"),
-        ("dead_letter", "Newer"),
+        ("parked", "Newer"),
         ("dead_letter", "\\x1b[2J"),
         ("unreadable", "Binary"),
     }
@@ -177,23 +179,25 @@ def test_check_command_does_not_predict_retries_of_dead_letters_that_a_handler_r
     assert forecasts(on_app.document(app, CHECK)) == {("untested", "Placed"): 1, ("now_passes", "Paid"): 1}
 
 
-def test_consumer_check_command_passes_once_the_failing_dead_letter_is_discarded(
-    bench: Bench, on_app: ApplicationCommands
+@pytest.mark.parametrize(("policy", "forecast"), [("dead_letter", "dead_letter"), ("block", "parked")])
+def test_consumer_check_command_passes_once_the_failing_event_is_discarded(
+    bench: Bench, on_app: ApplicationCommands, policy: Any, forecast: str
 ) -> None:
-    bench.send({"amount": 1}, kind="OrderPlaced")
+    bench.send({"amount": 1}, kind="OrderPlaced", key="other")
     bench.send({"total": 1}, kind="OrderPlaced")
     bench.flush()
     app = bench.app()
-    app.handler(OrderPlaced)(done)
+    app.handler(OrderPlaced, on_failure=policy)(done)
     consume(app, 2)
-    on_app(app, CHECK, 4)
+    on_app(app, CHECK, 5 if forecast == "parked" else 4)
 
-    on_app(app, "dead-letters discard billing:app --error UnreadablePayload --yes")
+    parked = "--parked" if forecast == "parked" else ""
+    on_app(app, f"dead-letters discard billing:app {parked} --error IncompatiblePayload --yes")
     on_app(app, CHECK)
 
     bench.send({"amount": 2}, kind="OrderPlaced")
     bench.flush()
-    assert forecasts(on_app.document(app, CHECK, 5))["dead_letter", "OrderPlaced"] == 1
+    assert forecasts(on_app.document(app, CHECK, 5))[forecast, "OrderPlaced"] == 1
 
 
 def test_check_command_predicts_the_outcomes_of_new_events_and_failed_jobs_of_a_job_queue(
@@ -210,7 +214,7 @@ def test_check_command_predicts_the_outcomes_of_new_events_and_failed_jobs_of_a_
     bench.send({"amount": 1}, kind="OrderPlaced")
     bench.flush()
     assert forecasts(on_app.document(app, CHECK, 5)) == {
-        ("dead_letter", "OrderPlaced"): 1,
+        ("parked", "OrderPlaced"): 1,
         ("now_passes", "OrderPlaced"): 150,
     }
 

@@ -81,7 +81,9 @@ CHANGES: Final = {
         [BILLING, MAIL], [WIDER_BILLING, MAIL], between=[[WIDER_BILLING, BILLING], [BILLING]]
     ),
     "rollback": Change([WIDER_BILLING, WIDER_MAIL], [WIDER_BILLING, WIDER_MAIL], between=[[BILLING]]),
-    "upgrade": Change([BILLING, MAIL], [MAIL, BILLING], upgrade="UPDATE inbox_group SET history = NULL"),
+    "upgrade": Change(
+        [BILLING, MAIL], [MAIL, BILLING], upgrade="UPDATE inbox_group SET handler_history = NULL"
+    ),
     "a second handler for a type": Change([BILLING, WIDER_MAIL], [WIDER_BILLING, WIDER_MAIL]),
     "two handlers for a type in one release": Change([BILLING, MAIL], [WIDER_MAIL, WIDER_BILLING]),
     "move a handler, and add a topic for another": Change(

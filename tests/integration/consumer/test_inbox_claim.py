@@ -235,8 +235,9 @@ def test_inbox_sql_statements_are_valid_on_every_postgresql_version(
 ) -> None:
     with new_database(server).connect() as conn:
         schema.apply(conn, schema.steps(daily_from=date(2026, 1, 1)))
+        conn.execute("ALTER TABLE inbox_group ADD rewind_to timestamptz")  # as in an upgraded inbox
         refused = {name: reason for name in NAMES if (reason := refusal(conn, name))}
-    assert refused == {}
+    assert refused.keys() == {"server_run"}, refused  # an expression, which is part of save_positions
 
 
 def refusal(conn: psycopg.Connection, name: str) -> str:
@@ -252,7 +253,8 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "policy": composing.Identifier("own_rows"),
         "index": composing.Identifier("an_index"),
         "consumers": composing.Literal("billing"),
-        "position": composing.DEFAULT,
+        "number": composing.DEFAULT,
+        "server_run": sql.server_run("inbox"),
         "column": composing.Identifier("a_column"),
         "definition": composing.SQL("text"),
         "table_name": composing.Literal("inbox"),
@@ -262,6 +264,7 @@ def refusal(conn: psycopg.Connection, name: str) -> str:
         "find": composing.SQL("SELECT"),
         "create": composing.SQL("NULL"),
         **dict.fromkeys(("parked", "parked_name", "job_name", "suffix"), composing.Literal("x")),
+        **dict.fromkeys(("group_name", "position_name"), composing.Literal("x")),
     }
     text = sql.compose(name, "inbox", **parts).decode()
     numbers: dict[str, int] = {}

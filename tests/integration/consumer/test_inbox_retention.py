@@ -390,7 +390,7 @@ def test_missing_inbox_columns_are_reported_and_added_by_an_upgrade(
         conn.execute(
             "ALTER TABLE inbox DROP discarded_at; ALTER TABLE inbox_group DROP unknown_types,"
             " DROP ignored_types, DROP handlers, DROP former_names,"
-            " DROP topics, DROP history"
+            " DROP topics, DROP history, DROP handler_history"
         )
 
         refusal = outboxctl(capsys, "inbox", "status", *dsn, code=1)

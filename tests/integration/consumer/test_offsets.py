@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,6 +21,7 @@ from outbox_consumers.errors import Failed, Stopped, UsageError
 from outbox_consumers.inbox import schema
 from outbox_consumers.webhooks import Webhooks
 from support.kafka_admin import administrator
+from support.kafka_tools import kafka_tools
 from support.waiting import PATIENCE_SECONDS, until
 
 PROTOCOLS = [
@@ -56,6 +59,14 @@ def committed(bench: Bench) -> list[int]:
     with closing(KafkaConsumer(settings)) as client:
         places = client.committed([TopicPartition(bench.topic, n) for n in (0, 1)], PATIENCE_SECONDS)
     return [place.offset for place in places]
+
+
+def set_offset(bench: Bench, offset: int, *, keeps_metadata: bool = False) -> None:
+    settings = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
+    with closing(KafkaConsumer(settings)) as client:
+        (before,) = client.committed([TopicPartition(bench.topic, 0)], PATIENCE_SECONDS)
+        metadata = before.metadata if keeps_metadata else ""
+        client.commit(offsets=[TopicPartition(bench.topic, 0, offset, metadata)], asynchronous=False)
 
 
 def consume(bench: Bench, last: int, **settings: Any) -> Consumer:
@@ -117,9 +128,90 @@ def test_consumer_starting_at_latest_skips_nothing_after_kafka_loses_its_offsets
     assert f"topic {bench.topic} was recreated" in caplog.text
     done(admin.delete_consumer_groups([f"{bench.topic}.billing"]))
     send(bench, range(3, 6))
-    expire(bench, admin, 4)
-    with pytest.raises(Stopped, match="offsets 0 to 3 "):
-        bench.applying(start="latest").run()
+    expire(bench, admin, 3)
+    assert consume(bench, 5, start="latest").counters.duplicates == 0
+    assert (bench.effects(), committed(bench)) == (list(range(6)), [6, 0])
+
+
+@pytest.mark.parametrize("keeps_metadata", [False, True])
+def test_offsets_that_a_person_has_set_are_honoured_in_both_directions(
+    bench: Bench, caplog: pytest.LogCaptureFixture, keeps_metadata: bool
+) -> None:
+    send(bench, range(5))
+    consume(bench, 4)
+    send(bench, range(5, 10))
+
+    set_offset(bench, 8, keeps_metadata=keeps_metadata)
+    consume(bench, 9)
+    assert bench.effects() == [0, 1, 2, 3, 4, 8, 9]
+
+    set_offset(bench, 3, keeps_metadata=keeps_metadata)
+    send(bench, range(10, 11))
+    assert consume(bench, 10).counters.duplicates == 4
+    assert bench.effects() == [0, 1, 2, 3, 4, 8, 9, 5, 6, 7, 10]
+    assert caplog.text.count("offsets that another program has set") == 2
+
+    send(bench, range(11, 12))
+    assert consume(bench, 11).counters.duplicates == 0
+
+
+@pytest.mark.slow
+def test_offsets_that_are_reset_with_kafkas_own_tool_are_honoured(bench: Bench, tmp_path: Path) -> None:
+    kafka_tools(tmp_path, bench.server.name)
+    send(bench, range(2))
+    consume(bench, 1)
+    send(bench, range(2, 4))
+
+    group = ["--bootstrap-server", bench.server.kafka, "--group", f"{bench.topic}.billing"]
+    reset = ["--reset-offsets", "--all-topics", "--to-latest", "--execute"]
+    subprocess.run([tmp_path / "kafka-consumer-groups.sh", *group, *reset], check=True)
+    send(bench, range(4, 5))
+    consume(bench, 4)
+    assert bench.effects() == [0, 1, 4]
+
+
+def test_an_offset_beyond_the_end_gives_no_handler_events_from_before_its_start(bench: Bench) -> None:
+    def with_paid() -> Consumer:
+        app = bench.applying(start="latest")
+        app.handler("Paid")(write_effect)
+        return app
+
+    def send_both(number: int) -> None:
+        bench.send({"n": number}, kind="Paid", partition=0)
+        bench.flush()
+        send(bench, range(number + 1, number + 2))
+
+    send_both(0)
+    first = bench.applying(start="latest")
+    first.ignore("Paid")
+    with running(first):
+        until(lambda: committed(bench) == [2, 0])
+        send_both(2)
+        until(lambda: bench.effects() == [3])
+    with running(with_paid()):
+        send_both(4)
+        until(lambda: bench.effects() == [3, 4, 5])
+
+    set_offset(bench, 50)
+    send_both(6)
+    with running(with_paid()):
+        until(lambda: 7 in bench.effects())
+    assert bench.effects() == [3, 4, 5, 6, 7]
+
+
+def test_kafka_gets_no_offset_that_the_database_has_not_saved(bench: Bench) -> None:
+    with running(bench.applying(kafka={"auto.commit.interval.ms": 50})) as app:
+        until(lambda: committed(bench) == [0, 0])
+        bench.run(
+            "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE deadlock_detected; END';"
+            "CREATE TRIGGER fail BEFORE UPDATE ON inbox_position FOR EACH ROW EXECUTE FUNCTION fail()"
+        )
+        send(bench, range(3))
+        until(lambda: app.counters.processed == 3 and app.counters.transient >= 3)
+        assert committed(bench) == [0, 0]
+
+        bench.run("DROP TRIGGER fail ON inbox_position")
+        until(lambda: committed(bench) == [3, 0])
 
 
 def test_expired_unread_records_stop_the_consumer_unless_the_policy_is_continue(
@@ -186,9 +278,7 @@ def test_consumer_counts_records_that_kafka_deletes_while_a_failing_event_blocks
 @pytest.mark.slow
 def test_consumer_rereads_a_partition_if_its_committed_offset_is_past_the_end(bench: Bench) -> None:
     send(bench, range(3))
-    settings = {"bootstrap.servers": bench.server.kafka, "group.id": f"{bench.topic}.billing"}
-    with closing(KafkaConsumer(settings)) as client:
-        client.commit(offsets=[TopicPartition(bench.topic, 0, 50)], asynchronous=False)
+    set_offset(bench, 50)
     consume(bench, 2, start="latest")
     assert (bench.effects(), committed(bench)[0]) == ([0, 1, 2], 3)
 
@@ -201,7 +291,7 @@ def test_consumer_stops_if_it_cannot_record_the_start_offsets_of_a_new_topic(ben
         bench.run("DROP TABLE inbox_group")
         create_topic(bench.server, f"{bench.topic}.later")
         try:
-            with pytest.raises(Failed, match="cannot determine the start offsets: UndefinedTable"):
+            with pytest.raises(Failed, match=r"inbox_group.* does not exist|UndefinedTable"):
                 run.result(PATIENCE_SECONDS)
         finally:
             app.stop()

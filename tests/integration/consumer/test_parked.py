@@ -264,7 +264,7 @@ def test_taking_the_next_event_to_retry_reads_few_rows_even_with_a_long_queue(
                 PARKED.park(OwnStatements(conn), routed(key))
         taken = PARKED.take(conn)
         assert taken is not None
-        PARKED.postpone(OwnStatements(conn), taken, 1, "", 0)
+        PARKED.postpone(OwnStatements(conn), taken, 1, LookupError(), 0)
         if analyzed:
             conn.execute("ANALYZE inbox_job")
         with conn.transaction():

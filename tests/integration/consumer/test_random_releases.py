@@ -1,7 +1,8 @@
-"""Random releases, commands and rollbacks of one program, compared with a model of the effects that are due.
+"""Random releases, rollbacks, restores and other environments, compared with a model of the effects.
 
 The model knows only the documented rules. Each handler has one effect with a unique name. An effect is due
 for the events that its consumer had not read when the handler was added, wherever the handler goes later.
+Events that the consumer has read while their type was unknown count as unread.
 """
 
 from __future__ import annotations
@@ -10,22 +11,28 @@ import logging
 import random
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from copy import deepcopy
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from itertools import count
 from typing import Final, TypeAlias
 
 import pytest
 
-from fixtures.consumer import Bench
+from fixtures.consumer import Bench, running
+from outbox_consumers import GroupInUse
+from support.backups import Backups
 from support.named_application import ApplicationCommands
 from support.releases import TOPICS, Code, Effect, Shop
 from support.run_length import SEED, sized, soak_timeout
+from support.waiting import until
 
 Release: TypeAlias = dict[str, Code]
+Step: TypeAlias = Callable[["Model"], None]
 
 log = logging.getLogger(__name__)  # pytest shows the steps of a sequence that fails
 
-STEPS: Final = sized(14, 25)
+STEPS: Final = sized(10, 25)
 MAX_CONSUMERS: Final = 4
 
 
@@ -41,6 +48,7 @@ class Model:
     """Deploys releases, and predicts their effects. A position is an index into the events that were sent."""
 
     shop: Shop
+    backups: Backups
     chance: random.Random
     release: Release = field(default_factory=dict)
     numbers: count[int] = field(default_factory=count)
@@ -113,8 +121,8 @@ class Model:
         return self.release[name].handlers.split() if name in self.release else []
 
 
-def add_handler(model: Model) -> None:
-    name = model.some_name(may_be_new=True)
+def add_handler(model: Model, *, writer_is_first: bool = False) -> None:
+    name = model.some_name(may_be_new=not writer_is_first)
     code = model.release.get(name) or Code(name, "", start=model.chance.choice(["earliest", "latest"]))
     if not (missing := sorted(TOPICS.keys() - code.types)):
         return
@@ -134,6 +142,9 @@ def add_handler(model: Model) -> None:
     model.allowed_from[effect] = 0 if is_inherited or event_type in model.has_handled[name] else first
     model.started_at[effect] = end if is_inherited else first
     model.due_from[effect] = end if is_inherited else first
+
+    for _ in range(model.chance.randint(1, 2) if writer_is_first else 0):
+        model.run(name, model.release | {name: replace(code, unknown=[event_type])})
 
     declared = replace(code, distinct_from={**code.distinct_from, event_type: retired})
     model.release = with_handlers(model.release | {name: declared}, name, [*model.handlers_of(name), effect])
@@ -200,24 +211,76 @@ def run_some_consumer(model: Model) -> None:
     model.run(model.some_name())
 
 
-WEIGHTS: Final[dict[Callable[[Model], None], int]] = {
+def write_new_version_first(model: Model) -> None:
+    name, shop = model.some_name(), model.shop
+    shop.written_version += 1
+    log.warning("the writer sends version %d to %s", shop.written_version, model.release[name])
+    shop.run(model.release[name], program=list(model.release.values()))
+    shop.handled_version += 1
+    model.run(name)
+
+
+def restore_backup(model: Model) -> None:
+    """Go back to an earlier database and to its release. The events since then are due again."""
+    kept = {"shop", "backups", "chance", "numbers"}
+    backup = model.backups.take()
+    state = {one.name: deepcopy(getattr(model, one.name)) for one in fields(model) if one.name not in kept}
+    log.warning("take %s", backup)
+    for step in [run_some_consumer, *random_steps(model.chance, 2, without=restore_backup)]:
+        step(model)
+
+    log.warning("restore %s", backup)
+    model.backups.restore(backup)
+    for name, value in state.items():
+        setattr(model, name, value)
+    run_some_consumer(model)
+
+
+def start_second_environment(model: Model) -> None:
+    """Let a consumer with a copy of the database, or with an empty one, read events in the same group."""
+    code, program = model.release[model.some_name()], list(model.release.values())
+    staging, is_empty = model.shop.with_database(model.backups.take()), model.chance.random() < 0.5
+    log.warning("run %s with %s database", code, "an empty" if is_empty else "a copied")
+    if is_empty:
+        staging.bench.run("TRUNCATE inbox, inbox_group, inbox_position")
+        with running(model.shop.build(code, program)):
+            until(lambda: model.shop.has_members(code))
+            with pytest.raises(GroupInUse):
+                staging.build(code, program).run()
+        model.run(code.name)
+    staging.run(code, program=program)
+
+
+def random_steps(chance: random.Random, count: int, without: Step | None = None) -> list[Step]:
+    weights = {step: weight for step, weight in WEIGHTS.items() if step is not without}
+    return chance.choices(list(weights), list(weights.values()), k=count)
+
+
+add_handler_after_its_writer: Final = partial(add_handler, writer_is_first=True)
+WEIGHTS: Final[dict[Step, int]] = {
     add_handler: 4,
     remove_handler: 1,
     move_handler: 4,
     rename_or_merge: 2,
     run_some_consumer: 2,
+    add_handler_after_its_writer: 2,
+    write_new_version_first: 1,
+    restore_backup: 1,
+    start_second_environment: 2,
 }
 
 
 @pytest.mark.slow
 @soak_timeout(1800)
 @pytest.mark.parametrize("seed", range(SEED, SEED + sized(3, 20)))
-def test_randomly_moving_handlers_between_consumers_and_back_applies_each_event_once(
-    bench: Bench, on_app: ApplicationCommands, seed: int
+def test_random_releases_restores_and_other_environments_apply_each_event_once(
+    bench: Bench, backups: Backups, on_app: ApplicationCommands, seed: int
 ) -> None:
-    model = Model(Shop.on(bench, on_app), random.Random(seed))
-    steps = [add_handler] * 3 + model.chance.choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS)
-    for step in steps:
+    model = Model(Shop.on(bench, on_app), backups, random.Random(seed))
+    steps = random_steps(model.chance, STEPS)
+    steps += [step for step in WEIGHTS if step not in steps]
+    model.chance.shuffle(steps)
+    for step in [add_handler] * 3 + steps:
         step(model)
 
     for name in sorted(model.release):

@@ -44,7 +44,7 @@ def test_consumer_startup_lists_the_missing_privileges_on_inbox_tables(bench: Be
         text = refusal(bench.applying(dsn=dsn), InboxUnusable)
         assert text == (
             "missing rights on inbox, inbox_dead_letter, inbox_job, inbox_journal, inbox_member, "
-            "inbox_attempt, inbox_group: SELECT, INSERT, UPDATE and DELETE are needed "
+            "inbox_attempt, inbox_group, inbox_position: SELECT, INSERT, UPDATE and DELETE are needed "
             "(the journal table needs only SELECT and INSERT); "
             "run outboxctl inbox init --grant <this role>"
         )

@@ -22,7 +22,6 @@ from fixtures.stack import Stack
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, application, claim, durable
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import retention, row_security, schema
-from outbox_consumers.loop import recent_commits
 from outbox_consumers.loop.handler_history import HistoryRecorder
 from outbox_consumers.webhooks import Webhooks, webhook_tables
 from support.named_application import ApplicationCommands
@@ -306,7 +305,7 @@ def test_a_consumer_rename_is_detected_after_an_inbox_schema_upgrade(
 ) -> None:
     bench.send_many(3)
     consume(named(bench, "billing"), 3)
-    bench.run("ALTER TABLE inbox_group DROP topics, DROP history")
+    bench.run("ALTER TABLE inbox_group DROP topics, DROP history, DROP handler_history")
 
     new = named(bench, "invoicing")
     assert "run outboxctl inbox init" in on_app(new, CHECK, 1)
@@ -352,10 +351,7 @@ def test_inbox_rename_command_refuses_to_rename_a_running_consumer(
     finish(bench, new)
 
 
-def test_a_consumer_that_is_renamed_while_still_running_stops(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(recent_commits, "LOOK_SECONDS", 0.1)
+def test_a_consumer_that_is_renamed_while_still_running_stops(bench: Bench) -> None:
     app = bench.app()
 
     @app.handler("Placed")

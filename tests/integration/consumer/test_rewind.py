@@ -63,7 +63,9 @@ def test_rewind_commands_from_the_guide_reprocess_the_expected_events(
     bench.send({"n": 3}, kind="OrderPlaced", partition=0, headers=[("event_type", "OrderPlaced")])
     bench.send({"n": -1}, kind="OrderPlaced", partition=0)
     bench.flush()
-    consume(handling(bench, "OrderPlaced"), 8)
+    old = handling(bench, "OrderPlaced")
+    old.ignore("OrderShipped")
+    consume(old, 8)
     blocks = "".join(pages.code("how-to/rewind", "sh"))
     dry_run, plain, forget = blocks.replace("2026-03-01T08:00Z", ago(2 * HOUR).isoformat()).splitlines()
 

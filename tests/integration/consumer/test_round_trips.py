@@ -266,7 +266,7 @@ def test_an_idle_consumer_does_not_poll_the_database_for_events_to_retry(bench: 
     with running(app):
         until(lambda: app.counters.processed == 1)
         time.sleep(2 * UNPARK_SECONDS)
-    assert sent(b"SKIP LOCKED") == 0
+    assert sent(b"SKIP LOCKED") == 1  # at the start, for events that the previous code could not read
 
 
 @pytest.mark.parametrize("kind", ["def", "async def", "sync psycopg"])

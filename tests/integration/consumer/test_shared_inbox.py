@@ -13,7 +13,7 @@ from psycopg.errors import InsufficientPrivilege
 from fixtures.consumer import Bench, running, write_effect
 from fixtures.stack import Database, Stack
 from outbox_connectors.shared.service.signals import Interruption
-from outbox_consumers import DurableInbox, claim
+from outbox_consumers import DurableInbox, claim, inbox_script
 from outbox_consumers.errors import InboxUnusable
 from outbox_pipeline import cli
 from support import pages
@@ -23,12 +23,13 @@ from support.waiting import until
 GUIDE = pages.read("how-to/maintain-the-inbox")
 OWN_ROWS = "inbox init --durable --grant billing_app --consumer billing"
 OWN_TABLES = "inbox init --table mail_inbox --grant mail_app"
-TABLES = ("", "_dead_letter", "_member", "_attempt", "_group", "_job", "_worker")
+TABLES = ("", "_dead_letter", "_member", "_attempt", "_group", "_position", "_job", "_worker")
 ROWS_OF_MAIL = """
 INSERT INTO inbox VALUES (gen_random_uuid(), 'mail');
 INSERT INTO inbox_member VALUES (gen_random_uuid(), 'mail');
 INSERT INTO inbox_attempt VALUES (gen_random_uuid(), 'mail');
 INSERT INTO inbox_group VALUES ('mail', 'cluster', 'mail', '{}');
+INSERT INTO inbox_position VALUES ('mail', 'cluster', 'mail', 't', 0, 'id', 0, NULL, '{}', 1);
 INSERT INTO inbox_worker (alive_until, backend, consumer, name) VALUES (now(), 0, 'mail', 'one');
 INSERT INTO inbox_dead_letter
 VALUES (DEFAULT, 'mail', gen_random_uuid(), 'Placed', 't', 0, 0, 'k', 'secret', '[]', 1, now(), now(), 'no');
@@ -64,7 +65,7 @@ def test_a_restricted_role_cannot_access_inbox_rows_of_another_consumer(
         DurableInbox("mail").put(owner, "Placed", allow_autocommit=True)
         for suffix in TABLES:
             visible = conn.execute(f"TABLE inbox{suffix}".encode()).rowcount
-            assert visible == (1 if suffix == "_group" else 0)
+            assert visible == (1 if suffix in ("_group", "_position") else 0)
             for attack in "UPDATE inbox{} SET consumer = 'billing'", "DELETE FROM inbox{}":
                 assert conn.execute(attack.format(suffix).encode()).rowcount == 0
             assert owner.execute(f"TABLE inbox{suffix}".encode()).rowcount == 1
@@ -107,6 +108,21 @@ def test_a_role_restricted_to_one_consumer_can_run_it_and_manage_its_events(role
     assert outboxctl(f"{OWN_ROWS} --consumer mail", bench.dsn, role) == 0
     with running(bench.applying("mail", dsn=dsn)) as app:
         until(lambda: app.counters.processed == 1)
+
+
+def test_an_upgrade_gives_the_table_of_positions_the_rights_that_roles_have_for_groups(
+    role: str, bench: Bench
+) -> None:
+    assert outboxctl(OWN_ROWS, bench.dsn, role) == 0
+    bench.run(f"GRANT INSERT ON effect TO {role}; DROP TABLE inbox_position")
+    bench.run(inbox_script())  # as a migration does, which knows no roles
+
+    dsn = login(bench.database, role)
+    bench.send_next(3)
+    bench.catch_up(bench.applying(dsn=dsn))
+    assert bench.query('SELECT sum("offset") FROM inbox_position') == [(3,)]
+    with psycopg.connect(dsn) as conn, pytest.raises(InsufficientPrivilege, match="row-level security"):
+        conn.execute("UPDATE inbox_position SET consumer = 'mail'")
 
 
 def test_a_consumer_role_cannot_alter_the_log_of_inbox_deletions_or_read_another_inbox(

@@ -17,7 +17,7 @@ from fixtures.consumer import QUICK, Bench, create_topic, new_program, running, 
 from outbox_consumers import Consumer, DurableInbox, Event, Reject, durable
 from outbox_consumers.errors import RenamedConsumer
 from outbox_consumers.inbox import schema
-from outbox_consumers.loop import recent_commits
+from outbox_consumers.loop.stored_groups import history_of, read_groups, write_history
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
 from support.waiting import until
@@ -286,20 +286,21 @@ def test_splitting_a_consumer_in_two_is_rejected_if_it_would_lose_events(
 
 
 def test_a_running_consumer_stops_when_its_handler_is_split_off_to_another_consumer(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
+    bench: Bench,
 ) -> None:
-    monkeypatch.setattr(recent_commits, "LOOK_SECONDS", 0.1)
     send(bench, 1)
     shop = handling(bench, "shop", *TYPES)
 
     def split_while_running() -> None:
         until(lambda: shop.counters.processed == 2)
-        bench.query(
-            "WITH kept AS (UPDATE inbox_group SET history = history #- ARRAY[%s, 'Paid'])"
-            " INSERT INTO inbox_group (consumer, cluster_id, group_id, starts, handlers, history)"
-            " SELECT 'payments', cluster_id, '', starts, handlers, history FROM inbox_group RETURNING 1",
-            bench.topic,
-        )
+        with bench.database.connect() as conn, conn.transaction():
+            history = history_of(read_groups(conn, "inbox"))
+            conn.execute(
+                "INSERT INTO inbox_group (consumer, cluster_id, group_id, starts, handlers, handler_history)"
+                " SELECT 'payments', cluster_id, '', starts, handlers, handler_history FROM inbox_group"
+            )
+            del history[bench.topic, "Paid"]
+            write_history(conn, "inbox", "shop", history)
         send(bench, 1)
         until(lambda: not shop.health().alive)
 

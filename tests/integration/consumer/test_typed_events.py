@@ -11,14 +11,15 @@ import pytest
 from confluent_kafka import Message
 
 from outbox_connectors.event import record_of
-from outbox_consumers import Consumer, Event, Job
+from outbox_consumers import Consumer, Event, Job, RetryStrategy
 from outbox_consumers.errors import UsageError
 from outbox_consumers.identity import USUAL
 from outbox_consumers.records.mapped_event import read_event
 from outbox_consumers.records.record_layout import foreign_layout
 from outbox_pipeline import outbox
 from support import pages
-from support.durable_workers import JobDatabase, finish, new_inbox
+from support.durable_workers import JobDatabase, finish, new_inbox, running_workers
+from support.waiting import until
 
 TOTAL = Decimal("12345678901234567890.10")
 
@@ -40,7 +41,7 @@ def delivered(payload: object, layout: str = "outbox", **fields: Any) -> Event:
     return read_event(message, USUAL, foreign_layout(layout))
 
 
-def test_typed_handlers_get_decoded_payloads_and_invalid_ones_become_dead_letters(
+def test_typed_handlers_get_decoded_payloads_and_invalid_ones_are_parked(
     jobs_db: JobDatabase,
 ) -> None:
     app, seen = consumer(), []
@@ -66,31 +67,39 @@ def test_typed_handlers_get_decoded_payloads_and_invalid_ones_become_dead_letter
         delivered({"order_id": 1}, event_type="OrderPlaced", event_version=0),
         Event(OrderPlaced(1, TOTAL)),
         delivered(OrderPlaced(1, TOTAL), event_type="order.placed"),
-        delivered({"order_id": 1}, event_type="OrderPlaced"),
+        Event("OrderPlaced", {"order_id": 1}, key="2"),
         delivered(None, event_type="OrderPlaced"),
     ]
     with psycopg.connect(jobs_db.dsn) as conn, conn.transaction():
         result = app.test(events, conn)
     assert seen == ["OrderPlaced"] * 5 + [str(TOTAL)]
-    assert (result.processed, result.dead) == (6, 2)
+    assert (result.processed, result.parked) == (6, 2)
     assert [str(error).partition("is not a valid OrderPlaced: ")[2] for error in result.errors] == [
         "$.total: is missing",
         "it is a tombstone",
     ]
 
 
-def test_job_payloads_are_decoded_and_validated_against_the_event_class(jobs_db: JobDatabase) -> None:
-    durable = new_inbox(jobs_db.dsn)
-    pages.example("how-to/typed-events", "Write and handle one", app=durable, __name__=__name__)
+def test_a_job_that_does_not_fit_its_class_waits_with_its_key_for_code_that_reads_it(
+    jobs_db: JobDatabase,
+) -> None:
+    old = new_inbox(jobs_db.dsn, retry=RetryStrategy(max_attempts=1))
+    pages.example("how-to/typed-events", "Write and handle one", app=old, __name__=__name__)
     with psycopg.connect(jobs_db.dsn) as conn:
-        conn.execute("CREATE TABLE invoice (order_id int, total numeric)")
-        durable.put(conn, "OrderPlaced", {"order_id": "1", "total": "1"}, key=1)
-        durable.put(conn, OrderPlaced(2, TOTAL), key=1)
-    finish(jobs_db, durable)
-    assert jobs_db.query("SELECT order_id, total::text FROM invoice") == [(2, str(TOTAL))]
-    with psycopg.connect(jobs_db.dsn) as conn:
-        (dead,) = durable.dead(conn)
-    assert "$.order_id: is not a valid int" in dead.error
+        conn.execute("CREATE TABLE invoice (order_id int, total numeric, place serial)")
+        old.put(conn, "OrderPlaced", {"order_id": "1", "total": "1"}, key=1)
+        old.put(conn, OrderPlaced(2, TOTAL), key=1)
+        old.put(conn, OrderPlaced(3, TOTAL), key=2)
+    with running_workers(old):
+        until(lambda: jobs_db.query("SELECT order_id, total::text FROM invoice") == [(3, str(TOTAL))])
+        ((error,),) = until(lambda: jobs_db.query("SELECT error FROM inbox_job WHERE incompatible"))
+    assert "$.order_id: is not a valid int" in error
+
+    new = new_inbox(jobs_db.dsn)
+    pages.example("how-to/typed-events", "Write and handle one", app=new, __name__=__name__)
+    new.upcast("OrderPlaced", from_version=1)(lambda data: data | {"order_id": int(data["order_id"])})
+    finish(jobs_db, new)
+    assert jobs_db.query("SELECT order_id FROM invoice ORDER BY place") == [(3,), (1,), (2,)]
 
 
 def test_an_event_constructed_from_a_dataclass_exposes_it_as_data() -> None:

@@ -18,14 +18,18 @@ from fixtures.consumer import Bench, create_topic, make_bench, new_program, runn
 from fixtures.provision import NewSite
 from fixtures.stack import Database, Stack
 from fixtures.webhooks import REFERENCE, SECRET
-from outbox_consumers import Consumer, DurableInbox, Event, Reject
+from outbox_connectors.definition import Kafka
+from outbox_consumers import Consumer, DurableInbox, Event, Policies, Reject
 from outbox_consumers.application.account import sees_all_entries
 from outbox_consumers.inbox import job_tables, row_security, schema
 from outbox_consumers.webhooks import Endpoints, Webhooks, webhook_tables
+from support import group_offsets
 from support.kept_sessions import query
 from support.named_application import ApplicationCommands
 from support.secret_files import from_file
 from support.waiting import PATIENCE_SECONDS, until
+
+SKIPPING = Policies(unknown="skip")
 
 
 @dataclass
@@ -195,17 +199,17 @@ def test_audit_keeps_the_start_offset_of_each_handler_after_consumers_are_merged
     assert "missing: 1 event" in shop.audit(app, 5)
 
 
-def test_audit_reports_a_renamed_event_type_until_its_events_are_reprocessed(shop: Shop) -> None:
+def test_audit_reports_a_skipped_event_type_until_a_rewind_has_redelivered_its_events(shop: Shop) -> None:
     """The rewind also brings applied events of the former type, which has no handler any more."""
     shop.write("Créé", "Placed", "Créé")
-    with running(shop.bench.applying()) as old:
+    with running(shop.bench.applying(policies=SKIPPING)) as old:
         until(lambda: (old.counters.processed, old.counters.skipped) == (1, 2))
         until(lambda: gauge(old, "outbox_consumer_unknown_types") == [1])
     assert 'app.ignore("Créé")' in shop.audit(old, 4)
     assert "unknown_type: 2 events (2 Créé)" in shop.audit(None, 4, from_file(shop.bench.dsn))
 
     def renamed() -> Consumer:
-        app = shop.bench.app()
+        app = shop.bench.app(policies=SKIPPING)
         app.handler("Créé")(write_effect)
         return app
 
@@ -225,35 +229,59 @@ def test_audit_reports_a_renamed_event_type_until_its_events_are_reprocessed(sho
     shop.bench.applied_once()
 
 
+def test_audit_reports_owed_events_until_their_handler_has_applied_them(shop: Shop) -> None:
+    inboxes = ("billing:app", from_file(shop.bench.dsn))
+    shop.write("Créé", "Placed", "Créé")
+    old = consume(handling(shop, "billing", "Placed"), 1)
+    for report in shop.status(4), *(shop.audit(old, 4, inbox) for inbox in inboxes):
+        assert 'app.ignore("Créé")' in report
+        assert "rewind" not in report
+    assert "unknown_type: 2 events (2 Créé)" in shop.audit(old, 4)
+
+    new = consume(handling(shop, "billing", "Placed", "Créé"), 2)
+    for inbox in inboxes:
+        assert "applied 3" in shop.audit(new, 0, inbox)
+    shop.status(0)
+
+
 @pytest.mark.parametrize("same_group", [True, False])
-def test_audit_reports_events_taken_by_a_staging_consumer_as_missing_until_a_rewind(
+def test_audit_reports_events_that_a_staging_consumer_has_read_as_waiting(
     shop: Shop, new_database: Callable[[Stack], Database], same_group: bool
 ) -> None:
     production = shop.bench
-    staging = replace(production, database=new_database(production.server))
-    with staging.database.connect() as conn:
-        schema.apply(conn, schema.steps())
-    laptop = staging.app(kafka={} if same_group else {"group.id": f"{staging.topic}.staging"})
-    laptop.handler("Placed")(lambda conn, event: None)
+    staging = production.with_database(new_database(production.server))
+    laptop = staging.applying(kafka={} if same_group else {"group.id": f"{staging.topic}.staging"})
 
-    for app in production.applying(), laptop, production.applying():
+    for app in production.applying(), laptop:
         shop.write("Placed", "Placed")
         with running(app):
             until(partial(query, app.dsn.value, "SELECT FROM inbox WHERE event_id = %s", production.sent[-1]))
+    assert "waiting: 2 events (not read yet)" in shop.audit(production.applying(), 4)
 
-    if same_group:
-        report = shop.audit(app, 5)
-        assert "missing: 2 events (read without effect)" in report
-        shop.follow(app, report)
-        with running(production.applying()) as app:
-            until(lambda: app.counters.processed == 2)
-    assert "applied 6" in shop.audit(app, 0)
+    assert "applied 4" in shop.audit(production.catch_up(production.applying()), 0)
     production.applied_once()
+
+
+def test_audit_reports_events_that_a_person_has_moved_the_offset_past_as_missing_until_a_rewind(
+    shop: Shop,
+) -> None:
+    bench = shop.bench
+    shop.write("Placed")
+    app = bench.catch_up(bench.applying())
+    shop.write("Placed", "Placed")
+    kafka = Kafka(client={"bootstrap.servers": bench.server.kafka})
+    group_offsets.commit(kafka, f"{bench.topic}.billing", bench.topic, {0: 3})
+
+    report = shop.audit(app, 5)
+    assert "missing: 2 events (read without effect)" in report
+    shop.follow(app, report)
+    assert "applied 3" in shop.audit(bench.catch_up(bench.applying()), 0)
+    bench.applied_once()
 
 
 def test_the_check_command_suggests_a_rewind_when_a_new_handler_has_missed_events(shop: Shop) -> None:
     shop.write("Rated", "Placed")
-    with running(shop.bench.applying()) as old:
+    with running(shop.bench.applying(policies=SKIPPING)) as old:
         until(lambda: old.counters.processed == 1 and gauge(old, "outbox_consumer_unknown_types") == [1])
     assert "to do" not in shop.on_app(old, "check billing:app", 4)
 
@@ -310,8 +338,8 @@ def test_audit_passes_when_a_handled_event_type_also_occurs_in_an_unsubscribed_t
     shop.on_app(app, f"-f {shop.definition_file} check billing:app")
 
 
-def test_consumer_commits_no_offset_until_it_has_recorded_an_unknown_event_type(shop: Shop) -> None:
-    with running(shop.bench.applying()) as app:
+def test_consumer_saves_no_position_until_it_has_recorded_a_skipped_event_type(shop: Shop) -> None:
+    with running(shop.bench.applying(policies=SKIPPING)) as app:
         until(lambda: gauge(app, "outbox_consumer_unknown_types"))
         shop.bench.run(
             "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE deadlock_detected; END';"
@@ -320,7 +348,7 @@ def test_consumer_commits_no_offset_until_it_has_recorded_an_unknown_event_type(
         shop.write("Rated")
         until(lambda: app.counters.transient >= 2)
     shop.bench.run("DROP TRIGGER fail ON inbox_group")
-    with running(shop.bench.applying()) as app:
+    with running(shop.bench.applying(policies=SKIPPING)) as app:
         until(lambda: gauge(app, "outbox_consumer_unknown_types") == [1])
 
     app = shop.bench.applying()
@@ -351,25 +379,14 @@ def test_audit_ignores_a_consumer_group_whose_stored_start_offsets_are_malformed
     expected = shop.audit(app, 0)
 
     shop.bench.query(
-        "INSERT INTO inbox_group (consumer, cluster_id, group_id, starts, handlers, history)"
-        " SELECT consumer, cluster_id, forged, jsonb_build_object(topic, forged::jsonb), handlers, history"
-        " FROM inbox_group, jsonb_object_keys(starts) AS topic, unnest(%s::text[]) AS forged RETURNING 1",
+        "INSERT INTO inbox_group (consumer, cluster_id, group_id, starts, handlers, handler_history)"
+        " SELECT consumer, cluster_id, forged, jsonb_build_object(topic, forged::jsonb), handlers,"
+        " handler_history FROM inbox_group, jsonb_object_keys(starts) AS topic,"
+        " unnest(%s::text[]) AS forged RETURNING 1",
         ["1", "[]", '["", 1]', '["", ["x"]]', '["", [null]]'],
     )
 
     assert shop.audit(app, 0) == expected
-
-
-def test_a_consumer_halted_by_lost_database_commits_is_reported_until_it_is_rewound(shop: Shop) -> None:
-    shop.write("Placed")
-    with running(shop.bench.applying()) as app:
-        until(lambda: app.counters.processed == 1)
-    shop.bench.run("UPDATE inbox_group SET rewind_to = date_trunc('hour', now())")
-
-    for report in shop.status(5), shop.audit(app, 5):
-        assert "billing has halted, because its database has lost commits" in report
-    shop.follow(app, shop.status(5))
-    assert "halted" not in shop.status(0) + shop.audit(app, 0)
 
 
 def test_audit_suggests_a_working_command_when_a_handler_moved_between_consumers(shop: Shop) -> None:

@@ -30,7 +30,7 @@ EXIT_CODES = {"missing": 5, "unknown_type": 4, "waiting": 4, "dead_letter": 4}
 
 @dataclass
 class Sent:
-    """An event, and where it is: unread, skipped, parked, dead_letter, discarded or applied."""
+    """An event, and where it is: unread, skipped, owed, parked, dead_letter, discarded or applied."""
 
     id: str
     type: str
@@ -56,9 +56,9 @@ class Ledger:
 
     def consume(self) -> None:
         held_keys = set()
-        for event in (*self.at("parked"), *self.at("unread")):
+        for event in (*self.at("parked"), *self.at("owed"), *self.at("unread")):
             if event.type not in self.handles:
-                event.place = "skipped"
+                event.place = "skipped" if event.type in (*self.ignores, "Paid") else "owed"
             elif event.key in held_keys or event.fault == "fail":
                 event.place = "parked"
                 held_keys.add(event.key)
@@ -68,7 +68,7 @@ class Ledger:
     def state(self, event: Sent) -> str:
         if event.place == "parked":
             return "waiting"
-        if event.place not in ("unread", "skipped"):
+        if event.place not in ("unread", "skipped", "owed"):
             return event.place
         if event.type in self.handles:
             return "waiting" if event.place == "unread" else "unknown_type"
@@ -206,7 +206,7 @@ class Deployment:
             assert [one["state"] for one in traced["inbox"]] == [state]
 
     def status(self) -> dict[str, Any]:
-        stored = self.ledger.at("parked", "dead_letter", "skipped")
+        stored = self.ledger.at("parked", "dead_letter", "owed")
         code = 4 if any(self.ledger.state(event) in EXIT_CODES for event in stored) else 0
         return next(iter(self.run(f"inbox status --dsn {from_file(self.dsn)}", code)["consumers"]), {})
 
@@ -255,11 +255,6 @@ def test_reported_event_counts_match_a_reference_model_after_each_consumer_opera
     deployment.compare()
     deployment.consume()
     steps = deployment.compare()
-    assert deployment.status()["unknown_types"] == ["Created", "Rated"]
-
-    deployment.run(steps["unknown_type"])
-    ledger.move("skipped", "unread")
-    deployment.compare()
     assert deployment.status()["unknown_types"] == ["Rated"]
 
     deployment.mend("reject")

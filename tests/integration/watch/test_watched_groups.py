@@ -1,4 +1,4 @@
-"""What `status` reports about a watched group: its dead letters, and the age of its oldest record."""
+"""What `status` reports about a watched group: its lag, dead letters and oldest record."""
 
 from __future__ import annotations
 
@@ -15,12 +15,17 @@ from confluent_kafka import Consumer, TopicPartition
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
+import outbox_consumers
+from fixtures.consumer import running
 from fixtures.provision import PASSWORD, overlaid, run_outboxctl
 from fixtures.relay import NewRelayed, Relayed
-from fixtures.stack import Stack
+from fixtures.stack import Database, Stack
+from outbox_consumers import inbox_script
+from outbox_pipeline import outbox
 from outbox_pipeline.provision import monitoring
 from outbox_pipeline.watch.sources.kafka import KafkaSource
 from support.inbox_rows import add_dead_letters
+from support.waiting import until
 
 
 @pytest.fixture
@@ -103,6 +108,47 @@ def test_the_monitoring_role_can_count_dead_letters_but_cannot_read_them(relayed
 
     with relayed.site.admin() as conn:
         monitoring.drop_role(conn, relayed.definition, role)
+
+
+def test_status_measures_lag_by_the_saved_positions_and_reports_incompatible_events(
+    relayed: Relayed, new_database: Callable[[Stack], Database]
+) -> None:
+    [group], [role] = relayed.definition.watch.groups, relayed.definition.watch.roles
+    production, staging = relayed.site.database, new_database(relayed.site.database.server)
+    for database in production, staging:
+        with database.connect() as conn:
+            conn.execute(inbox_script().encode())
+    assert relayed.run("relay", "--init").code == 0
+
+    def consume(database: Database, events: int, version: int = 1) -> None:
+        kafka = {**relayed.definition.kafka.client, "group.id": group}
+        topics = [relayed.definition.kafka.topic_of("order")]
+        app = outbox_consumers.Consumer("billing", dsn=database.conninfo, kafka=kafka, topics=topics)
+        app.handler("Placed", version=version)(lambda conn, event: None)
+        with running(app):
+            until(lambda: app.counters.processed + app.counters.parked == events)
+
+    def publish(events: int) -> None:
+        with relayed.connect() as conn, conn.transaction():
+            for number in range(events):
+                outbox.add(conn, {}, aggregate_type="order", aggregate_id=number, event_type="Placed")
+        relayed.carry()
+
+    publish(5)
+    consume(production, 5)
+    publish(3)
+    consume(staging, 3)
+    assert [status(relayed, login)["groups"][0]["lag"] for login in ("", role)] == [3, 3]
+
+    consume(production, 3)
+    found = status(relayed, role)
+    assert (found["groups"][0]["lag"], dead_letters(found)) == (0, None)
+
+    publish(2)
+    consume(production, 2, version=2)
+    finding = dead_letters(status(relayed, role))
+    assert finding is not None
+    assert "cannot read" in finding["cause"]
 
 
 def test_status_skips_the_dead_letter_check_for_a_locked_or_untrusted_inbox(relayed: Relayed) -> None:

@@ -52,7 +52,7 @@ def with_handler(start: HandlerHistory, **stored: Any) -> ConsumerProgress:
     """Return the progress of a consumer that has read offsets 0 to 9, and has this handler for Paid."""
     group = StoredGroup(
         "billing", "cluster", "billing", {"orders": ["id", [0]]}, frozenset({"orders"}), frozenset({"Paid"}),
-        frozenset(), {("orders", "Paid"): start}, False, [], {}, frozenset(), None,
+        frozenset(), {("orders", "Paid"): start}, False, [], {}, frozenset(), {},
     )  # fmt: skip
     return replace(FROM_ZERO, handlers=HandlerStarts([replace(group, **stored)], {"orders": "id"}))
 

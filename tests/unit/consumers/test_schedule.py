@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from outbox_consumers import Event
-from outbox_consumers.loop.group_member import Partition, partition_of
+from outbox_consumers.loop.group_member import partition_of
+from outbox_consumers.loop.position import Partition
 from outbox_consumers.loop.schedule import EventQueue, Schedule
 
 PARTITIONS = st.sampled_from([("orders", 0), ("orders", 1)])

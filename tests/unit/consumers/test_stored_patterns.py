@@ -16,7 +16,7 @@ SLOW = "^shop.event.(a+)+b"
 def group(*patterns: str, has_read: bool = False, seconds: float = 60.0) -> StoredGroup:
     return StoredGroup(
         "mail", "cluster", "mail", {TOPIC: ["id", [0]]} if has_read else {}, frozenset(patterns),
-        frozenset({"Paid"}), frozenset(), {}, False, [], {}, frozenset(), None, PatternMatcher(seconds),
+        frozenset({"Paid"}), frozenset(), {}, False, [], {}, frozenset(), {}, PatternMatcher(seconds),
     )  # fmt: skip
 
 

@@ -60,8 +60,8 @@ def original_columns(create_statement: str) -> list[str]:
 
 def added_columns(table: sql.Identifier, create_statement: str) -> list[AddedColumn]:
     """Return the columns that an upgrade adds to `table`, given the statement that creates it."""
-    lines = _COLUMN.findall(create_statement.partition(MARKER)[2])
-    return [AddedColumn(table, name, definition) for name, definition in lines]
+    columns, _, _ = create_statement.partition(MARKER)[2].partition("\n)")
+    return [AddedColumn(table, name, definition) for name, definition in _COLUMN.findall(columns)]
 
 
 def _compose(name: str, **places: object) -> sql.Composed:

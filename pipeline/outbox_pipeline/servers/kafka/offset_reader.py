@@ -23,6 +23,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from outbox_connectors.definition import Kafka
 from outbox_connectors.errors import AccessDenied
+from outbox_connectors.shared.clients.committed_offsets import CommittedOffset
 from outbox_connectors.shared.clients.connection_watch import ConnectionWatch
 from outbox_connectors.shared.clients.watermarks import ask_leader
 from outbox_pipeline.servers import time_limits
@@ -111,21 +112,24 @@ class OffsetReader:
         wanted = [TopicPartition(*partition, where) for partition in partitions]
         if not wanted:
             return {}
-        return self._ask(
-            lambda: _offsets_by_partition(
-                self._consumer.offsets_for_times(wanted, timeout=time_limits.KAFKA_OFFSETS)
-            )
+        answers = self._ask(
+            lambda: _by_partition(self._consumer.offsets_for_times(wanted, timeout=time_limits.KAFKA_OFFSETS))
         )
+        return {partition: answer.offset for partition, answer in answers.items()}
 
     def read_group_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
         """Return the group's committed offsets, omitting partitions that have no committed offset."""
+        return {partition: one.offset for partition, one in self.read_committed(partitions).items()}
+
+    def read_committed(self, partitions: Iterable[Partition]) -> dict[Partition, CommittedOffset]:
+        """Like `read_group_offsets`, but also return who has committed each offset."""
         wanted = [TopicPartition(*partition) for partition in partitions]
         if not wanted:
             return {}
-        offsets = self._ask(
-            lambda: _offsets_by_partition(self._consumer.committed(wanted, timeout=time_limits.KAFKA_OFFSETS))
+        answers = self._ask(
+            lambda: _by_partition(self._consumer.committed(wanted, timeout=time_limits.KAFKA_OFFSETS))
         )
-        return {partition: offset for partition, offset in offsets.items() if offset >= 0}
+        return {partition: CommittedOffset.of(one) for partition, one in answers.items() if one.offset >= 0}
 
     def _ask(self, call: Callable[[], Result]) -> Result:
         return ask_leader(partial(self._ask_once, call), time_limits.KAFKA_NEW_LEADER)
@@ -168,12 +172,12 @@ class OffsetReader:
             pass
 
 
-def _offsets_by_partition(answers: Iterable[TopicPartition]) -> dict[Partition, int]:
-    """Collect the offsets, leaving out deleted partitions. Any other error raises KafkaException."""
+def _by_partition(answers: Iterable[TopicPartition]) -> dict[Partition, TopicPartition]:
+    """Collect the answers, leaving out deleted partitions. Any other error raises KafkaException."""
     offsets = {}
     for answer in answers:
         if answer.error is None:
-            offsets[answer.topic, answer.partition] = answer.offset
+            offsets[answer.topic, answer.partition] = answer
         elif answer.error.code() not in GONE:
             raise KafkaException(answer.error)
     return offsets

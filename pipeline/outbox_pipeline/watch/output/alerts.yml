@@ -116,6 +116,9 @@ groups:
       - record: consumer:outbox_consumer_dead_letters:max
         expr: max by (consumer) (outbox_consumer_dead_letters or outbox_group_dead_letters)
         labels: {pipeline: "$pipeline"}
+      - record: consumer:outbox_consumer_incompatible_events:max
+        expr: max by (consumer) (outbox_consumer_incompatible_events or outbox_durable_incompatible_jobs or outbox_group_incompatible_events)
+        labels: {pipeline: "$pipeline"}
       - record: consumer:outbox_consumer_unknown_types:max
         expr: max by (consumer) (outbox_consumer_unknown_types)
         labels: {pipeline: "$pipeline"}
@@ -136,6 +139,15 @@ groups:
         annotations:
           summary: "consumer {{ $$labels.consumer }} has skipped events of a type that it neither handles nor ignores"
           runbook: outboxctl runbook OutboxConsumerUnknownTypes
+
+      # The delay lets a rolling deployment finish.
+      - alert: OutboxConsumerIncompatibleEvents
+        expr: max by (consumer) (last_over_time(consumer:outbox_consumer_incompatible_events:max{pipeline="$pipeline"}[15d])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "consumer {{ $$labels.consumer }} has events that wait for a release which can read them"
+          runbook: outboxctl runbook OutboxConsumerIncompatibleEvents
 
       - alert: OutboxConsumerParked
         expr: max by (consumer) (outbox_consumer_oldest_parked_seconds) > 1800

@@ -290,6 +290,10 @@ def _inboxes(facts: Facts) -> Iterator[Metric]:
     text = "Dead letters of a watched group's consumer, if its inbox is in the pipeline's database."
     yield _by("consumer", "outbox_group_dead_letters", text, {one.consumer: one.count for one in counted})
 
+    waiting = {one.consumer: one.incompatible for one in counted if one.incompatible is not None}
+    text = "Parked events and jobs that such a consumer's code cannot read."
+    yield _by("consumer", "outbox_group_incompatible_events", text, waiting)
+
 
 def _relay(facts: Facts) -> Iterator[Metric]:
     relay, publishes = facts.postgres.relay if facts.postgres else None, relayed(facts)

@@ -7,12 +7,14 @@ advancing in any partition.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from outbox_connectors.findings import NextStep, Severity
 from outbox_connectors.shared.text import shell
 from outbox_connectors.shared.text.formatting import count, duration
 from outbox_connectors.shared.text.quantities import some_of
+from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters
 from outbox_pipeline.servers.state.gap_table import ExpiredRecords
 from outbox_pipeline.servers.state.scope import write_off_command
 from outbox_pipeline.watch.estimates.facts import Facts, GroupFacts, StuckPartition
@@ -290,17 +292,21 @@ def group_lagging(facts: Facts) -> Diagnosis | None:
 @VerdictKind(
     "group_dead_letters",
     "group",
-    "A consumer has dead letters",
+    "A consumer has set events aside",
     Severity.WARNING,
     precedence=810,
     setups=Setup.OUTBOX | Setup.RELAY,
 )
 def group_dead_letters(facts: Facts) -> Diagnosis | None:
-    """Report the dead letters of watched groups. The step is for the consumer that has the most."""
+    """Report the dead letters of watched groups. The step is for the consumer that has the most.
+
+    If there are none, report the events that a consumer has set aside because its code cannot read them.
+    """
     counted = facts.postgres.dead_letters.consumers if facts.postgres else ()
-    affected = [one for one in counted if one.count and one.group in facts.names.groups]
+    watched = [one for one in counted if one.group in facts.names.groups]
+    affected = [one for one in watched if one.count]
     if not affected:
-        return None
+        return _incompatible_events(watched)
 
     worst = max(affected, key=lambda one: one.count)
     at_least = "at least " if worst.count >= DEAD_LETTERS_COUNTED else ""
@@ -322,6 +328,26 @@ def group_dead_letters(facts: Facts) -> Diagnosis | None:
         )
         step = NextStep(advice, (command,))
     return Diagnosis(cause, step, evidence={"dead_letters": worst.count, "consumer": worst.consumer})
+
+
+def _incompatible_events(watched: Sequence[ConsumerDeadLetters]) -> Diagnosis | None:
+    worst = max(watched, key=lambda one: one.incompatible or 0, default=None)
+    if worst is None or not worst.incompatible:
+        return None
+
+    at_least = "at least " if worst.incompatible >= DEAD_LETTERS_COUNTED else ""
+    return Diagnosis(
+        f"consumer group {worst.group} cannot read {at_least}{count(worst.incompatible, 'event')}, because "
+        "of a version or a payload that its handler does not take. Later events with the same keys wait",
+        NextStep("deploy a release that can read them. The consumer's log shows why each event waits"),
+        evidence={"incompatible": worst.incompatible, "consumer": worst.consumer},
+    )
+
+
+def unread_positions(facts: Facts) -> str | None:
+    """Return a note for the user if an inbox has positions of a watched group that could not be read."""
+    problem = facts.postgres and facts.postgres.positions.problem
+    return f"lag is measured by Kafka's offsets, because {problem}" if problem else None
 
 
 def unchecked_dead_letters(facts: Facts) -> str | None:

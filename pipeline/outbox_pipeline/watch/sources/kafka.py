@@ -21,6 +21,7 @@ from outbox_pipeline.servers.kafka.offset_reader import GONE, OffsetReader, Part
 from outbox_pipeline.servers.kafka.topic_reader import topic_pattern
 from outbox_pipeline.servers.kafka.topics import brokers_may_create_topics
 from outbox_pipeline.servers.kafka.unread_records import UnreadRecords
+from outbox_pipeline.servers.postgres.inboxes import SavedPosition
 from outbox_pipeline.watch.sources.sample import GroupSample, KafkaSample
 
 TOPICS_SECONDS = 5.0  # new topics and partitions may be noticed this late
@@ -74,6 +75,7 @@ class KafkaSource:
         self._clock = clock
         self._clients: _Clients | None = None
         self._partitions: tuple[Partition, ...] = ()
+        self._positions: Sequence[SavedPosition] = ()
         self._listed_at = -inf
         self._further_topics: frozenset[str] = frozenset()
         self._has_looked = self._has_asked_brokers = False
@@ -87,11 +89,18 @@ class KafkaSource:
             self._listed_at, self._has_looked = -inf, False
         return bool(new)
 
+    def use_positions(self, sample: KafkaSample, saved: Sequence[SavedPosition]) -> bool:
+        """Measure the next sample by these positions if they would change `sample`, and return whether so."""
+        differs = any(group.at_positions(saved, sample.starts) != group for group in sample.groups)
+        self._positions = saved if differs else ()
+        return differs
+
     def look(self) -> KafkaSample:
         """Read the topic offsets and consumer group states. Raises Unreachable or KafkaException."""
         if self._clients is None:
             self._clients, self._has_asked_brokers = self._connect(), False
         clients = self._clients
+        positions, self._positions = self._positions, ()
         _forget_reasons(clients)
 
         if self._clock() - self._listed_at >= TOPICS_SECONDS or not self._partitions:
@@ -107,7 +116,7 @@ class KafkaSource:
         sample = KafkaSample(
             ends=ends,
             starts=starts,
-            groups=self._look_at_groups(clients),
+            groups=tuple(group.at_positions(positions, starts) for group in self._look_at_groups(clients)),
             missing_topics=tuple(missing),
             heartbeat_topic=self._heartbeat_topic_exists,
             may_create_topics=self._may_create_topics,
@@ -239,7 +248,7 @@ class KafkaSource:
         """
         try:
             description = admin.wait(described, time_limits.KAFKA_OFFSETS, "DESCRIBE", f"group {name}")
-            committed = reader.read_group_offsets(self._partitions)
+            offsets = reader.read_committed(self._partitions)
         except KafkaException as error:
             if error.args[0].code() not in NO_SUCH_GROUP:
                 raise
@@ -251,7 +260,10 @@ class KafkaSource:
             if member.assignment
             for partition in member.assignment.topic_partitions
         )
-        return GroupSample(name, description.state.name, len(description.members), committed, assigned)
+        committed = {partition: one.offset for partition, one in offsets.items()}
+        copies = {partition: one.topic_id for partition, one in offsets.items() if one.is_copy}
+        state, members = description.state.name, len(description.members)
+        return GroupSample(name, state, members, committed, assigned, copies=copies)
 
 
 def _forget_reasons(clients: _Clients) -> None:

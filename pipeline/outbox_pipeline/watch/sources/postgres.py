@@ -38,7 +38,7 @@ from outbox_pipeline.servers.state import gap_table, origin
 from outbox_pipeline.servers.state.gap_table import parse_gaps
 from outbox_pipeline.servers.state.relay_names import RelayNames
 from outbox_pipeline.watch.sources.asked_tables import listing_of
-from outbox_pipeline.watch.sources.dead_letters import DeadLetterSource
+from outbox_pipeline.watch.sources.inboxes import InboxSource
 from outbox_pipeline.watch.sources.periodic_checks import PeriodicChecks
 from outbox_pipeline.watch.sources.relay import RelaySource, age, first
 from outbox_pipeline.watch.sources.sample import (
@@ -176,7 +176,7 @@ class PostgresSource(_ConnectedSource):
         self._parameters["base_publication"] = self._base_names[1]
         self._wrong_filter = False
         self._relay = RelaySource(RelayNames(table.schema, table.name, names.pipeline))
-        self._dead_letters = DeadLetterSource(names.groups)
+        self._inboxes = InboxSource(names.groups)
 
         self._look_again = False
         self._may_list_wal = False
@@ -195,7 +195,10 @@ class PostgresSource(_ConnectedSource):
                 self._look(self._conn)  # finds out what the session may read
                 self._is_blocked = False
             sample = self._sample(self._conn, self._look_as_needed)
-            return replace(sample, dead_letters=self._dead_letters.look(self._conn))
+            dead_letters = self._inboxes.count_dead_letters(self._conn)
+            return replace(
+                sample, dead_letters=dead_letters, positions=self._inboxes.read_positions(self._conn)
+            )
         except psycopg.Error as error:
             self.close()
             kind = AccessDenied if isinstance(error, errors.InsufficientPrivilege) else Unreachable

@@ -7,7 +7,7 @@ WAL positions are integers (bytes since the start of the WAL), and times are in 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from outbox_connectors.connector.config_view import View
@@ -21,7 +21,7 @@ from outbox_pipeline.reconciliation.hanging_transactions import OverdueTransacti
 from outbox_pipeline.servers.kafka.unread_records import Unread
 from outbox_pipeline.servers.postgres.captured_tables import ConnectorPrivileges, SkippedTables
 from outbox_pipeline.servers.postgres.catalog import DEBEZIUM, OpenTransaction, Publication, Slot
-from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters
+from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, SavedPosition
 from outbox_pipeline.servers.postgres.shard_layout import ShardLayout
 from outbox_pipeline.servers.postgres.shell_commands import CommandTarget
 from outbox_pipeline.servers.state.gap_table import Gap
@@ -273,6 +273,14 @@ class GroupDeadLetters:
 
 
 @dataclass(frozen=True, slots=True)
+class GroupPositions:
+    """The saved positions of the watched consumer groups whose inboxes were read."""
+
+    saved: tuple[SavedPosition, ...] = ()
+    problem: str = ""  # why the positions of such an inbox were not read
+
+
+@dataclass(frozen=True, slots=True)
 class PostgresSample:
     """The state of PostgreSQL.
 
@@ -307,6 +315,7 @@ class PostgresSample:
     other_origin: str | None = None  # says that the pipeline was set up on another database
     lock_holder: LockHolder | None = None  # the session that holds the pipeline's lock
     dead_letters: GroupDeadLetters = GroupDeadLetters()
+    positions: GroupPositions = GroupPositions()
 
     @property
     def needed_wal_bytes(self) -> int:
@@ -381,7 +390,7 @@ class ConnectSample:
 
 @dataclass(frozen=True, slots=True)
 class GroupSample:
-    """A consumer group. `committed` contains only the partitions that have a committed offset."""
+    """A consumer group. `committed` has the offset at which it continues in each partition, if it has one."""
 
     name: str
     state: str  # as the broker reports it, such as STABLE; DEAD also without such a group or a coordinator
@@ -389,11 +398,41 @@ class GroupSample:
     committed: Mapping[tuple[str, int], int]
     assigned: frozenset[str] = frozenset()  # topics that its members read, including those of other pipelines
     unread: Mapping[tuple[str, int], Unread] = field(default_factory=dict)  # see `KafkaSample.unread`
+    # The topic's id for each committed offset that is only the copy of a position in a consumer's database.
+    copies: Mapping[tuple[str, int], str] = field(default_factory=dict)
 
     @property
     def is_deployed(self) -> bool:
         """Whether a consumer is known to have used the group. If not, it may not be deployed yet."""
         return bool(self.committed) or self.state.upper() != "DEAD"
+
+    def at_positions(
+        self, saved: Sequence[SavedPosition], starts: Mapping[tuple[str, int], int]
+    ) -> GroupSample:
+        """Return the group with the offsets at which its consumer continues, given the saved positions.
+
+        While the group runs, a copy may be a second behind its position. Such a copy is kept. `starts` has
+        the first offset of each sampled partition.
+        """
+        own = [one for one in saved if one.group == self.name]
+        if not own:
+            return self
+        if not self.committed:
+            # Kafka has deleted the offsets. The group may have dropped a topic, so an expiry proves no loss.
+            offsets = {(one.topic, one.partition): one.offset for one in own}
+            return replace(
+                self, committed={at: max(offsets[at], starts[at]) for at in offsets.keys() & starts}
+            )
+
+        positions = {(one.topic, one.partition, one.topic_id): one.offset for one in own}
+        committed = dict(self.committed)
+        for partition, topic_id in self.copies.items():
+            position = positions.get((*partition, topic_id))
+            if position is None:  # only another database has read this partition
+                del committed[partition]
+            elif position < committed[partition] or not self.members:
+                committed[partition] = position
+        return replace(self, committed=committed)
 
     def is_unassigned(self, topic: str) -> bool:
         """Return whether the group is running, but none of its members reads `topic`.

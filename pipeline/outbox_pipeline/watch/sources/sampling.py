@@ -353,7 +353,9 @@ class Sampler:
             database = source.follow(database, connect.config if isinstance(connect, ConnectSample) else None)
 
         kafka = answer_of("kafka", KafkaSample)
-        if isinstance(kafka, KafkaSample) and self._pass_on_topics(database):
+        if isinstance(kafka, KafkaSample) and (
+            self._pass_on_topics(database) or self._pass_on_positions(database, kafka)
+        ):
             self._ask(["kafka"], silence_seconds)
             kafka = answer_of("kafka", KafkaSample)
 
@@ -451,6 +453,15 @@ class Sampler:
         ):
             return False
         return source.include(topic for table in database.listing.asked for topic in table.topics)
+
+    def _pass_on_positions(
+        self, database: PostgresSample | UnreachableSource | None, kafka: KafkaSample
+    ) -> bool:
+        """Pass the saved positions to the Kafka source, and return whether Kafka must be sampled again."""
+        source = self._sources["kafka"]
+        if not isinstance(database, PostgresSample) or not isinstance(source, KafkaSource):
+            return False
+        return source.use_positions(kafka, database.positions.saved)
 
     def _is_idle(self, name: str) -> bool:
         return name not in self._running or self._running[name].future.done()

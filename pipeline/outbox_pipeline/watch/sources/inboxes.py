@@ -1,10 +1,11 @@
-"""Count the dead letters of the watched consumer groups, if their inboxes are in the pipeline's database."""
+"""Read the dead letters and positions of watched groups with an inbox in the pipeline's database."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -14,8 +15,8 @@ from psycopg.sql import Identifier
 from outbox_connectors.errors import Refused
 from outbox_pipeline.servers import Connection
 from outbox_pipeline.servers.postgres import inboxes, trust
-from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, InboxAccess
-from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, GroupDeadLetters
+from outbox_pipeline.servers.postgres.inboxes import ConsumerDeadLetters, InboxAccess, SavedPosition
+from outbox_pipeline.watch.sources.sample import DEAD_LETTERS_COUNTED, GroupDeadLetters, GroupPositions
 
 TIME_SHARE: Final = 0.01  # the share of the time that may go into counting, which scans the catalog
 # These errors leave the session usable: a revoked privilege, a dropped or locked table, a time-out.
@@ -24,21 +25,35 @@ _GRANT: Final = "outboxctl apply or relay --init grants that to the roles in wat
 _TRUST: Final = "to trust the application's role, set outbox.owner to it, or make it the owner of the schema"
 
 
-class DeadLetterSource:
-    """Counts the dead letters when that is due, and otherwise returns the last result."""
+class InboxSource:
+    """Reads the positions for each sample. Counts the dead letters only when that is due."""
 
     def __init__(self, groups: Sequence[str]) -> None:
         self._groups = groups
         self._latest = GroupDeadLetters()
         self._due_at = -inf
 
-    def look(self, conn: Connection) -> GroupDeadLetters:
+    def count_dead_letters(self, conn: Connection) -> GroupDeadLetters:
         """Return the dead letters of the groups. Raises psycopg.Error if the connection fails."""
         began = time.monotonic()
         if self._groups and began >= self._due_at:
             self._latest = self._count(conn)
             self._due_at = began + min(60.0, (time.monotonic() - began) / TIME_SHARE)
         return self._latest
+
+    def read_positions(self, conn: Connection) -> GroupPositions:
+        """Return the positions in the inboxes that the last count has found. Errors are as for that count."""
+        saved: list[SavedPosition] = []
+        problem = ""
+        for inbox in {one.inbox for one in self._latest.consumers if one.inbox.has_progress}:
+            if not inbox.may_read_progress:
+                problem = f"{inbox.positions} may not be read by this role; {_GRANT}"
+                continue
+            try:
+                saved += inboxes.read_positions(conn, inbox, self._groups)
+            except (Refused, *_FAILED_READS) as error:
+                problem = f"{inbox.positions} cannot be read: {' '.join(str(error).split())}"
+        return GroupPositions(tuple(saved), problem)
 
     def _count(self, conn: Connection) -> GroupDeadLetters:
         counts, problem = [], ""
@@ -61,6 +76,9 @@ class DeadLetterSource:
             raise Refused("may not be read by this role", remedy=_GRANT)
         try:
             counts = inboxes.count_dead_letters(conn, inbox, self._groups, DEAD_LETTERS_COUNTED)
+            if inbox.may_read_progress:
+                count = partial(inboxes.count_incompatible, conn, inbox, limit=DEAD_LETTERS_COUNTED)
+                counts = [replace(one, incompatible=count(one.consumer)) for one in counts]
         except Refused as error:
             raise Refused(error.problem, remedy=_TRUST) from error
 
