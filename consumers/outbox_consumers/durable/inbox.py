@@ -73,8 +73,8 @@ class DurableInbox(JobApplication):
 
         durable.run(workers=4)
 
-    Each Kafka event is deduplicated and stored as a job in one transaction. Its offset is stored right after
-    that commit, so slow handlers never delay the consumer group.
+    Each Kafka event is deduplicated and stored as a job in one transaction. The position advances with that
+    commit, so slow handlers never delay the consumer group.
 
     A handler's writes through `conn` take effect exactly once. They are committed in the transaction that
     marks the job as done, and only if the worker still holds the job. External effects (HTTP, mail) may be

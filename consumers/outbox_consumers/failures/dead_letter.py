@@ -46,7 +46,9 @@ MAX_ERROR_CHARACTERS: Final = 8192
 # its old position back, so the dead letters of a key stay in order however often they are retried.
 RETRY_SHIFT: Final = 10**15
 _COUNTED: Final = "became dead letters, or were parked because their handler cannot read them"
-_FIX_AND_RESTART: Final = "fix the handler or its dependencies, then restart the consumer; no event is lost"
+_FIX_AND_RESTART: Final = (
+    "deploy code that can handle them, or repair what the handler depends on and restart; no event is lost"
+)
 _RECORD_KEY: Final = "outbox_record_key"
 _EXACT_TYPE: Final = "outbox_exact_type"
 

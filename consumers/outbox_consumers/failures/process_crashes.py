@@ -90,7 +90,8 @@ class ProcessCrashes:
             self._run(conn, "clear_finished_attempts")
             self.suspects = self._batch_size
             log.warning(
-                "found %d crashed process(es) of this consumer; handling events one by one to find the cause",
+                "%d process(es) of this consumer have crashed, or were running when a restored backup was "
+                "taken; handling the next events one by one, in case one of them is the cause",
                 len(crashed),
             )
 

@@ -289,10 +289,10 @@ def outage_as_unreachable() -> Iterator[None]:
 
 @contextmanager
 def explaining_vanished_tables() -> Iterator[None]:
-    """If the inbox tables disappear during the block, raise an error that names the likely cause."""
+    """If the inbox tables or their keys disappear during the block, raise an error with the likely cause."""
     try:
         yield
-    except (InboxUnusable, psycopg.errors.UndefinedTable) as error:
+    except (InboxUnusable, psycopg.errors.UndefinedTable, psycopg.errors.InvalidColumnReference) as error:
         if isinstance(error, InboxDenied):
             raise
         problem = error.problem if isinstance(error, InboxUnusable) else error.diag.message_primary
@@ -405,7 +405,8 @@ def _check_inbox(server: dict[str, Any], table: str) -> None:
         key = ", ".join(server["key"]) or "none"
         raise InboxUnusable(
             f"table {table} has the primary key ({key}), but an inbox needs (event_id, consumer)",
-            remedy="use a different table, or recreate this one with outboxctl inbox init",
+            remedy="if a backup is being restored, start again when the restore is complete. Otherwise, use "
+            "a different table, or recreate this one with outboxctl inbox init",
         )
 
     if server["refused"]:

@@ -87,7 +87,13 @@ class GroupRegistration:
 
         if (lost_since := self._query("read_halt")) is not None:
             self._end_halt(client, listing.describe(topics, REQUEST_SECONDS), lost_since)
-        if not latest and (notice := describe_old_events(self.key.consumer, held)):
+        if has_our_offsets:
+            log.warning(
+                "group %s has been used with another inbox; continuing at its offsets. "
+                "To apply the earlier events to this database too, use outboxctl rewind",
+                group,
+            )
+        elif not latest and (notice := describe_old_events(self.key.consumer, held)):
             log.info("%s", notice)
 
     def add_topics(self, client: Consumer, topics: Topics) -> None:

@@ -47,11 +47,12 @@ class SkippedTypes:
 
 
 def _warn(name: str, record: Message, *, defers: bool) -> None:
+    verb = "deferring" if defers else "skipping"
     afterwards = (
         "which will then receive them" if defers else "and redeliver the events with outboxctl rewind"
     )
     log.warning(
-        "no handler for %s: skipping such events, starting at record %s/%s/%s. If that is intended, add the "
+        "no handler for %s: %s such events, starting at record %s/%s/%s. If that is intended, add the "
         "type to app.ignore(...). Otherwise add a handler, %s",
-        name, record.topic(), record.partition(), record.offset(), afterwards,
+        name, verb, record.topic(), record.partition(), record.offset(), afterwards,
     )  # fmt: skip

@@ -31,7 +31,8 @@ _ADVICE: Final = {
     StateReason.JOB: "start the workers if none are running, or increase --settle to wait longer for them",
     StateReason.NOT_READ_YET: (
         "start the consumer, or increase --settle to wait longer. If the consumer is running but not "
-        "advancing, check its log for an event that keeps failing"
+        "advancing, check its log for an event that keeps failing, and its group for members from another "
+        "environment"
     ),
     StateReason.ID_REUSED: (
         "earlier events had the same ids, so the inbox treats these events as duplicates. See "
@@ -102,7 +103,7 @@ class Repairs:
         for consumer, events in sorted(counts.items()):
             cause = (
                 f"consumer {consumer} cannot read {count(events, 'event')}, because of a version or a "
-                "payload that its handler does not take. Later events with the same keys wait"
+                "payload that its handler does not take. Further events with the same keys wait behind them"
             )
             advice = "deploy a release that can read them. The consumer's log shows why each event waits"
             yield Finding("incompatible_events", Severity.WARNING, cause, NextStep(advice))
@@ -174,6 +175,8 @@ class Repairs:
         selection = [*self.options.arguments, *(["--parked"] if reason is StateReason.PARKED else [])]
         listing = command("outboxctl dead-letters list {}", selection)
         advice = f"run `{listing}` to see the cause. Fix it and retry the events, or discard them"
+        if reason is StateReason.PARKED:
+            advice += ". Events that wait for a release which can read them need only its deployment"
         if self.options.lacks_password:
             advice += ". The commands take the password from PGPASSWORD or ~/.pgpass"
 

@@ -324,6 +324,6 @@ ORDER BY 1, 2
 -- name: watch_read_inbox_positions
 -- Read the saved positions of these groups. If a retired consumer has used the same group, its position is the lower one.
 SELECT group_id, topic, partition, topic_id, max("offset")
-FROM {position}
+FROM {positions}
 WHERE group_id = ANY (%(groups)s::text[])
 GROUP BY group_id, topic, partition, topic_id

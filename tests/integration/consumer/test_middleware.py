@@ -25,7 +25,7 @@ from fixtures.consumer import Bench, running, write_effect
 from outbox_consumers import Attempt, Consumer, Event, Reject, Result, Skip, testing
 from outbox_consumers.errors import NoConnection, UsageError
 from support import pages
-from support.durable_workers import JobDatabase, finish, new_inbox
+from support.durable_workers import JobDatabase, finish, new_inbox, running_workers
 from support.orms import ONE_OF_EACH, opened
 from support.waiting import until
 
@@ -330,13 +330,14 @@ def test_sentry_middleware_reports_each_failure_once_with_the_event_id(
     jobs_db.add_jobs(5)
     with psycopg.connect(jobs_db.dsn) as conn:
         durable.put(conn, "Placed", {"renamed": 1}, id=(invalid := uuid4()))
-    finish(jobs_db, durable)
+    with running_workers(durable):
+        until(lambda: jobs_db.left() == 1 and jobs_db.query("SELECT FROM inbox_job WHERE incompatible"))
     errors = {event["tags"]["event_id"]: event["exception"]["values"][-1] for event in sentry.events}
     assert len(sentry.events) == 3
     assert {event_id: error["type"] for event_id, error in errors.items()} == {
         str(jobs_db.job_ids[3]): "Reject",
         str(jobs_db.job_ids[4]): "ValueError",
-        str(invalid): "UnreadablePayload",
+        str(invalid): "IncompatiblePayload",
     }
     assert errors[str(jobs_db.job_ids[4])]["stacktrace"]["frames"][-1]["function"] == "handle_async"
 

@@ -109,6 +109,7 @@ def test_the_original_joins_a_group_that_another_environment_has_entered_and_los
 
     bench.applied_once()
     bench.applied_in_order()
+    assert caplog.text.count("has been used with another inbox; continuing at its offsets") == 1
     assert "another environment has used this group.id" in caplog.text
 
 

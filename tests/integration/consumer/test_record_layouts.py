@@ -84,7 +84,9 @@ def test_events_from_a_third_party_outbox_keep_their_fields_and_order_across_ret
 
 def test_unreadable_records_are_deduplicated_when_retried_with_a_fixed_decoder(bench: Bench) -> None:
     send(bench, placed(1), b"#" + placed(1), b"#" + placed(2), b"#" + placed(2), b"never JSON")
-    with running(bench.applying(record=IN_VALUE)) as app:
+    app = bench.app(record=IN_VALUE)
+    app.handler("Placed", version=2)(write_effect)
+    with running(app):
         until(lambda: app.counters.dead_letters == 4)
     repaired = RecordLayout(
         id="value:id", type="value:type", data="value:body", decode=lambda raw: json.loads(raw.lstrip(b"#"))
@@ -101,7 +103,7 @@ def test_job_queue_handles_both_third_party_outbox_records_and_directly_added_jo
     durable = DurableInbox("billing", kafka=kafka, topics=[bench.topic], dsn=bench.dsn, record=IN_VALUE)
     rejected = {2}
 
-    @durable.handler("Placed")
+    @durable.handler("Placed", version="any")
     def handle(conn: psycopg.Connection[Any], event: Event) -> None:
         if event.data["n"] in rejected:
             raise Reject("no")

@@ -408,7 +408,7 @@ def test_renaming_onto_an_existing_consumer_merges_their_inbox_records(
     assert bench.query("SELECT FROM inbox_dead_letter UNION ALL SELECT FROM inbox_job") == []
 
 
-def test_consumer_rename_preserves_discarded_events_and_unknown_type_counts(
+def test_consumer_rename_preserves_discarded_events_and_unknown_types(
     bench: Bench, on_app: ApplicationCommands
 ) -> None:
     discard = f"dead-letters discard --yes --dsn {from_file(bench.dsn)}"
@@ -426,7 +426,9 @@ def test_consumer_rename_preserves_discarded_events_and_unknown_type_counts(
     assert names_in_tables(bench) == {"invoicing"}
     discarded = dict(bench.query("SELECT event_id, discarded_at IS NOT NULL FROM inbox"))
     assert discarded == {applied_by_former: False, never_applied: True}
-    assert bench.query("SELECT jsonb_object_keys(unknown_types) FROM inbox_group") == [("Viewed",)]
+
+    with running(named(bench, "invoicing")):  # it continues at its own position, which is before Viewed
+        until(lambda: bench.query("SELECT jsonb_object_keys(owed) FROM inbox_position") == [("Viewed",)])
 
 
 def test_a_role_restricted_by_row_security_can_detect_and_perform_a_consumer_rename(

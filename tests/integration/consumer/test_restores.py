@@ -129,6 +129,19 @@ def test_a_consumer_exits_if_its_inbox_vanishes_and_says_to_start_it_after_the_r
         app.run()
 
 
+def test_a_consumer_explains_the_missing_keys_of_a_restore_that_is_in_progress(bench: Bench) -> None:
+    def drop_keys(conn: Any, event: Any) -> None:
+        for table in ("inbox_position", "inbox"):
+            bench.run(f"ALTER TABLE {table} DROP CONSTRAINT {table}_pkey")
+
+    bench.send_next(1)
+    for _ in ("running", "restarted"):
+        app = bench.app()
+        app.handler("Placed")(drop_keys)
+        with pytest.raises(InboxUnusable, match="if a backup is being restored"):
+            app.run()
+
+
 def test_partitions_and_topics_that_are_newer_than_the_backup_are_read_again_from_their_beginning(
     bench: Bench, backups: Backups
 ) -> None:
@@ -202,6 +215,7 @@ def test_receivers_of_jobs_and_webhooks_store_the_events_again_that_a_restore_ha
         with running(app._receiver):
             until(lambda: bench.query("SELECT count(*) FROM inbox_job") == [(len(bench.sent),)])
 
+    bench.send({}, version=2)  # a receiver stores any version
     receive(10)
     backup = backups.take()
     receive(10)

@@ -37,7 +37,7 @@ def test_each_unhandled_event_type_is_logged_once_and_counted_in_metrics(
     with running(app):
         until(lambda: app.counters.skipped == 6)
     refunded, shipped = warnings_in(caplog)
-    assert f"no handler for Refunded: skipping such events, starting at record {bench.topic}/0/0." in refunded
+    assert f"for Refunded: deferring such events, starting at record {bench.topic}/0/0." in refunded
     assert "no handler for Shipped" in shipped
     metrics = generate_latest(app._monitored()).decode()
     for kind, ignored, count in ("Refunded", "false", 3), ("Shipped", "false", 1), ("Viewed", "true", 2):

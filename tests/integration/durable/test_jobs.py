@@ -349,13 +349,11 @@ def test_old_job_payloads_are_converted_to_the_version_that_the_handler_expects(
         )
         durable.put(conn, "Work", {"n": 4}, allow_autocommit=True)
         durable.put_many(conn, [Job("Work", {"n": 3}, version=3)], allow_autocommit=True)
-        finish(jobs_db, durable)
-        dead = {job.event.version: job.error for job in durable.dead(conn)}
+        with running_workers(durable):
+            until(lambda: jobs_db.left() == 1 and jobs_db.query("SELECT FROM inbox_job WHERE incompatible"))
+        (dead,) = durable.dead(conn)
     assert sorted(jobs_db.effects()) == [1, 2]
-    assert {version: error.split(":")[0] for version, error in dead.items()} == {
-        1: "KeyError",
-        3: "UnreadablePayload",
-    }
+    assert (dead.event.version, dead.error.split(":")[0]) == (1, "KeyError")
 
 
 # -- Invalid set-ups -----------------------------------------------------------------------------------

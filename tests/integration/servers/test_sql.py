@@ -94,6 +94,8 @@ WORDS = {
     "deletable": sql.SQL("true"),
     "relayed_at": sql.SQL("NULL"),
     "cause": sql.SQL("NULL"),
+    "job": sql.Identifier("inbox_job"),
+    "positions": sql.Identifier("inbox_position"),
 }
 
 

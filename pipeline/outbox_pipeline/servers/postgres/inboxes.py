@@ -105,5 +105,5 @@ def count_incompatible(conn: Connection, inbox: InboxAccess, consumer: str, limi
 
 def read_positions(conn: Connection, inbox: InboxAccess, groups: Sequence[str]) -> list[SavedPosition]:
     """Read the saved positions of these groups. For errors, see `count_dead_letters`."""
-    query = sql.compose("watch_read_inbox_positions", position=inbox.positions)
+    query = sql.compose("watch_read_inbox_positions", positions=inbox.positions)
     return [SavedPosition(*row) for row in conn.execute(query, {"groups": list(groups)})]
