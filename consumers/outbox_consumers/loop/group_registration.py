@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -26,6 +27,7 @@ from outbox_consumers.loop.offsets import (
     COORDINATOR_SECONDS,
     REQUEST_SECONDS,
     OffsetRules,
+    ask_coordinator,
     describe_old_events,
     first_offset,
     read_committed_offsets,
@@ -67,10 +69,9 @@ class GroupRegistration:
 
         new = listing.describe([topic for topic in topics if topic not in self._starts], REQUEST_SECONDS)
         held = read_held_offsets(client, new)
-        committed = read_committed_offsets(client, held if known is None else (), COORDINATOR_SECONDS)
+        hosts, committed = self._read_group(client, listing, held) if known is None else ([], {})
         # The members of an application's own loop commit offsets without a topic id.
         has_our_offsets = any(offset.topic_id for offset in committed.values())
-        hosts = listing.find_member_hosts(group, REQUEST_SECONDS) if has_our_offsets else []
 
         # "latest" applies only to a new group: one with no row in our table and no offsets in Kafka.
         is_new = known is None and all(offset.offset < 0 for offset in committed.values())
@@ -79,7 +80,7 @@ class GroupRegistration:
         with self._bookkeeping.transaction() as transaction:
             conn = transaction.cursor.connection
             self.history.name.admit(conn, topics)
-            if hosts:
+            if hosts and has_our_offsets:
                 self._require_known_group(conn, hosts)
             self._store(conn, topics, starts)
             if known is None:
@@ -135,6 +136,15 @@ class GroupRegistration:
         if held is None:
             held = range(max(starts.values()))
         return back_to_starts(topic_id, starts, held, int(time.time() * 1000))
+
+    def _read_group(
+        self, client: Consumer, listing: TopicListing, partitions: Collection[Partition]
+    ) -> tuple[list[str], dict[Partition, CommittedOffset]]:
+        """Return the hosts of the group's members, and its offsets."""
+        # This request comes first because it reports a missing ACL. The other one would merely time out.
+        find_hosts = partial(listing.find_member_hosts, self.key.group, COORDINATOR_SECONDS)
+        hosts = ask_coordinator(find_hosts, COORDINATOR_SECONDS)
+        return hosts, read_committed_offsets(client, partitions, COORDINATOR_SECONDS)
 
     def _store(self, conn: psycopg.Connection[Any], topics: Collection[str], starts: dict[str, Any]) -> None:
         self._starts = self._query("add_group_starts", starts=Jsonb(starts))

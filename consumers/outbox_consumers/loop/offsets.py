@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, TopicPartition
 
@@ -26,6 +26,8 @@ _NO_COORDINATOR: Final = (
     KafkaError.NOT_COORDINATOR,
 )
 _PAUSE_SECONDS: Final = 0.1
+
+Answer = TypeVar("Answer")
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,16 +108,22 @@ def read_committed_offsets(
 ) -> dict[Partition, CommittedOffset]:
     """Return the group's committed offsets. Waits for its coordinator, and lets other errors propagate."""
     asked = [TopicPartition(*partition) for partition in partitions]
+    if not asked:
+        return {}
+    answers = ask_coordinator(lambda: _require_success(client.committed(asked, seconds)), seconds)
+    return {(answer.topic, answer.partition): CommittedOffset.of(answer) for answer in answers}
+
+
+def ask_coordinator(request: Callable[[], Answer], seconds: float) -> Answer:
+    """Repeat a request for up to `seconds` while the group's coordinator is starting or moving."""
     deadline = time.monotonic() + seconds
-    while asked:
+    while True:
         try:
-            answers = _require_success(client.committed(asked, seconds))
-            return {(answer.topic, answer.partition): CommittedOffset.of(answer) for answer in answers}
+            return request()
         except KafkaException as error:
             if error.args[0].code() not in _NO_COORDINATOR or time.monotonic() >= deadline:
                 raise
         time.sleep(_PAUSE_SECONDS)
-    return {}
 
 
 def commit(client: Consumer, offsets: list[TopicPartition]) -> None:
