@@ -97,7 +97,7 @@ def leader(admin: AdminClient, topic: str, key: str = "") -> str:
 
 def all_in_sync(admin: AdminClient) -> bool:
     topics = admin.list_topics(timeout=PATIENCE_SECONDS).topics.values()
-    return all(len(partition.isrs) == 3 for topic in topics for partition in topic.partitions.values())
+    return all(len(one.isrs) == len(one.replicas) for topic in topics for one in topic.partitions.values())
 
 
 def victims(admin: AdminClient) -> Iterator[tuple[str, str]]:
