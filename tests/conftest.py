@@ -83,3 +83,9 @@ def pytest_collection_finish() -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.get_closest_marker("linux"):
         item.add_marker(pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"))
+
+
+@pytest.fixture
+def collected_garbage() -> None:
+    """For tests of deeply nested input. An earlier test's finalizer would fail if it ran on a full stack."""
+    gc.collect()

@@ -147,6 +147,7 @@ def test_payload_size_limit_uses_the_size_of_numbers_after_jsonb_expansion() -> 
         validate(replace(GOOD, payload=numbers))
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize(
     ("written", "error"),
     [

@@ -114,6 +114,7 @@ def test_payload_decoding_keeps_decimal_precision_and_ignores_unknown_fields() -
     assert str(line.price) == "12345678901234567890.10"
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize("cls", CLASSES)
 def test_payload_error_mentions_the_field_but_not_its_value(cls: type) -> None:
     with pytest.raises(InvalidPayload, match=r"lines.0.*price") as caught:

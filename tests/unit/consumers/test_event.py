@@ -55,6 +55,7 @@ def test_a_record_without_headers_gets_an_id_derived_from_its_offset() -> None:
     assert (event.type, event.version, event.occurred_at, event.headers) == ("", 1, None, {})
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize("value", [b"{no", b"\xff\xfe", b"", b"NaN x", b"[" * 100_000, b"1" * 5000])
 def test_reading_a_non_json_payload_raises_a_reject_error(value: bytes) -> None:
     event = event_of(value)

@@ -162,6 +162,7 @@ LEAVES: st.SearchStrategy[object] = st.sampled_from(
 PARTS = st.binary() | st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, inner))
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(PARTS, PARTS)
 @example(b"[" * 12_000, b"[" * 2000)

@@ -30,6 +30,7 @@ CASES = {
 }
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize(("arguments", "content"), CASES.values(), ids=CASES.keys())
 def test_cli_rejects_malicious_files_and_arguments_with_a_one_line_error(
     arguments: tuple[str, ...],

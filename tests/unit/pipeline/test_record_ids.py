@@ -39,6 +39,7 @@ def test_event_id_is_parsed_from_any_supported_header_format(headers: Headers) -
     assert packed_id(headers, NAMES) == ONE.bytes
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize(
     "value",
     [None, b"", b"null", b'"', b"{", b'{"payload": 7}', b"\xff\xfe", b"[" * 9000, b'{"a":' * 9000, TEXT[1:]],

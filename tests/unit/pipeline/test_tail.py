@@ -93,6 +93,7 @@ def test_tail_json_includes_all_record_fields() -> None:
     }
 
 
+@pytest.mark.usefixtures("collected_garbage")
 @pytest.mark.parametrize(
     ("value", "shown"),
     [
